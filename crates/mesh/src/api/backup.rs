@@ -60,7 +60,7 @@ impl Mesh {
             let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
             let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
             let part = new.temporary().to_owned();
-            let pause = self.inner.blobs.shelf.as_ref().map(|shelf| shelf.pause_removal());
+            let pause = self.inner.blobs.store.as_ref().map(|store| store.pause_removal());
             // The claims come first, so that the backup has every write that preceded a claim's
             // completion.
             let claims = self.inner.leaders.save_claims().await;

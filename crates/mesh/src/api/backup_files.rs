@@ -71,7 +71,7 @@ impl Mesh {
         drop(pause);
         // Other nodes remove a file soon after it is replaced, so theirs are fetched first.
         needed.sort_by_key(|(_, pin)| pin.is_some());
-        let Some(shelf) = blobs.shelf.as_ref().filter(|_| !needed.is_empty()) else {
+        let Some(store) = blobs.store.as_ref().filter(|_| !needed.is_empty()) else {
             return Ok((database, Head::default()));
         };
         let (new, mut file, mut head) = blocking(move || {
@@ -82,7 +82,7 @@ impl Mesh {
         })
         .await?;
         let (mut free_bytes, mut failures) =
-            (shelf.quota.saturating_sub(shelf.used()), BTreeMap::new());
+            (store.quota.saturating_sub(store.used()), BTreeMap::new());
         for ((content, origin), pin) in needed {
             // The catalogue has no holders for the contents of tasks, so their failures count per
             // origin.

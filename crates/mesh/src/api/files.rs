@@ -14,7 +14,7 @@ use super::Mesh;
 use super::tasks::Purpose;
 use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
-use crate::blobs::securing::COPIES;
+use crate::blobs::replicate::COPIES;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::node_task::NodeView;
@@ -167,12 +167,12 @@ impl Mesh {
     }
 
     pub(crate) async fn create_writer(&self, target: Target) -> Result<FileWriter, FileError> {
-        let shelf = self.inner.blobs.shelf.clone().ok_or(FileError::NoFolder)?;
+        let store = self.inner.blobs.store.clone().ok_or(FileError::NoFolder)?;
         let area = (self.scope, matches!(target, Target::Task(_)));
         if !area.1 {
             self.versions().await?.require(2)?;
         }
-        let intake = Some(blocking(move || BlobWriter::begin(shelf, area)).await?);
+        let intake = Some(blocking(move || BlobWriter::begin(store, area)).await?);
         Ok(FileWriter { mesh: self.clone(), target, executable: false, intake, buffer: Vec::new() })
     }
 
@@ -337,7 +337,7 @@ impl FileWriter {
         let (blobs, name) =
             (&self.mesh.inner.blobs, content.stored_name(stem, self.mesh.node_id()));
         blobs.begin_upload(content);
-        let has_copy = blobs.secure_task_content(content).await?;
+        let has_copy = blobs.ensure_task_content_copy(content).await?;
         let shortfall = (!has_copy).then(|| "no other lasting member has taken a copy".into());
         let file = FileInfo::of_task(&name).ok_or(FileError::NotFound(name))?;
         Ok(StoredFile { file, shortfall })
@@ -361,11 +361,11 @@ impl FileWriter {
         mesh.inner.monitor.counters.add(Deed::FilePut, 1);
         let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
         let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
-        let secured = blobs.secure(content, name, COPIES - holders.len()).await?;
-        holders.extend(secured.holders);
-        let shortfall = (holders.len() < COPIES).then(|| match secured.refusals.is_empty() {
+        let replicated = blobs.replicate(content, name, COPIES - holders.len()).await?;
+        holders.extend(replicated.holders);
+        let shortfall = (holders.len() < COPIES).then(|| match replicated.refusals.is_empty() {
             true => "there is no other lasting member in its scope".into(),
-            false => secured.refusals.join(", "),
+            false => replicated.refusals.join(", "),
         });
         let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let file = FileInfo {

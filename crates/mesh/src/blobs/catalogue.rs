@@ -1,8 +1,9 @@
-//! The names of files and their holders, as registers under a reserved prefix. Any member can write
-//! them, so whatever does not fit is ignored, and a holder counts only by its own signature.
+//! The file catalogue: names and holders, stored as registers under a reserved key prefix. Any
+//! member can write them, so malformed entries are ignored, and an announcement that a node holds a
+//! content counts only if that node signed it.
 //!
 //! ```text
-//!   CATALOGUE 'f' name           ─► content (41), u64 milliseconds to live or 0, [u8 flags]
+//!   CATALOGUE 'f' name           ─► content (41), u64 TTL in milliseconds or 0, [u8 flags]
 //!   CATALOGUE 'h' content node   ─► nothing
 //! ```
 
@@ -23,12 +24,12 @@ use crate::storage::blob_store::FileError;
 
 const NAMES: &[u8] = b"f";
 const HOLDERS: &[u8] = b"h";
-/// The flag of a file that can be run.
+/// The flag bit of an executable file.
 const EXECUTABLE: u8 = 1;
-/// The longest life of a record in milliseconds: 13 years.
-const LONGEST_LIFE: u64 = 100 * u32::MAX as u64;
+/// The longest TTL of a record: 13 years.
+const MAX_TTL_MS: u64 = 100 * u32::MAX as u64;
 
-/// A name, and what it stands for.
+/// A catalogue entry: a file name and its content.
 #[derive(Clone)]
 pub(crate) struct Named {
     pub(crate) name: String,
@@ -47,10 +48,10 @@ pub(crate) fn key_of(name: &str) -> Result<Key, FileError> {
 
 /// The write that gives `content` the name of `key`.
 pub(crate) fn naming(key: Key, content: &Content, ttl: Option<Duration>, executable: bool) -> Op {
-    let life = ttl.map(|ttl| ttl.as_millis().clamp(1, LONGEST_LIFE.into()) as u64);
+    let ttl_ms = ttl.map(|ttl| ttl.as_millis().clamp(1, MAX_TTL_MS.into()) as u64);
     let flags: &[u8] = if executable { &[EXECUTABLE] } else { &[] };
-    let value = [&content.encode()[..], &life.unwrap_or(0).to_le_bytes(), flags].concat().into();
-    Op::Set { key, value, ttl: life.map(Duration::from_millis) }
+    let value = [&content.encode()[..], &ttl_ms.unwrap_or(0).to_le_bytes(), flags].concat().into();
+    Op::Set { key, value, ttl: ttl_ms.map(Duration::from_millis) }
 }
 
 fn entry(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Entry> {
@@ -74,8 +75,8 @@ fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {
     let name = str::from_utf8(name_in(key)).ok();
     let name = name.filter(|name| (1..=MAX_FILE_NAME).contains(&name.len()))?.into();
     let (content, rest) = Content::decode(&entry.value)?;
-    let life = u64::from_le_bytes(*rest.first_chunk()?).min(LONGEST_LIFE);
-    let expires = (life > 0).then(|| WallMs(entry.clock.wall().0.saturating_add(life)));
+    let ttl_ms = u64::from_le_bytes(*rest.first_chunk()?).min(MAX_TTL_MS);
+    let expires = (ttl_ms > 0).then(|| WallMs(entry.clock.wall().0.saturating_add(ttl_ms)));
     let executable = rest.get(8).is_some_and(|flags| flags & EXECUTABLE != 0);
     (content.scope == scope && !content.of_task).then_some(Named {
         name,
@@ -108,31 +109,31 @@ pub(crate) fn list(
     later.filter_map(|key| named(view, scope, &key)).take(limit).collect()
 }
 
-/// What nodes say that they hold, among the keys that go on with `start`.
-fn claims(view: &NodeView<'_>, scope: Scope, start: &[u8]) -> Vec<(Content, NodeId)> {
-    let claim = |key: Key| {
+/// The valid announcements whose encoded content begins with `start`.
+fn announcements(view: &NodeView<'_>, scope: Scope, start: &[u8]) -> Vec<(Content, NodeId)> {
+    let announcement = |key: Key| {
         let (content, node) = Content::decode(&key.as_bytes()[CATALOGUE.len() + HOLDERS.len()..])?;
         let author = entry(view, scope, &key)?.author;
         (content.scope == scope && author.0 == node).then_some((content, author))
     };
-    keys(view, scope, &[HOLDERS, start]).filter_map(claim).collect()
+    keys(view, scope, &[HOLDERS, start]).filter_map(announcement).collect()
 }
 
-/// All that nodes say that they hold, those that are gone included.
-pub(super) fn all_claims(view: &NodeView<'_>) -> Vec<(Content, NodeId)> {
-    Scope::ALL.into_iter().flat_map(|scope| claims(view, scope, &[])).collect()
+/// All announcements, including those of former members.
+pub(super) fn all_announcements(view: &NodeView<'_>) -> Vec<(Content, NodeId)> {
+    Scope::ALL.into_iter().flat_map(|scope| announcements(view, scope, &[])).collect()
 }
 
-/// The members that say that they hold `content`.
+/// The members that have announced `content`.
 pub(crate) fn holders(view: &NodeView<'_>, content: &Content) -> Vec<NodeId> {
-    let claims = claims(view, content.scope, &content.encode()).into_iter();
-    let nodes = claims.map(|(_, node)| node);
+    let announcements = announcements(view, content.scope, &content.encode()).into_iter();
+    let nodes = announcements.map(|(_, node)| node);
     nodes.filter(|node| super::peers::is_in(view, node, content.scope)).collect()
 }
 
 impl Blobs {
-    /// Tells the mesh for each content whether this node holds it. An ephemeral node tells nothing,
-    /// because its records would outlast it.
+    /// Announces or withdraws each content as held by this node. An ephemeral node announces
+    /// nothing, because its records would outlast it.
     pub(crate) async fn announce(&self, all: Vec<(Content, bool)>) -> Result<(), WriteError> {
         let own = self.handle.read_now(|view| {
             let id = view.node.id();

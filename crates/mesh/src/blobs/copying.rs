@@ -1,4 +1,4 @@
-//! Makes a copy of a content on the shelf of this node, or completes one.
+//! Copies a content into the local store, or completes a partial copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +9,27 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Blobs;
 use super::download::Download;
-use super::securing::deadline_after;
+use super::replicate::copy_deadline;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::protocol::files::{Content, Declined, Reply};
 use crate::storage::blob_store::{BlobStore, FileError, Part};
 
-/// The most copies that are made at once: for all other nodes, and for one or for this one.
-const MOST: usize = 12;
-const MOST_FOR_ONE: usize = 4;
-/// How many ranges of a part are checked between two reports of progress.
-const CHECKED_AT_ONCE: u32 = 256;
+/// Limits on concurrent copies: in total when a peer asks, and for each asker (including this
+/// node).
+const MAX_COPIES_IN_FLIGHT: usize = 12;
+const MAX_COPIES_PER_ASKER: usize = 4;
+/// How many ranges of a partial copy are checked between two progress reports.
+const RANGES_PER_CHECK: u32 = 256;
 /// How long a failure is remembered, so that the asker learns of it.
-const FAILED_FOR: Duration = Duration::from_secs(1);
-/// The time in which the keeper removes a file that has just been deleted or replaced.
-const REMOVAL: Duration = Duration::from_millis(500);
+const FAILURE_TTL: Duration = Duration::from_secs(1);
+/// If a copy cannot begin, it is retried once after this delay, in which the repair task frees the
+/// space of a file that was just deleted or replaced.
+const REMOVAL_DELAY: Duration = Duration::from_millis(500);
 
 /// A copy that is being made.
 pub(super) struct Copying {
-    /// `None` if this node completes a part by itself.
+    /// `None` if this node completes a partial copy on its own.
     asker: Option<NodeId>,
     state: watch::Receiver<Reply>,
 }
@@ -39,28 +41,30 @@ impl Blobs {
         content: Content,
         asker: Option<NodeId>,
     ) -> Option<watch::Receiver<Reply>> {
-        let (shelf, all) = (self.shelf.clone()?, &mut self.lock().copying);
+        let (store, all) = (self.store.clone()?, &mut self.lock().copying);
         if let Some(copying) = all.get(&content) {
             return Some(copying.state.clone());
         }
-        let is_full = asker.is_some() && all.len() >= MOST;
-        if is_full || all.values().filter(|it| it.asker == asker).count() >= MOST_FOR_ONE {
+        let is_full = asker.is_some() && all.len() >= MAX_COPIES_IN_FLIGHT;
+        if is_full
+            || all.values().filter(|copy| copy.asker == asker).count() >= MAX_COPIES_PER_ASKER
+        {
             return None;
         }
-        let (tell, state) = watch::channel(Reply::Copying(0));
+        let (progress, state) = watch::channel(Reply::Copying(0));
         all.insert(content, Copying { asker, state: state.clone() });
         let blobs = Arc::clone(self);
         tokio::spawn(async move {
-            match blobs.copy(&shelf, (content, asker), &tell).await {
-                Ok(()) => drop(tell.send_replace(Reply::Kept)),
+            match blobs.copy(&store, (content, asker), &progress).await {
+                Ok(()) => drop(progress.send_replace(Reply::Kept)),
                 Err(error) => {
                     let why = declined(&error);
                     if why == Declined::Disk {
-                        blocking(move || remove_part(&shelf, &content)).await;
+                        blocking(move || remove_part(&store, &content)).await;
                     }
                     Err::<(), _>(error).or_debug("a file was not copied");
-                    tell.send_replace(Reply::Declined(why));
-                    sleep(FAILED_FOR).await;
+                    progress.send_replace(Reply::Declined(why));
+                    sleep(FAILURE_TTL).await;
                 }
             }
             blobs.lock().copying.remove(&content);
@@ -73,46 +77,47 @@ impl Blobs {
 
     async fn copy(
         self: &Arc<Self>,
-        shelf: &Arc<BlobStore>,
+        store: &Arc<BlobStore>,
         (content, asker): (Content, Option<NodeId>),
-        tell: &watch::Sender<Reply>,
+        progress: &watch::Sender<Reply>,
     ) -> Result<(), FileError> {
         let begin = || {
-            let shelf = Arc::clone(shelf);
-            blocking(move || Part::begin(&shelf, content))
+            let store = Arc::clone(store);
+            blocking(move || Part::begin(&store, content))
         };
         let mut begun = begin().await;
         if begun.is_err() {
-            sleep(REMOVAL).await;
+            sleep(REMOVAL_DELAY).await;
             begun = begin().await;
         }
         let Some(mut part) = begun? else { return Ok(()) };
         let (mut missing, mut done) = (Vec::new(), 0);
-        for first in (0..content.ranges()).step_by(CHECKED_AT_ONCE as usize) {
-            let end = content.ranges().min(first + CHECKED_AT_ONCE);
+        for first in (0..content.ranges()).step_by(RANGES_PER_CHECK as usize) {
+            let end = content.ranges().min(first + RANGES_PER_CHECK);
             let found;
             (found, part) = blocking(move || (part.missing(first..end), part)).await;
             done += end - first - found.len() as u32;
             missing.extend(found);
-            tell.send_replace(Reply::Copying(done));
+            progress.send_replace(Reply::Copying(done));
         }
         let mut download = Download::new(Arc::clone(self), (content, asker), missing.into_iter());
         let (begun, before) = (Instant::now(), done);
-        // A copy that trickles would keep its place from others. Its part stays for the next try.
+        // The deadline keeps a slow copy from blocking others. The partial copy stays for the next
+        // try.
         let too_slow = |_| FileError::Unavailable("its holders are too slow".into());
-        while let Some(range) = timeout_at(deadline_after(begun, done - before), download.next())
+        while let Some(range) = timeout_at(copy_deadline(begun, done - before), download.next())
             .await
             .map_err(too_slow)??
         {
             part = blocking(move || part.write(&range).map(|()| part)).await?;
             done += 1;
-            tell.send_replace(Reply::Copying(done));
+            progress.send_replace(Reply::Copying(done));
         }
         blocking(move || part.finish()).await?;
         if content.of_task {
             return Ok(());
         }
-        // The keeper tries again.
+        // If this fails, the repair task retries it.
         self.announce(vec![(content, true)]).await.or_debug("a copy was not announced");
         self.changed.notify_one();
         Ok(())
@@ -127,9 +132,10 @@ const fn declined(error: &FileError) -> Declined {
     }
 }
 
-/// An unfinished copy must not keep the disk full. A damaged one may have the last right ranges.
-fn remove_part(shelf: &BlobStore, content: &Content) {
-    if shelf.item(content).is_some_and(|item| !item.is_whole && !item.was_whole) {
-        shelf.remove(content, u64::MAX);
+/// Removes an unfinished copy, so that it does not keep the disk full. A copy that was complete and
+/// is damaged stays, because it may have the last intact ranges.
+fn remove_part(store: &BlobStore, content: &Content) {
+    if store.item(content).is_some_and(|item| !item.is_whole && !item.was_whole) {
+        store.remove(content, u64::MAX);
     }
 }

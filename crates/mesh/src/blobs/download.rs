@@ -1,5 +1,5 @@
-//! Reads the ranges of a content in order, several at a time. Each comes from the shelf if it is
-//! there, or else from the first holder that sends it right.
+//! Reads the ranges of a content in order, with read-ahead. Each range comes from the local store
+//! if it is there, or else from the first holder whose bytes pass verification.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use knhk_mesh_core::identity::NodeId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{Miss, Peer, peers_for};
+use super::peers::{FetchError, Peer, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::fs::blocking;
@@ -18,45 +18,45 @@ use crate::storage::blob_store::FileError;
 use crate::storage::blob_store::ranges::Range;
 use crate::transport::Link;
 
-/// The most ranges that are under way or wait for the reader.
-const MOST_AHEAD: usize = 12;
-/// If a range takes longer, fewer are asked for at once, so that other messages get through a slow
-/// link, and the next holder gets its turn.
-const SLOW: Duration = Duration::from_secs(1);
-/// How long a holder has for a range at first, and after it has been late several times.
-const PATIENCE: Duration = Duration::from_secs(5);
-const MOST_PATIENCE: Duration = Duration::from_secs(40);
-/// A range is given up after two rounds over the holders, but not before this time.
-const GIVE_UP: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(200);
-/// The most holders that are asked in a round.
-const MOST_ASKED: usize = 16;
-/// A link is looked up again after this time, which also keeps it from being replaced.
-const LINK_KEPT: Duration = Duration::from_secs(1);
+/// Limit on the ranges that are in flight or buffered.
+const MAX_READ_AHEAD: usize = 12;
+/// A range that takes this long halves the read-ahead, so that other traffic gets through a slow
+/// link, and moves its holder to the back.
+const SLOW_RANGE: Duration = Duration::from_secs(1);
+/// The timeout for one range. It doubles each time it expires, up to the maximum.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(40);
+/// A range fails after two rounds over the holders, but not before this time.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+const ROUND_DELAY: Duration = Duration::from_millis(200);
+/// Limit on the holders that are asked in one round.
+const MAX_HOLDERS_ASKED: usize = 16;
+/// How long a link is cached. Each lookup also keeps the node from replacing the link.
+const LINK_CACHE_TTL: Duration = Duration::from_secs(1);
 
 type Fetched = (Result<Range, FileError>, Duration);
 
-/// Some ranges of a content. Dropping it ends the requests.
+/// A download of some ranges of a content. Dropping it cancels its requests.
 pub(crate) struct Download {
     source: Arc<Source>,
     indexes: Box<dyn Iterator<Item = u32> + Send + Sync>,
     running: VecDeque<JoinHandle<Fetched>>,
-    ahead: usize,
+    read_ahead: usize,
 }
 
 struct Source {
     blobs: Arc<Blobs>,
     content: Content,
-    /// A node that may have the content without saying so.
+    /// A node that may have the content without having announced it.
     hint: Option<NodeId>,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The one to ask first is in front.
+    /// In the order in which they are asked.
     holders: Vec<Peer>,
     link: Option<(Link, Instant)>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Download {
@@ -65,15 +65,15 @@ impl Download {
         (content, hint): (Content, Option<NodeId>),
         indexes: impl Iterator<Item = u32> + Send + Sync + 'static,
     ) -> Self {
-        let state = Mutex::new(State { holders: Vec::new(), link: None, patience: PATIENCE });
+        let state = Mutex::new(State { holders: Vec::new(), link: None, timeout: INITIAL_TIMEOUT });
         let source = Arc::new(Source { blobs, content, hint, state });
-        Download { source, indexes: Box::new(indexes), running: VecDeque::new(), ahead: 2 }
+        Download { source, indexes: Box::new(indexes), running: VecDeque::new(), read_ahead: 2 }
     }
 
     /// Returns the next range, or `None` after the last. Must not be called after an error. If the
     /// future is dropped, no range is lost.
     pub(crate) async fn next(&mut self) -> Result<Option<Range>, FileError> {
-        while self.running.len() < self.ahead
+        while self.running.len() < self.read_ahead
             && let Some(index) = self.indexes.next()
         {
             let (source, begun) = (Arc::clone(&self.source), Instant::now());
@@ -84,7 +84,8 @@ impl Download {
         let fetched = first.await;
         self.running.pop_front();
         let (range, took) = fetched.map_err(|_| Stopped)?;
-        self.ahead = if took < SLOW { self.ahead + 1 } else { self.ahead / 2 }.clamp(1, MOST_AHEAD);
+        self.read_ahead = if took < SLOW_RANGE { self.read_ahead + 1 } else { self.read_ahead / 2 }
+            .clamp(1, MAX_READ_AHEAD);
         range.map(Some)
     }
 }
@@ -101,42 +102,46 @@ impl Source {
     }
 
     async fn range(&self, index: u32) -> Result<Range, FileError> {
-        let (deadline, mut round) = (Instant::now() + GIVE_UP, 0);
+        let (deadline, mut round) = (Instant::now() + GIVE_UP_AFTER, 0);
         loop {
-            if let Some(range) = self.on_shelf(index).await {
+            if let Some(range) = self.read_local(index).await {
                 return Ok(range);
             }
             if round > 0 || self.lock().holders.is_empty() {
                 self.find_holders().await?;
             }
-            let mut misses = Vec::new();
+            let mut errors = Vec::new();
             let holders = self.lock().holders.clone();
             for holder in holders {
                 match self.ask(&holder, index).await {
                     Ok(range) => return Ok(range),
-                    Err(miss) => misses.push(format!("{} {miss}", holder.name)),
+                    Err(error) => errors.push(format!("{} {error}", holder.name)),
                 }
             }
-            if let Some(range) = self.at_other_members(index, deadline).await? {
+            if let Some(range) = self.ask_other_members(index, deadline).await? {
                 return Ok(range);
             }
             round += 1;
             if round >= 2 && Instant::now() >= deadline {
                 let none = "no other member has a copy, and this node has no intact one";
-                let why = if misses.is_empty() { none.into() } else { misses.join(", ") };
+                let why = if errors.is_empty() { none.into() } else { errors.join(", ") };
                 return Err(FileError::Unavailable(why));
             }
-            sleep(PAUSE).await;
+            sleep(ROUND_DELAY).await;
         }
     }
 
     /// Asks the members that are not known as holders. A holder withdraws a damaged copy, which
     /// still has most of its ranges, and all holders may have done so.
-    async fn at_other_members(&self, index: u32, until: Instant) -> Result<Option<Range>, Stopped> {
+    async fn ask_other_members(
+        &self,
+        index: u32,
+        until: Instant,
+    ) -> Result<Option<Range>, Stopped> {
         let content = self.content;
         let mut others =
             self.blobs.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
-        let known = Vec::from_iter(self.lock().holders.iter().map(|holder| holder.id));
+        let known: Vec<_> = self.lock().holders.iter().map(|holder| holder.id).collect();
         others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
         for other in others.into_iter().take_while(|_| Instant::now() < until) {
             if let Ok(range) = self.ask(&other, index).await {
@@ -149,62 +154,63 @@ impl Source {
         Ok(None)
     }
 
-    async fn on_shelf(&self, index: u32) -> Option<Range> {
-        let (shelf, content) = (self.blobs.shelf.clone()?, self.content);
-        let was_whole = shelf.item(&content)?.is_whole;
-        let range = blocking(move || shelf.read(&content, index)).await;
+    async fn read_local(&self, index: u32) -> Option<Range> {
+        let (store, content) = (self.blobs.store.clone()?, self.content);
+        let was_whole = store.item(&content)?.is_whole;
+        let range = blocking(move || store.read(&content, index)).await;
         if was_whole && range.is_none() {
             self.blobs.changed.notify_one();
         }
         range
     }
 
-    /// Those that were known keep their order.
+    /// Refreshes the list of holders. Known ones keep their order.
     async fn find_holders(&self) -> Result<(), Stopped> {
         let (content, hint) = (self.content, self.hint);
         let found = self.blobs.handle.read(move |view| {
-            let (claims, mut all) = (catalogue::holders(view, &content), peers_for(view, &content));
-            all.retain(|peer| claims.contains(&peer.id) || Some(peer.id) == hint);
+            let (announcements, mut all) =
+                (catalogue::holders(view, &content), peers_for(view, &content));
+            all.retain(|peer| announcements.contains(&peer.id) || Some(peer.id) == hint);
             all
         });
         let mut found = found.await.ok_or(Stopped)?;
         let mut state = self.lock();
         // A holder that has just withdrawn a damaged copy still has most of its ranges.
-        let is_new = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);
-        let former = Vec::from_iter(state.holders.iter().filter(is_new).cloned());
-        let place = |peer: &Peer| state.holders.iter().position(|old| old.id == peer.id);
-        found.sort_by_key(|peer| (!peer.is_here, place(peer)));
+        let has_withdrawn = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);
+        let former: Vec<_> = state.holders.iter().filter(has_withdrawn).cloned().collect();
+        let old_position = |peer: &Peer| state.holders.iter().position(|old| old.id == peer.id);
+        found.sort_by_key(|peer| (!peer.is_here, old_position(peer)));
         found.extend(former);
-        found.truncate(MOST_ASKED);
+        found.truncate(MAX_HOLDERS_ASKED);
         state.holders = found;
         Ok(())
     }
 
-    async fn ask(&self, holder: &Peer, index: u32) -> Result<Range, Miss> {
-        let (begun, patience) = (Instant::now(), self.lock().patience);
+    async fn ask(&self, holder: &Peer, index: u32) -> Result<Range, FetchError> {
+        let (begun, timeout) = (Instant::now(), self.lock().timeout);
         let fetched = match self.link(holder).await {
-            Ok(link) => self.blobs.fetch(&link, (self.content, index), patience).await,
-            Err(miss) => Err(miss),
+            Ok(link) => self.blobs.fetch(&link, (self.content, index), timeout).await,
+            Err(error) => Err(error),
         };
         let mut state = self.lock();
-        if begun.elapsed() >= patience {
-            state.patience = MOST_PATIENCE.min(2 * patience);
+        if begun.elapsed() >= timeout {
+            state.timeout = MAX_TIMEOUT.min(2 * timeout);
         }
-        if fetched.is_err() || begun.elapsed() >= SLOW {
+        if fetched.is_err() || begun.elapsed() >= SLOW_RANGE {
             state.holders.sort_by_key(|other| other.id == holder.id);
         }
         fetched
     }
 
-    async fn link(&self, holder: &Peer) -> Result<Link, Miss> {
+    async fn link(&self, holder: &Peer) -> Result<Link, FetchError> {
         if !holder.is_here {
-            return Err(Miss::Absent);
+            return Err(FetchError::Absent);
         }
         let is_fresh = |(link, at): &(Link, Instant)| {
-            link.node() == holder.id && link.ended().is_none() && at.elapsed() < LINK_KEPT
+            link.node() == holder.id && link.ended().is_none() && at.elapsed() < LINK_CACHE_TTL
         };
-        let kept = self.lock().link.clone().filter(is_fresh);
-        if let Some((link, _)) = kept {
+        let cached = self.lock().link.clone().filter(is_fresh);
+        if let Some((link, _)) = cached {
             return Ok(link);
         }
         let link = self.blobs.link(holder.id).await?;

@@ -1,20 +1,21 @@
-//! The files of a mesh (ADR 0075). Every node knows all names, two lasting nodes hold the bytes,
-//! and the others fetch them range by range when a program reads them.
+//! The files of a mesh (ADR 0075). A *content* is the bytes of a file, identified by their hash.
+//! Every node knows all file names, two lasting (not ephemeral) members hold each content, and the
+//! others fetch it range by range when a program reads it.
 //!
 //! ```text
-//!   put ──► shelf ──► catalogue.rs: name and holder ──► securing.rs: "keep a copy", a sample
-//!   peer ─► serving.rs ──► a range from the shelf, or copying.rs ──► download.rs ──► shelf
-//!   get ──► download.rs: the shelf, or else any holder
-//!   keeper.rs: removes what has no name, tells what is here, and replaces lost copies
+//!   put ──► store ──► catalogue.rs: name and holder ──► replicate.rs: ask for a copy, verify it
+//!   peer ─► serving.rs ──► a range from the store, or copying.rs ──► download.rs ──► store
+//!   get ──► download.rs: the local store, or else any holder
+//!   repair.rs: collects garbage, announces local contents, and replaces lost copies
 //!   task_contents.rs: the same for the contents of tasks, which have no names
 //! ```
 
 pub(crate) mod catalogue;
 mod copying;
 pub(crate) mod download;
-mod keeper;
 mod peers;
-pub(crate) mod securing;
+mod repair;
+pub(crate) mod replicate;
 mod serving;
 mod task_contents;
 
@@ -39,12 +40,12 @@ pub(crate) struct Blobs {
     handle: NodeHandle,
     exchange: Arc<Exchange>,
     /// `None` without a data folder.
-    pub(crate) shelf: Option<Arc<BlobStore>>,
-    /// Wakes the keeper.
+    pub(crate) store: Option<Arc<BlobStore>>,
+    /// Wakes the repair task.
     pub(crate) changed: Arc<Notify>,
-    /// Tells that a content of a task has arrived.
+    /// Notified when the content of a task is added to the store.
     pub(crate) task_content_added: Notify,
-    /// Changes after each round of their garbage collection.
+    /// Changes after each round of garbage collection of task contents.
     pub(crate) task_rounds: watch::Sender<()>,
     state: Mutex<State>,
 }
@@ -53,19 +54,21 @@ pub(crate) struct Blobs {
 struct State {
     /// The copies that this node is making.
     copying: HashMap<Content, copying::Copying>,
-    /// The bytes of the copies that others are making for this node.
+    /// The progress, in bytes, of the copies that other nodes are making for this one.
     progress: HashMap<Content, u64>,
-    /// The nodes that have shown this process that they have a copy, and when.
+    /// The remote copies that this process has verified, and when.
     confirmed: HashMap<(Content, NodeId), Instant>,
-    /// Until when a peer is served without asking the node's task again.
+    /// A cache of access checks: until when a peer may read a scope.
     allowed: HashMap<(NodeId, Scope), Instant>,
-    /// How many whole contents of the last round had enough copies, and how many had not.
+    /// As of the last repair round: how many complete contents have enough copies, and how many
+    /// have too few.
     held: (usize, usize),
     tasks: task_contents::Tracker,
 }
 
 impl Blobs {
-    /// Opens the shelf in the data folder, and starts the tasks, which end with the returned set.
+    /// Opens the blob store in the data folder, and starts the tasks, which end with the returned
+    /// set.
     pub(crate) fn start(
         handle: &NodeHandle,
         transport: &Transport,
@@ -75,7 +78,7 @@ impl Blobs {
         let (exchange, requests) = transport.exchange();
         let (handle, changed) = (handle.clone(), Arc::clone(&shared.catalogue_changed));
         async move {
-            let shelf = match folder {
+            let store = match folder {
                 Some(folder) => Some(blocking(move || BlobStore::open(&folder, quota)).await),
                 None => None,
             };
@@ -83,7 +86,7 @@ impl Blobs {
             let blobs = Arc::new(Blobs {
                 handle,
                 exchange,
-                shelf,
+                store,
                 changed,
                 task_content_added,
                 task_rounds,
@@ -91,7 +94,7 @@ impl Blobs {
             });
             let mut tasks = JoinSet::new();
             tasks.spawn(Arc::clone(&blobs).serve(requests));
-            tasks.spawn(keeper::run(Arc::clone(&blobs)));
+            tasks.spawn(repair::run(Arc::clone(&blobs)));
             (blobs, tasks)
         }
     }

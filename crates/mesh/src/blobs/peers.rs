@@ -1,10 +1,10 @@
-//! The members that can hold or send a file, and how they are asked.
+//! Selects the members that can hold or send a file, and fetches ranges from them.
 
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::membership::Presence as Said;
-use tokio::time::{Instant, sleep};
+use knhk_mesh_core::membership::Presence as Announced;
+use tokio::time::{Instant, timeout_at};
 
 use super::Blobs;
 use crate::fs::blocking;
@@ -14,13 +14,14 @@ use crate::protocol::files::{Ask, Content, Reply};
 use crate::storage::blob_store::ranges::{self, Range};
 use crate::transport::Link;
 
-/// How long a dial may take, and how often its result is looked at.
-const DIAL: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(50);
+/// How long to wait for a link.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for a link before dialling again.
+const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a holder has to check its copy.
-const CHECK: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Another member that knows files.
+/// Another member whose protocol version supports files.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
@@ -32,7 +33,7 @@ pub(super) struct Peer {
 
 /// Why a peer did not send a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Miss {
+pub(super) enum FetchError {
     #[error("is not here")]
     Absent,
     #[error("does not answer")]
@@ -45,10 +46,11 @@ pub(super) enum Miss {
 
 /// Whether `node` is a member that belongs to `scope`.
 pub(super) fn is_in(view: &NodeView<'_>, node: &NodeId, scope: Scope) -> bool {
-    let is_near =
-        || view.node.member(node).is_some_and(|it| it.region == view.node.settings().region);
-    view.node.presence(node).is_some_and(|said| said != Said::Gone)
-        && (scope == Scope::Mesh || is_near())
+    let is_in_region = || {
+        view.node.member(node).is_some_and(|member| member.region == view.node.settings().region)
+    };
+    view.node.presence(node).is_some_and(|presence| presence != Announced::Gone)
+        && (scope == Scope::Mesh || is_in_region())
 }
 
 pub(super) fn peers(view: &NodeView<'_>, scope: Scope) -> Vec<Peer> {
@@ -66,9 +68,11 @@ pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
     all
 }
 
+/// The other members in `scope` that read at least this protocol `version`.
 pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -> Vec<Peer> {
     let node = view.node;
-    let is_current = |id: &NodeId| node.announced_by(id).is_some_and(|it| it.protocol >= version);
+    let is_current =
+        |id: &NodeId| node.announced_by(id).is_some_and(|announced| announced.protocol >= version);
     let others = member_states(view).into_iter().filter(|member| !member.is_self);
     others
         .filter(|member| is_current(&member.id) && is_in(view, &member.id, scope))
@@ -84,30 +88,39 @@ pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -
 
 impl Blobs {
     /// Returns the link with `node`, which is dialled if there is none.
-    pub(super) async fn link(&self, node: NodeId) -> Result<Link, Miss> {
-        let deadline = Instant::now() + DIAL;
+    pub(super) async fn link(&self, node: NodeId) -> Result<Link, FetchError> {
+        let deadline = Instant::now() + DIAL_TIMEOUT;
         loop {
             match self.handle.link_with(node).await {
                 Some(Some(link)) if link.ended().is_none() => return Ok(link),
-                Some(_) if Instant::now() < deadline => sleep(PAUSE).await,
-                _ => return Err(Miss::Absent),
+                Some(_) if Instant::now() < deadline => {
+                    let is_up = move |link: &Link| link.node() == node && link.ended().is_none();
+                    let linked = self.handle.wait_until(move |view| view.links().any(is_up));
+                    let redial_at = deadline.min(Instant::now() + REDIAL_INTERVAL);
+                    // However the wait ends, the next lookup decides.
+                    let _ = timeout_at(redial_at, linked).await;
+                }
+                _ => return Err(FetchError::Absent),
             }
         }
     }
 
-    /// Fetches a range and verifies it. The peer is told if it is wrong, so that it can mend it.
+    /// Fetches a range and verifies it. The peer is told if it is wrong, so that it can repair its
+    /// copy.
     pub(super) async fn fetch(
         &self,
         link: &Link,
         (content, index): (Content, u32),
-        patience: Duration,
-    ) -> Result<Range, Miss> {
-        let reply = self.exchange.ask(link, content, Ask::Range(index), patience).await;
-        let Reply::Range(encoded) = reply.ok_or(Miss::Silent)? else { return Err(Miss::Missing) };
+        timeout: Duration,
+    ) -> Result<Range, FetchError> {
+        let reply = self.exchange.ask(link, content, Ask::Range(index), timeout).await;
+        let Reply::Range(encoded) = reply.ok_or(FetchError::Silent)? else {
+            return Err(FetchError::Missing);
+        };
         if let Some(range) = blocking(move || ranges::verify(&content, index, &encoded)).await {
             return Ok(range);
         }
-        self.exchange.ask(link, content, Ask::Check(index), CHECK).await;
-        Err(Miss::Wrong)
+        self.exchange.ask(link, content, Ask::Check(index), CHECK_TIMEOUT).await;
+        Err(FetchError::Wrong)
     }
 }

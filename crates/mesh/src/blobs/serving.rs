@@ -15,13 +15,14 @@ use crate::protocol::files::{Ask, Content, Declined, Reply};
 use crate::transport::exchange::Asked;
 
 /// How many ranges are read from the disk at once, for all peers together.
-const READERS: usize = 8;
-/// For how long the result of checking a peer's scope is used.
-const ALLOWED_FOR: Duration = Duration::from_secs(1);
-/// A request that gets nothing holds its place for this time, which slows down a flood of them.
-const PAUSE: Duration = Duration::from_millis(50);
+const MAX_DISK_READERS: usize = 8;
+/// How long a successful access check is cached.
+const ACCESS_CACHE_TTL: Duration = Duration::from_secs(1);
+/// Negative replies are delayed by this much. The request stays open meanwhile, which throttles a
+/// flood of them.
+const MISS_DELAY: Duration = Duration::from_millis(50);
 /// How long the reply to [`Ask::Keep`] waits for the end of the copy.
-const TELL_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Blobs {
     /// Runs until it is dropped.
@@ -29,7 +30,7 @@ impl Blobs {
         self: Arc<Self>,
         mut requests: mpsc::UnboundedReceiver<Asked>,
     ) -> Option<()> {
-        let (mut answering, readers) = (JoinSet::new(), Arc::new(Semaphore::new(READERS)));
+        let (mut answering, readers) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_DISK_READERS)));
         loop {
             let asked = requests.recv().await?;
             while answering.try_join_next().is_some() {}
@@ -37,7 +38,7 @@ impl Blobs {
             answering.spawn(async move {
                 let reply = blobs.answer(&asked, &readers).await.unwrap_or(Reply::Missing);
                 if matches!(reply, Reply::Missing | Reply::Later) {
-                    sleep(PAUSE).await;
+                    sleep(MISS_DELAY).await;
                 }
                 asked.reply(reply).await;
             });
@@ -53,16 +54,16 @@ impl Blobs {
             Ask::Keep(name) => return self.keep(peer, content, name).await,
             Ask::Range(index) | Ask::Check(index) => *index,
         };
-        let shelf = self.shelf.clone()?;
-        let was_whole = shelf.item(&content)?.is_whole;
+        let store = self.store.clone()?;
+        let was_whole = store.item(&content)?.is_whole;
         let _reader = readers.acquire().await.ok()?;
         let is_check = matches!(asked.ask, Ask::Check(_));
         let (encoded, is_whole) = blocking(move || {
             let encoded = match is_check {
-                true => shelf.read(&content, index).and(None),
-                false => shelf.encode(&content, index),
+                true => store.read(&content, index).and(None),
+                false => store.encode(&content, index),
             };
-            (encoded, shelf.is_whole(&content))
+            (encoded, store.is_whole(&content))
         })
         .await;
         if was_whole && !is_whole {
@@ -80,20 +81,21 @@ impl Blobs {
         let is_allowed = self.handle.read_now(move |view| is_in(view, &peer, scope)).await?;
         let allowed = &mut self.lock().allowed;
         allowed.retain(|_, until| now < *until);
-        allowed.extend(is_allowed.then_some(((peer, scope), now + ALLOWED_FOR)));
+        allowed.extend(is_allowed.then_some(((peer, scope), now + ACCESS_CACHE_TTL)));
         Some(is_allowed)
     }
 
-    /// Copies a file that the catalogue names, or the content of a task, and tells how far it is.
+    /// Copies a file that the catalogue names, or the content of a task, and replies with the
+    /// progress.
     async fn keep(self: &Arc<Self>, asker: NodeId, content: Content, name: &str) -> Option<Reply> {
-        let Some(shelf) = &self.shelf else { return Some(Reply::Declined(Declined::NoFolder)) };
+        let Some(store) = &self.store else { return Some(Reply::Declined(Declined::NoFolder)) };
         let key = if content.of_task { None } else { Some(catalogue::key_of(name).ok()?) };
-        let look = self.handle.read(move |view| {
+        let lookup = self.handle.read(move |view| {
             let is_leaving = view.is_leaving() || view.node.is_ephemeral(&view.node.id());
             let named = |key| Some(catalogue::named(view, content.scope, &key)?.content);
             (is_leaving, key.map_or(Some(content), named))
         });
-        let (is_leaving, named) = look.await?;
+        let (is_leaving, named) = lookup.await?;
         if is_leaving {
             return Some(Reply::Declined(Declined::Leaving));
         }
@@ -101,7 +103,7 @@ impl Blobs {
             return Some(Reply::Later);
         }
         self.note_copy_request(content, asker);
-        if shelf.keep(&content) {
+        if store.keep(&content) {
             return Some(Reply::Kept);
         }
         let Some(mut state) = self.begin_copy(content, Some(asker)) else {
@@ -109,7 +111,7 @@ impl Blobs {
         };
         let has_ended = |state: &Reply| !matches!(state, Reply::Copying(_));
         // Whatever ends the wait, the newest state is the reply.
-        drop(timeout(TELL_EVERY, state.wait_for(has_ended)).await);
+        drop(timeout(PROGRESS_INTERVAL, state.wait_for(has_ended)).await);
         self.note_copy_request(content, asker);
         Some(state.borrow().clone())
     }

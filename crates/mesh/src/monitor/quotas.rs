@@ -39,9 +39,9 @@ pub(super) fn all(
     ));
     all.extend(ephemeral_links(view));
     // A quota of 0 says that the node is not meant to hold files.
-    all.extend(monitor.blobs.shelf.iter().filter(|shelf| shelf.quota > 0).map(|shelf| {
+    all.extend(monitor.blobs.store.iter().filter(|store| store.quota > 0).map(|store| {
         let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-        Quota::new(QuotaKind::Files, bytes(shelf.used()), bytes(shelf.quota))
+        Quota::new(QuotaKind::Files, bytes(store.used()), bytes(store.quota))
     }));
     all
 }

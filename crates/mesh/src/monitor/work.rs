@@ -22,7 +22,7 @@ impl Monitor {
         Work {
             deeds: Deed::ALL.iter().map(count).collect(),
             queues: self.leaders.led_queues(),
-            file_bytes: self.blobs.shelf.as_ref().map_or(0, |shelf| shelf.used()),
+            file_bytes: self.blobs.store.as_ref().map_or(0, |store| store.used()),
             secure_files,
             lone_files,
         }

@@ -182,8 +182,8 @@ async fn launch(
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
     let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &shared);
-    let shelf = (folder.clone(), options.file_quota);
-    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, shelf).await;
+    let blob_settings = (folder.clone(), options.file_quota);
+    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, blob_settings).await;
     let Shared { inboxes, spans, .. } = shared.clone();
     let parts = Parts {
         node,

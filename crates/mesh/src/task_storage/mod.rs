@@ -22,9 +22,9 @@ const PAGE: usize = 2_048;
 
 /// Runs until the node stops. A node without such contents asks nothing.
 pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> {
-    let shelf = blobs.shelf.clone()?;
+    let store = blobs.store.clone()?;
     loop {
-        while !Scope::ALL.into_iter().any(|scope| shelf.has_task_contents(scope)) {
+        while !Scope::ALL.into_iter().any(|scope| store.has_task_contents(scope)) {
             blobs.task_content_added.notified().await;
         }
         collect_all(&blobs, &leaders).await;
@@ -42,7 +42,7 @@ pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
 }
 
 async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
-    blobs.shelf.as_ref()?.has_task_contents(scope).then_some(())?;
+    blobs.store.as_ref()?.has_task_contents(scope).then_some(())?;
     let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
         let question = Look::InUse(contents.iter().map(|it| fingerprint(&it.hash)).collect());

@@ -40,7 +40,8 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) ->
 }
 
 async fn export(mesh: &Mesh) -> Result<(), TaskError> {
-    let Some(shelf) = mesh.inner.blobs.shelf.as_ref().filter(|it| it.has_task_contents(mesh.scope))
+    let Some(store) =
+        mesh.inner.blobs.store.as_ref().filter(|store| store.has_task_contents(mesh.scope))
     else {
         return Ok(());
     };
@@ -59,7 +60,7 @@ async fn export(mesh: &Mesh) -> Result<(), TaskError> {
                 let (Payload::File(name), Some(stored)) = (&payload, payload.stored()) else {
                     continue;
                 };
-                if shelf.is_whole(&stored.content(mesh.scope))
+                if store.is_whole(&stored.content(mesh.scope))
                     && mesh.file_at(name, catalogue::key_of(name)?).await.is_err()
                 {
                     let bytes = queue.read(&payload).await?;

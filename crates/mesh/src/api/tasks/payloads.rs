@@ -173,11 +173,11 @@ impl Queue {
     ) -> Result<T, TaskError> {
         let blobs = &self.mesh.inner.blobs;
         for content in uploads {
-            if !blobs.shelf.as_ref().is_some_and(|shelf| shelf.keep(content)) {
+            if !blobs.store.as_ref().is_some_and(|store| store.keep(content)) {
                 let name = content.stored_name("tasks/...", self.mesh.node_id());
                 return Err(FileError::NotFound(name).into());
             }
-            Box::pin(blobs.secure_task_content(*content)).await.map_err(FileError::from)?;
+            Box::pin(blobs.ensure_task_content_copy(*content)).await.map_err(FileError::from)?;
         }
         let result = request.await;
         // After an error of the leaders, the request may still take effect, or be repeated.

@@ -1,0 +1,270 @@
+//! The repair task, which reconciles the blob store with the catalogue. Each round removes contents
+//! that have no name, announces the ones that are here, completes partial copies, and replicates
+//! contents with too few copies. A node without files runs a round only when the catalogue changes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Phase;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::peers::{Peer, peers};
+use super::replicate::COPIES;
+use super::{Blobs, catalogue};
+use crate::dropped::Dropped;
+use crate::error::Stopped;
+use crate::fs::blocking;
+use crate::node_task::NodeView;
+use crate::protocol::files::Content;
+use crate::storage::blob_store::{BlobStore, Item};
+
+/// The normal and the minimum time between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// After a scan of the catalogue, sleep this many times its duration, at most 10 s. The scan blocks
+/// the node's task.
+const SLEEP_FACTOR: u32 = 50;
+/// How often the store is checked for lost files, and the oldest verified remote copy is verified
+/// again.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
+/// An absent holder still counts for this long, so that a restart causes no copying.
+const ABSENCE_GRACE: Duration = Duration::from_secs(60);
+/// The delay before a failed copy or replication is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A content whose name this process has never seen is kept this long, because the name may still
+/// be in transit.
+const UNNAMED_GRACE: Duration = Duration::from_secs(600);
+/// Limits on concurrent replications, and on the announcements written in one round.
+const MAX_REPLICATIONS: usize = 4;
+const MAX_ANNOUNCEMENTS: usize = 256;
+
+/// What a round needs from the node, besides the names.
+struct Snapshot {
+    is_ready: bool,
+    is_lasting: bool,
+    own_announcements: BTreeSet<Content>,
+    announcements: BTreeSet<(Content, NodeId)>,
+    /// The other lasting members, by scope.
+    peers: [Vec<Peer>; 2],
+}
+
+impl Snapshot {
+    fn of(view: &NodeView<'_>, phase: Phase) -> Snapshot {
+        let is_ready = phase == Phase::Ready;
+        let own = view.node.id();
+        let announcements: BTreeSet<_> = catalogue::all_announcements(view).into_iter().collect();
+        let own_announcements = announcements
+            .iter()
+            .filter(|(_, holder)| *holder == own)
+            .map(|(content, _)| *content)
+            .collect();
+        let lasting =
+            |scope| peers(view, scope).into_iter().filter(|peer| peer.is_lasting).collect();
+        let is_lasting = !view.node.is_ephemeral(&own);
+        Snapshot {
+            is_ready,
+            is_lasting,
+            own_announcements,
+            announcements,
+            peers: Scope::ALL.map(lasting),
+        }
+    }
+}
+
+struct Repair {
+    blobs: Arc<Blobs>,
+    store: Arc<BlobStore>,
+    absent_since: HashMap<NodeId, Instant>,
+    /// The members that were here in the last round.
+    here: BTreeSet<NodeId>,
+    /// The earliest time of the next attempt for a content.
+    retry_at: HashMap<Content, Instant>,
+    /// Each returns its content, and whether that has enough copies now.
+    replications: JoinSet<(Content, bool)>,
+    replicating: BTreeSet<Content>,
+    next_audit: Instant,
+}
+
+/// Runs until the node stops.
+pub(super) async fn run(blobs: Arc<Blobs>) -> Option<()> {
+    let mut repair = Repair {
+        store: blobs.store.clone()?,
+        blobs,
+        absent_since: HashMap::new(),
+        here: BTreeSet::new(),
+        retry_at: HashMap::new(),
+        replications: JoinSet::new(),
+        replicating: BTreeSet::new(),
+        next_audit: Instant::now() + AUDIT_INTERVAL,
+    };
+    loop {
+        let (has_work, scan_time) = repair.round().await.ok()?;
+        sleep((scan_time * SLEEP_FACTOR).clamp(MIN_ROUND_INTERVAL, 2 * ROUND_INTERVAL)).await;
+        tokio::select! {
+            () = repair.blobs.changed.notified() => {}
+            () = sleep(ROUND_INTERVAL), if has_work => {}
+        }
+    }
+}
+
+impl Blobs {
+    /// Removes the contents that have lost their names. Returns the others, with a name of each.
+    pub(crate) async fn sweep(&self) -> Result<Vec<(Content, Item, String)>, Stopped> {
+        let Some(store) = self.store.clone() else { return Ok(Vec::new()) };
+        let (items, epoch) = store.items();
+        if items.is_empty() {
+            return Ok(Vec::new());
+        }
+        // A node that has not caught up may lack names, for example after a restore.
+        let is_caught_up = self.handle.read(|view| {
+            view.node.has_seen_mesh() || view.node.announced_by_members().next().is_none()
+        });
+        let is_caught_up = is_caught_up.await.ok_or(Stopped)?;
+        let mut names: BTreeMap<Content, String> = self.names().await?;
+        let (mut named, mut unnamed) = (Vec::new(), Vec::new());
+        for (content, item) in items {
+            if let Some(name) = names.remove(&content) {
+                store.note_name(&content);
+                named.push((content, item, name));
+            } else if item.was_named || (is_caught_up && item.since.elapsed() >= UNNAMED_GRACE) {
+                unnamed.push(content);
+            }
+        }
+        if !unnamed.is_empty() {
+            blocking(move || unnamed.iter().for_each(|content| store.remove(content, epoch))).await;
+        }
+        Ok(named)
+    }
+}
+
+impl Repair {
+    /// Runs one round. Returns whether periodic rounds are needed, and how long the node's task
+    /// spent on scanning the catalogue.
+    async fn round(&mut self) -> Result<(bool, Duration), Stopped> {
+        if Instant::now() >= self.next_audit {
+            self.audit().await;
+        }
+        let named = self.blobs.sweep().await?;
+        let timed = self.blobs.handle.read_with_status(|view, status| {
+            let begun = Instant::now();
+            // Doubled, because `sweep` takes about as long to read the names.
+            (Snapshot::of(view, status.phase), 2 * begun.elapsed())
+        });
+        let (view, scan_time) = timed.await.ok_or(Stopped)?;
+        let (items, _) = self.store.items();
+        let has_work = !(items.is_empty() && view.own_announcements.is_empty());
+        self.note_members(&view);
+        self.retry_at.retain(|content, at| items.contains_key(content) && Instant::now() < *at);
+        self.blobs.lock().confirmed.retain(|(content, _), _| items.contains_key(content));
+        while let Some(ended) = self.replications.try_join_next() {
+            let Ok((content, has_enough_copies)) = ended else { continue };
+            self.replicating.remove(&content);
+            // Wait after a success too, because the new holder's announcement may still be in
+            // transit.
+            let pause = if has_enough_copies { ROUND_INTERVAL } else { RETRY_DELAY };
+            self.retry_at.insert(content, Instant::now() + pause);
+        }
+        if view.is_ready {
+            self.count_copies(&view, &named);
+            self.announce(&view, &named).await;
+            for (content, item, name) in named {
+                self.repair_content(&view, content, &item, name);
+            }
+        }
+        Ok((has_work, scan_time))
+    }
+
+    async fn audit(&mut self) {
+        self.next_audit = Instant::now() + AUDIT_INTERVAL;
+        let store = Arc::clone(&self.store);
+        blocking(move || store.look_for_losses()).await;
+        let confirmed = &mut self.blobs.lock().confirmed;
+        let oldest = confirmed.iter().min_by_key(|(_, at)| **at).map(|(copy, _)| *copy);
+        oldest.and_then(|copy| confirmed.remove(&copy));
+    }
+
+    /// Tracks since when members are absent. One that appears ends all retry delays.
+    fn note_members(&mut self, view: &Snapshot) {
+        let all = &view.peers[Scope::Mesh as usize];
+        let since = |id| self.absent_since.get(&id).copied().unwrap_or_else(Instant::now);
+        let absent = all.iter().filter(|peer| !peer.is_here);
+        self.absent_since = absent.map(|peer| (peer.id, since(peer.id))).collect();
+        let here: BTreeSet<_> =
+            all.iter().filter(|peer| peer.is_here).map(|peer| peer.id).collect();
+        if !here.is_subset(&self.here) {
+            self.retry_at.clear();
+        }
+        self.here = here;
+    }
+
+    fn count_copies(&self, view: &Snapshot, named: &[(Content, Item, String)]) {
+        let is_lost =
+            |id| self.absent_since.get(id).is_some_and(|since| since.elapsed() >= ABSENCE_GRACE);
+        let has_enough = |content: &Content| {
+            let range = (*content, NodeId([0; 32]))..=(*content, NodeId([0xff; 32]));
+            let peers = &view.peers[content.scope as usize];
+            let holders = view.announcements.range(range).map(|(_, id)| id);
+            let others =
+                holders.filter(|id| peers.iter().any(|peer| peer.id == **id) && !is_lost(*id));
+            others.count() + usize::from(view.is_lasting) >= COPIES
+        };
+        let whole = || named.iter().filter(|(_, item, _)| item.is_whole);
+        let enough = whole().filter(|(content, ..)| has_enough(content)).count();
+        self.blobs.lock().held = (enough, whole().count() - enough);
+    }
+
+    async fn announce(&self, view: &Snapshot, named: &[(Content, Item, String)]) {
+        let lost = view.own_announcements.iter().filter(|content| !self.store.is_whole(content));
+        let held = named.iter().filter(|(content, item, _)| {
+            item.is_whole
+                && item.pins == 0
+                && view.is_lasting
+                && !view.own_announcements.contains(content)
+        });
+        let changes =
+            lost.map(|content| (*content, false)).chain(held.map(|(content, ..)| (*content, true)));
+        let changes: Vec<_> = changes.take(MAX_ANNOUNCEMENTS).collect();
+        if !changes.is_empty()
+            && let Ok(written) = timeout(ROUND_INTERVAL, self.blobs.announce(changes)).await
+        {
+            written.or_debug("the files of this node were not announced");
+        }
+    }
+
+    /// Completes a partial copy, or starts a replication if too few verified copies exist.
+    fn repair_content(&mut self, view: &Snapshot, content: Content, item: &Item, name: String) {
+        if item.pins > 0 || self.retry_at.contains_key(&content) {
+            return;
+        }
+        if !item.is_whole {
+            if self.blobs.begin_copy(content, None).is_some() {
+                self.retry_at.insert(content, Instant::now() + RETRY_DELAY);
+            }
+            return;
+        }
+        let peers = &view.peers[content.scope as usize];
+        let counts = |peer: &&Peer| {
+            view.announcements.contains(&(content, peer.id))
+                && match self.absent_since.get(&peer.id) {
+                    Some(since) => since.elapsed() < ABSENCE_GRACE,
+                    None => self.blobs.lock().confirmed.contains_key(&(content, peer.id)),
+                }
+        };
+        let wanted = COPIES - usize::from(view.is_lasting);
+        if peers.iter().filter(counts).count() < wanted
+            && peers.iter().any(|peer| peer.is_here)
+            && self.replications.len() < MAX_REPLICATIONS
+            && self.replicating.insert(content)
+        {
+            let blobs = Arc::clone(&self.blobs);
+            self.replications.spawn(async move {
+                let replicated = blobs.replicate(content, &name, wanted).await;
+                blobs.changed.notify_one();
+                (content, replicated.is_ok_and(|replicated| replicated.holders.len() >= wanted))
+            });
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Replicates a content to other members. A member's word is not trusted: it must also send a
+//! randomly chosen range that passes verification.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::time::{Instant, sleep};
+
+use super::peers::{FetchError, Peer, peers_for};
+use super::{Blobs, catalogue};
+use crate::error::Stopped;
+use crate::protocol::files::{Ask, Content, Reply};
+
+/// The replication factor: how many lasting members hold each file.
+pub(crate) const COPIES: usize = 2;
+/// Limit on the members that one replication asks.
+const MAX_PEERS_ASKED: usize = 8;
+/// The timeout of a request, and how many may go unanswered in a row.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_UNANSWERED: usize = 2;
+/// How long a copy may make no progress. Also the timeout for the sampled range.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The average time allowed per range, so that a member cannot drag a copy out for days.
+const TIME_PER_RANGE: Duration = Duration::from_secs(2);
+
+/// The deadline by which a copy that started at `begun` must get beyond `done` ranges.
+pub(super) fn copy_deadline(begun: Instant, done: u32) -> Instant {
+    Instant::now().min(begun + TIME_PER_RANGE * done) + STALL_TIMEOUT
+}
+
+/// The result of asking for copies.
+#[derive(Default)]
+pub(crate) struct Replicated {
+    /// The other lasting members that have one.
+    pub(crate) holders: Vec<NodeId>,
+    /// The name and the reason of each member that did not take a copy.
+    pub(crate) refusals: Vec<String>,
+}
+
+/// Removes the progress entry of a copy when dropped.
+struct ProgressGuard<'a>(&'a Blobs, Content);
+
+impl Drop for ProgressGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().progress.remove(&self.1);
+    }
+}
+
+impl Blobs {
+    /// Asks lasting members until `wanted` of them hold the file. Those that have announced it come
+    /// first, then the always-on ones. The hash spreads files over the rest.
+    pub(crate) async fn replicate(
+        &self,
+        content: Content,
+        name: &str,
+        wanted: usize,
+    ) -> Result<Replicated, Stopped> {
+        let found = self.handle.read(move |view| {
+            let (announcements, mut all) =
+                (catalogue::holders(view, &content), peers_for(view, &content));
+            all.retain(|peer| peer.is_lasting);
+            all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
+            all
+        });
+        let mut replicated = Replicated::default();
+        for peer in found.await.ok_or(Stopped)?.into_iter().take(MAX_PEERS_ASKED) {
+            if replicated.holders.len() >= wanted {
+                break;
+            }
+            match self.confirm(&peer, content, name).await {
+                Ok(()) => {
+                    if !content.of_task {
+                        self.lock().confirmed.insert((content, peer.id), Instant::now());
+                    }
+                    replicated.holders.push(peer.id);
+                }
+                Err(why) => replicated.refusals.push(format!("{} {why}", peer.name)),
+            }
+        }
+        Ok(replicated)
+    }
+
+    /// Waits until `peer` has a copy, and verifies a random range of it.
+    async fn confirm(&self, peer: &Peer, content: Content, name: &str) -> Result<(), String> {
+        if !peer.is_here {
+            return Err(FetchError::Absent.to_string());
+        }
+        let _progress = ProgressGuard(self, content);
+        let begun = Instant::now();
+        let (mut copied, mut unanswered, mut deadline) = (0, 0, begun + STALL_TIMEOUT);
+        let link = loop {
+            let link = self.link(peer.id).await.map_err(|error| error.to_string())?;
+            let reply =
+                self.exchange.ask(&link, content, Ask::Keep(name.into()), REPLY_TIMEOUT).await;
+            unanswered = if reply.is_none() { unanswered + 1 } else { 0 };
+            match reply {
+                Some(Reply::Kept) => break link,
+                Some(Reply::Declined(why)) => return Err(why.to_string()),
+                _ if Instant::now() >= deadline => return Err("makes too little progress".into()),
+                Some(Reply::Copying(done)) if copied < done && done <= content.ranges() => {
+                    (copied, deadline) = (done, copy_deadline(begun, done));
+                    self.lock().progress.insert(content, content.bytes_before(done));
+                }
+                None if unanswered >= MAX_UNANSWERED => return Err(FetchError::Silent.to_string()),
+                Some(Reply::Later) if !content.of_task && !self.has_name(content, name).await => {
+                    return Err("was not waited for, because the file has changed".into());
+                }
+                _ => sleep(RETRY_DELAY).await,
+            }
+        };
+        let Some(index) = getrandom::u32().unwrap_or(0).checked_rem(content.ranges()) else {
+            return Ok(());
+        };
+        self.fetch(&link, (content, index), STALL_TIMEOUT)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
+    async fn has_name(&self, content: Content, name: &str) -> bool {
+        let Ok(key) = catalogue::key_of(name) else { return false };
+        let named = self.handle.read(move |view| catalogue::named(view, content.scope, &key));
+        matches!(named.await, Some(Some(named)) if named.content == content)
+    }
+
+    /// Gets one other lasting member to hold each file that is here, before this node leaves.
+    /// Returns the number of those for which that failed.
+    pub(crate) async fn hand_over(&self) -> Result<usize, Stopped> {
+        let Some(store) = self.store.as_ref().filter(|store| !store.items().0.is_empty()) else {
+            return Ok(0);
+        };
+        let mut unconfirmed = 0;
+        for (content, name) in self.names().await? {
+            if store.is_whole(&content) {
+                let replicated = self.replicate(content, &name, 1).await?;
+                unconfirmed += usize::from(replicated.holders.is_empty());
+            }
+        }
+        Ok(unconfirmed)
+    }
+
+    /// One name of each content in the catalogue.
+    pub(crate) async fn names(&self) -> Result<BTreeMap<Content, String>, Stopped> {
+        self.handle
+            .read(|view| {
+                let of = |scope| catalogue::list(view, scope, ("", ""), usize::MAX);
+                Scope::ALL
+                    .into_iter()
+                    .flat_map(of)
+                    .map(|named| (named.content, named.name))
+                    .collect()
+            })
+            .await
+            .ok_or(Stopped)
+    }
+}
