@@ -12,7 +12,7 @@ use crate::agents::read_index;
 use crate::api::Mesh;
 use crate::members::{labels, members};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Answer, NodeKey, Request};
+use crate::protocol::{NodeKey, typed};
 
 pub use crate::protocol::survey::{Arrival, Report, Short, short};
 
@@ -45,10 +45,8 @@ pub(crate) async fn ask_along(handle: &NodeHandle, path: &[NodeKey]) -> Option<R
         return None;
     }
     let limit = TIMEOUT_PER_HOP * path.len() as u32;
-    match handle.ask(next, &Request::Survey(rest.to_vec()), limit).await? {
-        Answer::Survey(report) if report.is_within_limits() => Some(report),
-        _ => None,
-    }
+    let report = handle.ask(next, typed::survey(rest.to_vec()), limit).await;
+    report.ok().filter(Report::is_within_limits)
 }
 
 /// All members, according to the records of this node.

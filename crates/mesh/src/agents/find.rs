@@ -17,7 +17,7 @@ use super::{Agents, REQUEST_TIMEOUT};
 use crate::api::Mesh;
 use crate::members::{labels, members};
 use crate::node_task::NodeHandle;
-use crate::protocol::{Agent, AgentState, Answer, Filter, Request};
+use crate::protocol::{Agent, AgentState, Filter, typed};
 
 /// After this time, no further nodes are asked.
 const ASK_FOR: Duration = Duration::from_secs(2);
@@ -212,10 +212,8 @@ pub(super) async fn agents_of(
     let mut all: Vec<Agent> = Vec::new();
     loop {
         let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
-        let request = Request::Agents(filter.clone(), after);
-        let Answer::Agents(page) = handle.ask(node.0, &request, REQUEST_TIMEOUT).await? else {
-            return None;
-        };
+        let request = typed::agents(filter.clone(), after);
+        let page = handle.ask(node.0, request, REQUEST_TIMEOUT).await.ok()?;
         if page.iter().any(|agent| agent.check().is_err()) {
             return None;
         }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::table::{listed_in, read_index};
 use super::{Agents, REQUEST_TIMEOUT};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{AgentState, Answer, Filter, ForPost, Request, Standing};
+use crate::protocol::{AgentState, Filter, Standing, typed};
 
 /// How long a result is cached, unless an index changes. An index that has only counts may stay the
 /// same when agents come and go.
@@ -176,23 +176,17 @@ async fn standing_at(
     name: String,
     is_current: bool,
 ) -> Option<Location> {
-    let request = if is_current {
-        Request::Post(ForPost::Standing(name.clone()))
+    let standing = if is_current {
+        handle.ask(node.0, typed::standing(name), REQUEST_TIMEOUT).await.ok()?
     } else {
         // Protocol version 1 can only list the agents after a name, so ask for the first one after
         // a text that sorts just before `name`.
         let mut before = name.clone();
         let last = before.pop()?;
         before.extend([char::from(last as u8 - 1), '~']);
-        Request::Agents(Filter { limit: 1, ..Filter::default() }, before)
-    };
-    let standing = match handle.ask(node.0, &request, REQUEST_TIMEOUT).await? {
-        Answer::Standing(standing) => standing,
-        Answer::Agents(first) => first
-            .first()
-            .filter(|agent| agent.name == name)
-            .map(|agent| Standing::Attached(agent.state)),
-        _ => None,
+        let request = typed::agents(Filter { limit: 1, ..Filter::default() }, before);
+        let page = handle.ask(node.0, request, REQUEST_TIMEOUT).await.ok()?;
+        page.first().filter(|agent| agent.name == name).map(|agent| Standing::Attached(agent.state))
     };
     Some((node, standing?))
 }

@@ -17,12 +17,13 @@ use std::time::Duration;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::summary::Aggregate;
+use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::dropped::Dropped;
 use crate::node_task::NodeHandle;
-use crate::protocol::{Agent, Answer, Filter, Request};
+use crate::protocol::{Agent, Filter, typed};
 
 pub(crate) use find::find;
 pub use find::{Found, FoundAgent};
@@ -135,14 +136,15 @@ impl Agents {
         // The disk may hold the index of an earlier process.
         self.lock().index_changed = true;
         let mut numbers_at = Instant::now();
-        let mut paid_at = Instant::now();
+        let mut rate = TokenBucket::new(Instant::now());
         let mut price = Duration::ZERO;
         loop {
             sleep(COALESCE).await;
             let now = Instant::now();
             let (index, summary, waits) = {
                 let mut table = self.lock();
-                let index = paid_at <= now + INDEX_BURST * price && take(&mut table.index_changed);
+                let index = rate.ready_at(now, INDEX_BURST * price) == now
+                    && take(&mut table.index_changed);
                 let summary = numbers_at <= now && take(&mut table.numbers_changed);
                 let waits = table.index_changed || table.numbers_changed;
                 (index.then(|| table.index()), summary.then(|| table.summary()), waits)
@@ -158,7 +160,7 @@ impl Agents {
             let (is_new, members) = handle.announce_agents(index, summary).await?;
             price = INDEX_EVERY * members as u32;
             match is_new {
-                Some(true) => paid_at = paid_at.max(now) + price,
+                Some(true) => rate.charge(now, price),
                 Some(false) => {}
                 None => self.lock().index_changed = true,
             }
@@ -168,10 +170,6 @@ impl Agents {
 
 /// Asks a coordinator for its totals.
 pub(crate) async fn totals_of(handle: NodeHandle, node: NodeId) -> Option<Aggregate> {
-    match handle.ask(node.0, &Request::Totals, REQUEST_TIMEOUT).await? {
-        Answer::Totals(bytes) => {
-            Aggregate::decode(&bytes).or_debug("the totals of a peer are not valid")
-        }
-        _ => None,
-    }
+    let encoded = handle.ask(node.0, typed::totals(), REQUEST_TIMEOUT).await.ok()?;
+    Aggregate::decode(&encoded).or_debug("the totals of a peer are not valid")
 }

@@ -143,8 +143,7 @@ impl Mesh {
     /// # Errors
     /// Fails if no leader with a majority answers in time. [`Mesh::claims_obstacle`] then says why.
     pub async fn watch_claims(&self, prefix: &str) -> Result<ClaimChanges, ClaimError> {
-        ClaimChanges::watch(Arc::clone(&self.inner.leaders.context), self.name_of_claim(prefix))
-            .await
+        ClaimChanges::watch(Arc::clone(&self.inner.leaders), self.name_of_claim(prefix)).await
     }
 
     pub(super) fn name_of_claim(&self, text: &str) -> Name {

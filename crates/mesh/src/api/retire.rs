@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::Mesh;
 use crate::error::{Stopped, VersionError};
 use crate::members::Presence;
-use crate::protocol::{Answer, Filter, Request};
+use crate::protocol::{Filter, typed};
 
 /// A member that answers within this time counts as here.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -87,10 +87,8 @@ impl Mesh {
         let mut asking = JoinSet::new();
         let handle = self.inner.handle.clone();
         // Nodes of every release answer this request.
-        let request = Request::Agents(Filter::default(), String::new());
-        asking.spawn(async move {
-            matches!(handle.ask(node.0, &request, PROBE_TIMEOUT).await, Some(Answer::Agents(_)))
-        });
+        let request = typed::agents(Filter::default(), String::new());
+        asking.spawn(async move { handle.ask(node.0, request, PROBE_TIMEOUT).await.is_ok() });
         for link in self.links().await?.into_iter().filter(|link| link.node != node).take(MAX_ASKED)
         {
             let mesh = self.clone();

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::host::{canonical, is_one_host, is_private};
 use crate::node_task::addresses::Learned;
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Answer, Request};
+use crate::protocol::typed;
 use crate::transport::{Link, Path};
 
 /// The most peers that are asked about the addresses of one IP version.
@@ -27,7 +27,7 @@ const ANSWER_TTL: Duration = Duration::from_secs(120);
 const PAUSE_AFTER_CHANGE: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers [`Request::SeenAt`].
+/// Answers [`typed::seen_at`].
 pub(crate) fn of_peer(view: &NodeView<'_>, peer: &NodeId) -> Option<SocketAddr> {
     address_of(view.links().find(|link| link.node() == *peer)?)
 }
@@ -49,12 +49,8 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
         answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ANSWER_TTL);
         for link in &links {
             if answers.iter().all(|(asked, ..)| asked.id() != link.id()) {
-                let answer =
-                    match handle.ask(link.node().0, &Request::SeenAt, REQUEST_TIMEOUT).await {
-                        Some(Answer::SeenAt(address)) => Some(canonical(address)),
-                        _ => None,
-                    };
-                let seen = answer.filter(|seen| {
+                let answer = handle.ask(link.node().0, typed::seen_at(), REQUEST_TIMEOUT).await;
+                let seen = answer.ok().map(canonical).filter(|seen| {
                     can_be_dialled(*seen, port, !link.dialled()) && can_see(link.addr(), *seen)
                 });
                 answers.push((link.clone(), Instant::now(), seen));

@@ -22,7 +22,7 @@ use crate::protocol::{
     Import, Lease, Name, NodeKey, Outcome, Parting, Query, Request, Rpc, Seat, SeatState, Types,
     encode,
 };
-use crate::protocol::{ForPost, Question, Standing, Unanswerable};
+use crate::protocol::{ForPost, Inbound, Question, Standing, Unanswerable};
 
 pub(super) type Samples = Vec<(&'static str, Vec<u8>)>;
 
@@ -109,7 +109,7 @@ fn requests() -> Samples {
     let query = |query| encode(&Request::Leader("eu".into(), query));
     let post = |request| {
         let bytes = encode(&Request::Post(request));
-        assert!(Request::is_for_post(&bytes));
+        assert!(matches!(Inbound::decode(&bytes), Inbound::Post(Some(_))));
         bytes
     };
     let (from_agent, to_agent) = ("adam".into(), "eve".into());

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::members::reads_version_2;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{Order, Verb};
-use crate::protocol::{Action, Answer, Holder, Name, NodeKey, PAGE, Query, Request};
+use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed};
 
 /// The longest that actions wait for the answers to earlier ones, whose leader may be far away.
 const MOST_DELAY: Duration = Duration::from_millis(2);
@@ -49,7 +49,7 @@ impl Wish {
 
 struct Waiting {
     wish: Wish,
-    reply: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<Outcome>,
 }
 
 /// The queue of the actions that have not left yet.
@@ -63,9 +63,9 @@ impl Bundles {
         Bundles(queue)
     }
 
-    /// Returns `None` if the leader does not answer. An action whose caller stops waiting before it
-    /// has left is not sent.
-    pub(super) async fn ask(&self, to: Leader, wish: Wish) -> Option<Answer> {
+    /// Returns `None` if the leader refuses or does not answer. An action whose caller stops
+    /// waiting before it has left is not sent.
+    pub(super) async fn ask(&self, to: Leader, wish: Wish) -> Option<Outcome> {
         let (reply, answer) = oneshot::channel();
         self.0.send((to, Waiting { wish, reply })).await.ok()?;
         answer.await.ok()
@@ -144,7 +144,7 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, pat
         Err(claims) if orders.is_empty() => Query::Claims(claims),
         Err(_) => Query::Orders(orders),
     };
-    let request = Request::Leader(region, query);
+    let request = typed::batch(query).for_group(region);
     let given_up = async {
         for reply in &mut replies {
             reply.closed().await;
@@ -154,17 +154,13 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, pat
         biased;
         // A request that still waits for a link must not take a claim that nobody wants any more.
         () = given_up => return,
-        answer = handle.ask(node, &request, patience) => answer,
+        answer = handle.ask(node, request, patience) => answer,
     };
-    let answers = match answer {
-        Some(Answer::Outcomes(all)) if all.len() == replies.len() => {
-            all.into_iter().map(|it| it.map_or(Answer::No, Answer::Outcome)).collect()
+    let Some(outcomes) = answer.ok().filter(|all| all.len() == replies.len()) else { return };
+    for (reply, outcome) in replies.into_iter().zip(outcomes) {
+        if let Some(outcome) = outcome {
+            // The caller may have stopped waiting.
+            let _ = reply.send(outcome);
         }
-        Some(answer) if replies.len() == 1 => vec![answer],
-        _ => return,
-    };
-    for (reply, answer) in replies.into_iter().zip(answers) {
-        // The caller may have stopped waiting.
-        let _ = reply.send(answer);
     }
 }

@@ -15,7 +15,7 @@ use super::{Context, Leaders, lock};
 use crate::api::Mesh;
 use crate::health::obstacle::{Obstacle, ObstacleKind};
 use crate::node_task::NodeView;
-use crate::protocol::{Announcement, Answer, NodeKey, Request, Seat, SeatState, VoterId};
+use crate::protocol::{Announcement, NodeKey, Seat, SeatState, VoterId, typed};
 
 /// A group has no more voters, even while all of them change. An announcement could name more.
 const MOST_VOTERS: usize = 10;
@@ -253,8 +253,8 @@ impl Context {
         });
         (node != self.me && is_trusted.await?).then_some(())?;
         let failover = self.settings.failover;
-        let answer = self.handle.ask(node, &Request::Seat(region, id), failover / 2).await?;
-        let Answer::Seat(Seat { state, is_handing_over, announced }) = answer else { return None };
+        let answer = self.handle.ask(node, typed::seat(region, id), failover / 2).await;
+        let Seat { state, is_handing_over, announced } = answer.ok()?;
         if is_handing_over {
             lock(&self.moments).patient_until = Instant::now() + failover;
         }

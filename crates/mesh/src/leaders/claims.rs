@@ -14,19 +14,20 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::bundles::Wish;
-use super::{Context, lock};
+use super::table::Table;
+use super::{Context, Leaders, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::protocol::tasks::{Order, Verb};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
-    Query, Request,
+    Query, Request, Typed, typed,
 };
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(50);
-/// How often a watcher asks for changes.
+/// How often a watcher asks a leader on another node for changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How long a node tries to free a claim that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
@@ -46,7 +47,21 @@ pub(super) fn check(name: &Name, holder: &Holder, action: Action) -> Result<(), 
 
 impl Context {
     /// Asks the leader that decides for `region`, and its successor if there is an election.
-    pub(super) async fn ask(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+    pub(super) async fn ask<R>(
+        &self,
+        region: &str,
+        query: Typed<R, Query>,
+    ) -> Result<R, ClaimError> {
+        let answer = self.ask_untyped(region, query.body).await?;
+        (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    /// The part of [`Context::ask`] that is not generic.
+    pub(super) async fn ask_untyped(
+        &self,
+        region: &str,
+        query: Query,
+    ) -> Result<Answer, ClaimError> {
         let mut groups = self.groups.subscribe();
         let leader = || {
             let known = self.deciding(region)?;
@@ -72,7 +87,8 @@ impl Context {
                     }
                     self.leader_missed.notify_one();
                 }
-                sleep(RETRY).await;
+                // An announcement may name a leader, or another one.
+                let _ = timeout(RETRY, groups.changed()).await;
             }
         };
         tokio::select! {
@@ -90,10 +106,16 @@ impl Context {
             Query::Orders(mut all) if all.len() == 1 => Wish::Order(all.pop()?),
             query => {
                 let request = Request::Leader(group, query);
-                return self.handle.ask(node, &request, self.settings.failover).await;
+                return self.handle.ask_untyped(node, request, self.settings.failover).await.ok();
             }
         };
-        self.bundles.ask((node, group), wish).await
+        self.bundles.ask((node, group), wish).await.map(Answer::Outcome)
+    }
+
+    /// Waits for `delay` after a transient error, or until a leader is announced.
+    pub(crate) async fn pause_before_retry(&self, delay: Duration) {
+        // The sender is a part of `self`.
+        let _ = timeout(delay, self.groups.subscribe().changed()).await;
     }
 
     /// Returns when a request has waited long enough: a little less than the failover time, or up
@@ -138,10 +160,7 @@ impl Context {
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
         check(name, holder, action)?;
-        match self.ask(&name.region, Query::Claim(name.clone(), holder.clone(), action)).await? {
-            Answer::Outcome(outcome) => fence_in(outcome),
-            _ => Err(ClaimError::Unavailable),
-        }
+        fence_in(self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await?)
     }
 
     /// Does the same as [`Context::act`] for what only version 2 can do with claims.
@@ -163,10 +182,8 @@ impl Context {
         let prefix = Name { region: region.into(), text: prefix.into() };
         let mut all: Vec<Lease> = Vec::new();
         loop {
-            let query = Query::List(prefix.clone(), all.last().map(|last| last.name.clone()));
-            let Answer::Leases(page) = self.ask(region, query).await? else {
-                return Err(ClaimError::Unavailable);
-            };
+            let query = typed::leases(prefix.clone(), all.last().map(|last| last.name.clone()));
+            let page = self.ask(region, query).await?;
             let is_last = page.len() < PAGE;
             all.extend(page);
             if is_last {
@@ -186,13 +203,12 @@ impl Context {
         &self,
         prefix: &Name,
         since: Option<Position>,
-    ) -> Result<(Option<Vec<Lease>>, Position), ClaimError> {
-        match self.ask(&prefix.region, Query::Changes(prefix.clone(), since)).await? {
-            Answer::Changes(page, position) => Ok((page, position)),
-            _ => Err(ClaimError::Unavailable),
-        }
+    ) -> Result<typed::Changes, ClaimError> {
+        self.ask(&prefix.region, typed::changes(prefix.clone(), since)).await
     }
+}
 
+impl Leaders {
     /// Sends changes until nobody reads them or the node stops.
     async fn forward_changes(
         &self,
@@ -201,7 +217,7 @@ impl Context {
         to: &mpsc::Sender<Result<ClaimInfo, ClaimError>>,
     ) -> Option<()> {
         while !to.is_closed() {
-            let (page, next) = match self.changes(prefix, Some(position.clone())).await {
+            let (page, next) = match self.context.changes(prefix, Some(position.clone())).await {
                 Ok(answer) => answer,
                 Err(ClaimError::Stopped(_)) => break,
                 // The position is kept, so nothing is lost during an election.
@@ -216,7 +232,10 @@ impl Context {
                 to.send(Ok(change.into())).await.ok()?;
             }
             if !is_full {
-                sleep(LOOK_EVERY).await;
+                let is_due = |table: &Table| table.changed() != position.1 || to.is_closed();
+                if !self.until_own_table(&prefix.region, &is_due).await {
+                    sleep(LOOK_EVERY).await;
+                }
             }
         }
         Some(())
@@ -236,7 +255,7 @@ fn fence_in(outcome: Outcome) -> Result<Option<u64>, ClaimError> {
 
 /// Whether an answer settles the request. Otherwise the node is not the leader, or not yet.
 const fn is_final(answer: &Answer) -> bool {
-    !matches!(answer, Answer::No | Answer::Outcome(Outcome::Elsewhere))
+    !matches!(answer, Answer::Outcome(Outcome::Elsewhere))
 }
 
 /// A claim that was granted. It expires unless it is [renewed](Claim::keep). Dropping it frees it.
@@ -311,7 +330,7 @@ impl Claim {
         let renew = |next: Deadline| async move {
             match context.act(name, holder, Action::Renew(next.ttl())).await {
                 Ok(granted) if granted == Some(fence) => Renewal::Granted,
-                Err(ClaimError::Unavailable | ClaimError::NoLeaders) => Renewal::Failed,
+                Err(error) if error.is_transient() => Renewal::Failed,
                 _ => Renewal::Refused,
             }
         };
@@ -386,10 +405,10 @@ impl fmt::Debug for Claim {
 pub struct ClaimChanges(mpsc::Receiver<Result<ClaimInfo, ClaimError>>);
 
 impl ClaimChanges {
-    pub(crate) async fn watch(context: Arc<Context>, prefix: Name) -> Result<Self, ClaimError> {
-        let (_, position) = context.changes(&prefix, None).await?;
+    pub(crate) async fn watch(leaders: Arc<Leaders>, prefix: Name) -> Result<Self, ClaimError> {
+        let (_, position) = leaders.context.changes(&prefix, None).await?;
         let (changes, received) = mpsc::channel(PAGE);
-        tokio::spawn(async move { context.forward_changes(&prefix, position, &changes).await });
+        tokio::spawn(async move { leaders.forward_changes(&prefix, position, &changes).await });
         Ok(ClaimChanges(received))
     }
 

@@ -15,7 +15,7 @@ use super::duties::announcement;
 use super::table::Table;
 use crate::admission::FirstGroup;
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, GroupId, Request};
+use crate::protocol::{GroupId, typed};
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// After so many rounds without all answers, the log says what the node waits for.
@@ -74,8 +74,8 @@ impl Leaders {
         let asked = JoinSet::from_iter(nodes.iter().map(|&node| {
             let (handle, limit) = (self.context.handle.clone(), self.context.settings.failover);
             async move {
-                let answer = handle.ask(node.0, &Request::Unled, limit).await;
-                (!matches!(answer, Some(Answer::Yes))).then_some(node)
+                let answer = handle.ask(node.0, typed::knows_no_group(), limit).await;
+                answer.is_err().then_some(node)
             }
         }));
         asked.join_all().await.into_iter().flatten().collect()

@@ -15,7 +15,7 @@ use super::{Context, Leaders};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::Stopped;
-use crate::protocol::{Announcement, Answer, Group, GroupId, Query, Request, SeatState};
+use crate::protocol::{Announcement, Group, GroupId, SeatState, typed};
 
 /// Why no group was started.
 #[derive(Debug, thiserror::Error)]
@@ -58,11 +58,9 @@ pub enum FoundError {
 impl Context {
     pub(crate) async fn silent_voters(&self, region: &str) -> Option<Vec<NodeId>> {
         let leader = self.announced(region)?.leader;
-        let request = Request::Leader(region.into(), Query::Silent);
-        match self.handle.ask(leader, &request, self.settings.failover).await? {
-            Answer::Silent(silent) => Some(silent.into_iter().map(NodeId).collect()),
-            _ => None,
-        }
+        let request = typed::silent_voters().for_group(region.into());
+        let silent = self.handle.ask(leader, request, self.settings.failover).await.ok()?;
+        Some(silent.into_iter().map(NodeId).collect())
     }
 }
 

@@ -20,7 +20,7 @@ use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
 use crate::node_task::NodeView;
-use crate::protocol::{Answer, Command, NodeKey, Parting, Request, Rpc, VoterId};
+use crate::protocol::{Answer, Command, NodeKey, Parting, RequestError, Rpc, VoterId, typed};
 
 /// The longest time for which a stop waits for the leaders.
 const LONGEST: Duration = Duration::from_secs(10);
@@ -126,7 +126,7 @@ impl Leaders {
                 let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
                 let reads = context.handle.read(move |view| reads_version_2(view.node, before));
                 reads.await.ok_or(None)?.then_some(()).ok_or(WhyKept::OutdatedLeader)?;
-                let request = Request::Stop { region: region.into(), for_good };
+                let request = typed::stop(region.into(), for_good);
                 let replaced = async {
                     while leader() == Some(before) {
                         sleep(RETRY).await;
@@ -134,14 +134,16 @@ impl Leaders {
                 };
                 let answer = tokio::select! {
                     biased;
-                    answer = context.handle.ask(before, &request, LONGEST_FOR_GOOD) => answer,
+                    answer = context.handle.ask(before, request, LONGEST_FOR_GOOD) => answer,
                     () = replaced => continue,
                 };
                 match answer {
-                    Some(Answer::Parting(Parting::Released)) => return Ok(()),
-                    Some(Answer::Parting(Parting::NoSpare)) => Err(WhyKept::NoSpare)?,
-                    Some(Answer::Parting(Parting::NoSuccessor)) => Err(WhyKept::NoSuccessor)?,
-                    _ => sleep(RETRY).await,
+                    Ok(Parting::Released) => return Ok(()),
+                    Ok(Parting::NoSpare) => Err(WhyKept::NoSpare)?,
+                    Ok(Parting::NoSuccessor) => Err(WhyKept::NoSuccessor)?,
+                    Err(error) if error.is_transient() => sleep(RETRY).await,
+                    Err(RequestError::Stopped) => return Err(None),
+                    Err(_) => Err(WhyKept::OutdatedLeader)?,
                 }
             }
         };
@@ -212,7 +214,9 @@ impl Voter {
         // An heir that lags only makes the election slower.
         let _ = have_all.await;
         for (id, node) in heirs {
-            Remote::new(&context.handle, id, node).ask(Rpc::Campaign(vote), failover / 2).await;
+            let (heir, campaign) = (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));
+            // If it does not campaign, the election follows after the usual silence.
+            let _ = heir.ask(typed::yes_or_no(campaign), failover / 2).await;
         }
         let mut groups = context.groups.subscribe();
         let region = &self.log.owner.group.region;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::Context;
 use super::members::{reaches, reads_version_2};
 use super::remote::Remote;
-use crate::protocol::{Answer, NodeKey, Query, Request, Rpc, VoterId};
+use crate::protocol::{NodeKey, RequestError, Rpc, VoterId, typed};
 
 /// The most members without a link that are dialled for the question, besides the voters.
 const MOST_DIALLED: usize = 64;
@@ -19,7 +19,7 @@ const MOST_DIALLED: usize = 64;
 impl Context {
     /// Whether this node reaches a leader with a majority in the group of `region`.
     pub(crate) async fn has_leader(&self, region: &str) -> bool {
-        self.announced(region).is_some() && self.ask(region, Query::Silent).await.is_ok()
+        self.announced(region).is_some() && self.ask(region, typed::silent_voters()).await.is_ok()
     }
 
     /// A member for which the group of `scope` works. It may be this node.
@@ -43,10 +43,9 @@ impl Context {
             asked.spawn(async move {
                 let has_leader = if reads_version_2 {
                     let limit = context.settings.failover * 3 / 2;
-                    let answer = context.handle.ask(node, &Request::HasLeader(region), limit).await;
-                    matches!(answer, Some(Answer::Yes))
+                    context.handle.ask(node, typed::has_leader(region), limit).await.is_ok()
                 } else {
-                    context.outdated_has_leader(node, region, seat).await.unwrap_or(false)
+                    context.outdated_has_leader(node, region, seat).await
                 };
                 has_leader.then_some(node)
             });
@@ -65,20 +64,20 @@ impl Context {
         node: NodeKey,
         region: String,
         seat: Option<VoterId>,
-    ) -> Option<bool> {
+    ) -> bool {
         let limit = self.settings.failover;
-        let answer = self.handle.ask(node, &Request::Leader(region, Query::Silent), limit).await?;
-        if matches!(answer, Answer::Silent(_)) {
-            return Some(true);
+        match self.handle.ask(node, typed::silent_voters().for_group(region), limit).await {
+            Ok(_) => return true,
+            Err(RequestError::Refused) => {}
+            Err(_) => return false,
         }
-        let voter = Remote::new(&self.handle, seat?, node);
+        let Some(id) = seat else { return false };
+        let voter = Remote::new(&self.handle, id, node);
         // Neither request changes anything. A voter that exists answers the first, and refuses the
         // longest possible log only while it hears a leader.
-        let exists = voter.ask(Rpc::Heartbeat { vote: Vote::default(), has_quorum: false }, limit);
         let longest = LogId::new(CommittedLeaderId::new(u64::MAX, VoterId::MAX), u64::MAX);
-        Some(
-            matches!(exists.await?, Answer::Heartbeat { .. })
-                && matches!(voter.ask(Rpc::PreVote(Some(longest)), limit).await?, Answer::No),
-        )
+        let pre_vote = typed::yes_or_no(Rpc::PreVote(Some(longest)));
+        voter.ask(typed::heartbeat(Vote::default(), false), limit).await.is_ok()
+            && voter.ask(pre_vote, limit).await == Err(RequestError::Refused)
     }
 }

@@ -1,7 +1,5 @@
 //! What the own node knows about the machine behind a voter.
 
-use std::time::Duration;
-
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
@@ -10,18 +8,13 @@ use crate::members::{labels, members};
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::NodeKey;
 
-/// How often a request looks whether its link still exists.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
-
 /// Whether a node is this one, or has a link with it.
 pub(super) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
     key == view.node.id().0 || view.has_link(&NodeId(key))
 }
 
 pub(super) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
-    while handle.read(move |view| is_linked(view, key)).await == Some(true) {
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
+    handle.wait_until(move |view| !is_linked(view, key)).await;
 }
 
 /// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.

@@ -24,7 +24,6 @@ mod inquiry;
 pub(crate) mod log;
 mod members;
 pub(crate) mod orders;
-mod pace;
 pub(crate) mod probe;
 mod queue_service;
 mod recruiter;
@@ -35,6 +34,7 @@ mod snapshots;
 pub(crate) mod table;
 mod tasks;
 mod voter;
+mod waiting;
 pub(crate) mod workers;
 
 use std::collections::BTreeMap;
@@ -173,7 +173,7 @@ impl Context {
             settings,
             clock,
             bundles: bundles::Bundles::start(handle.clone(), settings.failover),
-            orders: orders::Orders::new(node.settings().rate_limit_per_peer),
+            orders: orders::Orders::default(),
             holds: holds::Holds::default(),
             handle,
             groups,

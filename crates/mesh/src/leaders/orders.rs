@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::members::label;
-use super::pace::Pace;
 use super::queue_service::HOLD;
 use super::{Context, claims, lock};
 use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
+use crate::node_task::budget::Class;
 use crate::protocol::attempts::{MAX_INLINE_LOG, MAX_OTHERS, Taking};
 use crate::protocol::tasks::{
     Draft, Look, MAX_INLINE, Order, PART_BYTES, Payload, Seen, Task, TaskAction, TaskOutcome,
     TaskState, Verb,
 };
-use crate::protocol::{Action, Answer, ClaimError, Name, Outcome, Query, Request};
+use crate::protocol::{Action, Answer, ClaimError, Name, Outcome, Query, Typed, typed};
 
 /// The longest error of an attempt, in bytes.
 pub(crate) const MAX_ERROR: usize = 1_024;
@@ -134,24 +134,16 @@ pub(super) fn check(order: &Order) -> Checked {
 }
 
 /// What a node keeps for its own orders.
+#[derive(Default)]
 pub(super) struct Orders {
     /// By scope: the highest version in which the leaders have lately understood a request.
     understood: [AtomicU8; 2],
     /// By scope: why version 3 was last refused, and until when this is not checked again.
     refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
-    pace: Pace,
     /// The id of the workers in this process, once one has asked.
     worker_id: OnceLock<u64>,
     /// Of the workers that wait for the same thing, one at a time asks the leader.
     turns: Mutex<BTreeMap<(Name, bool), Weak<Turn>>>,
-}
-
-impl Orders {
-    pub(super) fn new(rate_limit_per_peer: u32) -> Self {
-        let pace = Pace::of_requests(rate_limit_per_peer);
-        let (understood, refused, worker_id, turns) = Default::default();
-        Orders { understood, refused, pace, worker_id, turns }
-    }
 }
 
 impl Context {
@@ -231,17 +223,19 @@ impl Context {
         query: Query,
         bytes: usize,
     ) -> Result<Answer, ClaimError> {
-        if self.deciding(region).is_none_or(|known| known.leader == self.me) {
-            return self.ask(region, query).await;
-        }
-        self.orders.pace.admit(bytes).await;
-        let answer = self.ask(region, query).await?;
+        let leader = self.deciding(region).map(|known| known.leader);
+        let Some(leader) = leader.filter(|leader| *leader != self.me) else {
+            return self.ask_untyped(region, query).await;
+        };
+        let admit = |bytes: usize| self.handle.admit(leader, Class::Tasks, bytes);
+        admit(bytes).await;
+        let answer = self.ask_untyped(region, query).await?;
         match &answer {
             Answer::Seen(Seen::Tasks(tasks)) => {
-                self.orders.pace.admit(tasks.iter().map(Task::weight).sum()).await;
+                admit(tasks.iter().map(Task::weight).sum()).await;
             }
             Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
-                self.orders.pace.admit(task.draft.weight()).await;
+                admit(task.draft.weight()).await;
             }
             _ => {}
         }
@@ -252,11 +246,11 @@ impl Context {
     pub(crate) async fn order(&self, order: Order) -> Result<Outcome, ClaimError> {
         check(&order)?;
         let Order { name, holder, verb } = &order;
-        let query = Query::Orders(vec![order.clone()]);
+        let Typed { body: query, read_reply } = typed::order(order.clone());
         let answer =
             self.ask_in_version((&name.region, verb.version()), query, order.weight()).await;
         self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
-        let Answer::Outcome(outcome) = answer? else { return Err(ClaimError::Unavailable) };
+        let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
         let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
         match (verb, &outcome) {
             (
@@ -282,25 +276,37 @@ impl Context {
         Ok(outcome)
     }
 
-    pub(crate) async fn look(&self, name: &Name, look: Look) -> Result<Seen, ClaimError> {
-        let (version, bytes) = (look.version(), look.weight());
-        let query = Query::Look(name.clone(), look);
-        match self.ask_in_version((&name.region, version), query, bytes).await? {
-            Answer::Seen(seen) => Ok(seen),
-            _ => Err(ClaimError::Unavailable),
-        }
+    /// Reads from the queue `name` at the leader.
+    pub(crate) async fn look<R>(&self, name: &Name, look: Typed<R, Look>) -> Result<R, ClaimError> {
+        let answer = self.look_untyped(name, look.body, None).await?;
+        (look.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
     /// Asks `old` instead of `new` while the leaders lack version 3.
-    pub(crate) async fn look_or(
+    pub(crate) async fn look_or<R>(
         &self,
         name: &Name,
-        new: Look,
+        new: Typed<R, Look>,
         old: Look,
-    ) -> Result<Seen, ClaimError> {
-        match self.look(name, new).await {
-            Err(ClaimError::Version(_)) => self.look(name, old).await,
-            seen => seen,
+    ) -> Result<R, ClaimError> {
+        let answer = self.look_untyped(name, new.body, Some(old)).await?;
+        (new.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    async fn look_untyped(
+        &self,
+        name: &Name,
+        mut look: Look,
+        mut fallback: Option<Look>,
+    ) -> Result<Answer, ClaimError> {
+        loop {
+            let (version, bytes) = (look.version(), look.weight());
+            let query = Query::Look(name.clone(), look);
+            let answer = self.ask_in_version((&name.region, version), query, bytes).await;
+            match (answer, fallback.take()) {
+                (Err(ClaimError::Version(_)), Some(old)) => look = old,
+                (answer, _) => return answer,
+            }
         }
     }
 
@@ -310,8 +316,8 @@ impl Context {
         name: &Name,
         (state, after): (Option<TaskState>, u64),
         with_history: bool,
-    ) -> Result<Seen, ClaimError> {
-        let new = Look::TasksInFull(state, after, with_history);
+    ) -> Result<Vec<Task>, ClaimError> {
+        let new = typed::tasks(Look::TasksInFull(state, after, with_history));
         self.look_or(name, new, Look::Tasks(state, after)).await
     }
 
@@ -330,19 +336,19 @@ impl Context {
         let leader = || self.deciding(&name.region).map(|it| (it.group.region, it.leader));
         while let Some((region, node)) = leader() {
             let before = Some((region.clone(), node));
-            let query = Query::Look(name.clone(), Look::Wait { until_empty });
-            let request = Request::Leader(region, query);
+            let query = typed::counts(Look::Wait { until_empty });
+            let request = query.for_queue(name.clone()).for_group(region);
             let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
             let answer = tokio::select! {
                 biased;
-                answer = self.handle.ask(node, &request, HOLD + self.settings.failover) => answer,
+                answer = self.handle.ask(node, request, HOLD + self.settings.failover) => answer,
                 () = replaced => return,
             };
-            let Some(Answer::Seen(Seen::Counts(counts))) = answer else { break };
+            let Ok(counts) = answer else { break };
             if counts.ready > 0 || (until_empty && counts.is_empty()) {
                 return;
             }
         }
-        sleep(RETRY).await;
+        self.pause_before_retry(RETRY).await;
     }
 }

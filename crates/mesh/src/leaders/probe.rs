@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Context, Leaders};
-use crate::protocol::{Action, Answer, ClaimError, Holder, Name, Query};
+use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
 const NOBODYS: &str = "health";
@@ -141,12 +141,10 @@ impl Context {
         let begun = Instant::now();
         let name = Name { region: region.into(), text: NOBODYS.into() };
         let version = self.handle.protocol_of(leader);
-        let question = match version.await.flatten().is_some_and(|protocol| protocol >= TELLS_ROOM)
-        {
-            true => Query::Room(name.clone(), self.me),
-            false => Query::Changes(name.clone(), None),
+        let answer = match version.await.flatten().is_some_and(|protocol| protocol >= TELLS_ROOM) {
+            true => self.ask(region, typed::claim_quota(name.clone(), self.me)).await.map(Some),
+            false => self.ask(region, typed::changes(name.clone(), None)).await.map(|_| None),
         };
-        let answer = self.ask(region, question).await;
         let has_failed = known.borrow().fails();
         let verdict = match answer {
             Err(_) => Verdict::Silent,
@@ -167,8 +165,8 @@ impl Context {
             if counts {
                 known.last = Some((verdict, now));
             }
-            if let Ok(Answer::Room(used, limit)) = answer {
-                known.room = Some((used, limit));
+            if let Ok(Some(quota)) = answer {
+                known.room = Some(quota);
             }
             (known.probed, known.is_probing) = (Some(now), false);
         });
@@ -178,6 +176,6 @@ impl Context {
     async fn stores(&self, name: Name) -> bool {
         let holder = Holder { node: self.me, agent: String::new(), nonce: self.random() };
         let region = name.region.clone();
-        self.ask(&region, Query::Claim(name, holder, Action::Release)).await.is_ok()
+        self.ask(&region, typed::claim(name, holder, Action::Release)).await.is_ok()
     }
 }

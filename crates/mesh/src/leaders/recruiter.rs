@@ -17,12 +17,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::choice::{Candidate, State, plan};
 use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::members::{has_stopped, is_gone, reaches, until_unlinked};
-use super::pace::Pace;
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use crate::dropped::Dropped;
 use crate::node_task::NodeView;
-use crate::protocol::{Answer, Command, GroupId, NodeKey, Parting, Request, Rpc, VoterId};
+use crate::node_task::budget::Class;
+use crate::protocol::{Command, GroupId, NodeKey, Parting, RequestError, Rpc, VoterId, typed};
 
 /// A voter that was silent for this long is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
@@ -242,15 +242,14 @@ impl Recruiter {
         limit: Duration,
     ) -> BTreeMap<NodeKey, VoterId> {
         let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
-            let (handle, request) =
-                (self.voter.context.handle.clone(), Request::Join(group.clone()));
+            let (handle, request) = (self.voter.context.handle.clone(), typed::join(group.clone()));
             async move {
                 tokio::select! {
                     biased;
-                    answer = handle.ask(node, &request, limit) => (node, answer),
+                    answer = handle.ask(node, request, limit) => (node, answer),
                     // Nodes that stop together must not wait for each other.
                     () = until_unlinked(&handle, node), if state == State::Here => {
-                        (node, Some(Answer::No))
+                        (node, Err(RequestError::Refused))
                     }
                 }
             }
@@ -258,10 +257,10 @@ impl Recruiter {
         let mut joined = BTreeMap::new();
         for (node, answer) in asked.join_all().await {
             match answer {
-                Some(Answer::Joined(id)) => drop(joined.insert(node, id)),
+                Ok(id) => drop(joined.insert(node, id)),
                 // It may not know this node yet.
-                Some(_) => drop(self.paused.insert(node, Instant::now())),
-                None => drop(self.paused.insert(node, Instant::now() + PAUSE)),
+                Err(RequestError::Refused) => drop(self.paused.insert(node, Instant::now())),
+                Err(_) => drop(self.paused.insert(node, Instant::now() + PAUSE)),
             }
         }
         joined
@@ -385,16 +384,14 @@ impl Recruiter {
         let founder = Remote::new(&voter.context.handle, id, node);
         let export = || voter.log.state().table.bequeath(Some(&group.region), group.epoch).into();
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
-        let pace = Pace::of_requests(voter.context.node.rate_limit_per_peer);
         while let Some(part) = parts.front().cloned() {
-            pace.admit(part.weight()).await;
+            voter.context.handle.admit(node, Class::Tasks, part.weight()).await;
             let rpc = match part {
                 Command::Import(claims) => Rpc::FoundGroup(claims),
                 Command::Tasks(tasks) => Rpc::FoundWith(tasks),
                 _ => return None,
             };
-            let answer = founder.ask(rpc, limit).await;
-            matches!(answer, Some(Answer::Yes)).then_some(())?;
+            founder.ask(typed::yes_or_no(rpc), limit).await.ok()?;
             parts.pop_front();
         }
         Some(())

@@ -8,11 +8,11 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, EntryPayload, RaftNetwork, RaftNetworkFactory};
+use openraft::{EntryPayload, RaftNetwork, RaftNetworkFactory};
 
-use super::pace::Pace;
 use crate::node_task::NodeHandle;
-use crate::protocol::{Answer, Command, NodeKey, Request, Rpc, Types, VoterId};
+use crate::node_task::budget::Class;
+use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId, typed};
 
 /// The pause after a voter did not take entries.
 const RETRY: Duration = Duration::from_millis(100);
@@ -29,38 +29,33 @@ impl Remote {
         Remote { handle: handle.clone(), id, node }
     }
 
-    pub(super) async fn ask(&self, rpc: Rpc, limit: Duration) -> Option<Answer> {
-        self.handle.ask(self.node, &Request::Voter(self.id, Box::new(rpc)), limit).await
+    pub(super) fn ask<R>(
+        &self,
+        rpc: Typed<R, Rpc>,
+        limit: Duration,
+    ) -> impl Future<Output = Result<R, RequestError>> {
+        self.handle.ask(self.node, rpc.for_voter(self.id), limit)
     }
 }
 
-/// The way to all other voters, which allow this node `rate` messages a second.
-pub(super) struct Peers {
-    pub(super) handle: NodeHandle,
-    pub(super) rate: u32,
-}
-
-/// A voter that gets the log.
-pub(super) struct Follower {
-    remote: Remote,
-    pace: Pace,
-}
+/// Gives openraft a [`Remote`] for each other voter.
+pub(super) struct Peers(pub(super) NodeHandle);
 
 impl RaftNetworkFactory<Types> for Peers {
-    type Network = Follower;
+    type Network = Remote;
 
-    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Follower {
-        Follower { remote: Remote::new(&self.handle, id, *node), pace: Pace::of_log(self.rate) }
+    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Remote {
+        Remote::new(&self.0, id, *node)
     }
 }
 
 type Failed<E = openraft::error::Infallible> = RPCError<VoterId, NodeKey, RaftError<VoterId, E>>;
 
-fn no_answer<E: std::error::Error>() -> Failed<E> {
-    RPCError::Unreachable(Unreachable::new(&AnyError::error("the voter did not answer")))
+fn unreachable<E: std::error::Error>(error: RequestError) -> Failed<E> {
+    RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<Types> for Follower {
+impl RaftNetwork<Types> for Remote {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -71,11 +66,8 @@ impl RaftNetwork<Types> for Follower {
             _ => &[],
         });
         let bytes = commands.map(Command::weight).sum();
-        self.pace.admit(bytes).await;
-        match self.remote.ask(Rpc::Append(request), option.hard_ttl()).await {
-            Some(Answer::Append(answer)) => Ok(answer),
-            _ => Err(no_answer()),
-        }
+        self.handle.admit(self.node, Class::Log, bytes).await;
+        self.ask(typed::append(request), option.hard_ttl()).await.map_err(unreachable)
     }
 
     async fn install_snapshot(
@@ -83,16 +75,14 @@ impl RaftNetwork<Types> for Follower {
         request: InstallSnapshotRequest<Types>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<VoterId>, Failed<InstallSnapshotError>> {
-        self.pace.admit(request.data.len()).await;
-        match self.remote.ask(Rpc::Snapshot(request), option.hard_ttl()).await {
-            Some(Answer::Snapshot(Ok(answer))) => Ok(answer),
-            Some(Answer::Snapshot(Err(error))) => {
-                Err(RemoteError::new(self.remote.id, RaftError::APIError(error)).into())
-            }
-            _ => {
+        self.handle.admit(self.node, Class::Log, request.data.len()).await;
+        match self.ask(typed::snapshot(request), option.hard_ttl()).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => Err(RemoteError::new(self.id, RaftError::APIError(error)).into()),
+            Err(error) => {
                 // openraft repeats a part of a snapshot without a pause.
                 tokio::time::sleep(RETRY).await;
-                Err(no_answer())
+                Err(unreachable(error))
             }
         }
     }
@@ -102,10 +92,7 @@ impl RaftNetwork<Types> for Follower {
         request: VoteRequest<VoterId>,
         option: RPCOption,
     ) -> Result<VoteResponse<VoterId>, Failed> {
-        match self.remote.ask(Rpc::Vote(request), option.hard_ttl()).await {
-            Some(Answer::Vote(answer)) => Ok(answer),
-            _ => Err(no_answer()),
-        }
+        self.ask(typed::vote(request), option.hard_ttl()).await.map_err(unreachable)
     }
 
     fn backoff(&self) -> Backoff {

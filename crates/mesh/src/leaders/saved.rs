@@ -21,9 +21,9 @@ use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
 use crate::fs::blocking;
-use crate::protocol::tasks::{Look, Part, Seen};
+use crate::protocol::tasks::Part;
 use crate::protocol::{
-    Action, Answer, ClaimError, ClaimState, Holder, Lease, Name, Outcome, Query, SavedClaims,
+    Action, ClaimError, ClaimState, Holder, Lease, Name, Outcome, SavedClaims, typed,
 };
 use crate::storage::restored::{self, Note};
 
@@ -38,17 +38,17 @@ impl Context {
     async fn tasks(&self, region: &str) -> Result<Vec<Part>, ClaimError> {
         let (mut parts, mut name) = (Vec::new(), Name { region: region.into(), text: "".into() });
         loop {
-            let queues = match self.look(&name, Look::Queues).await {
-                Ok(Seen::Queues(queues)) if !queues.is_empty() => queues,
+            let queues = match self.look(&name, typed::queues()).await {
+                Ok(queues) if !queues.is_empty() => queues,
                 Ok(_) | Err(ClaimError::Version(_)) => return Ok(parts),
                 Err(error) => return Err(error),
             };
             for (queue, _) in queues {
                 name.text = queue;
                 let mut after = 0;
-                while let Seen::Tasks(page) = self.page(&name, (None, after), true).await?
-                    && let Some(last) = page.last().filter(|last| last.number > after)
-                {
+                loop {
+                    let page = self.page(&name, (None, after), true).await?;
+                    let Some(last) = page.last().filter(|last| last.number > after) else { break };
                     after = last.number;
                     parts.push((name.clone(), page));
                 }
@@ -72,8 +72,8 @@ impl Context {
             }
             let holder = Holder { node: self.me, ..holder.clone() };
             for action in [Action::Take(Duration::from_secs(60)), Action::Done] {
-                let query = Query::Claim(name.clone(), holder.clone(), action);
-                if let Answer::Outcome(Outcome::Taken(_)) = self.ask(region, query).await? {
+                let query = typed::claim(name.clone(), holder.clone(), action);
+                if let Outcome::Taken(_) = self.ask(region, query).await? {
                     result = Err(ClaimError::Unavailable);
                     break;
                 }
@@ -160,7 +160,7 @@ impl Leaders {
         let context = &self.context;
         for scope in Scope::ALL {
             while context.leases(context.region_of(scope), "").await.is_err() {
-                sleep(LOOK_EVERY).await;
+                context.pause_before_retry(LOOK_EVERY).await;
             }
             if scope == Scope::Region {
                 self.is_restored.store(false, std::sync::atomic::Ordering::Relaxed);
@@ -168,7 +168,7 @@ impl Leaders {
             while let Some(saved) = saved
                 && context.repeat_done(context.region_of(scope), saved).await.is_err()
             {
-                sleep(4 * LOOK_EVERY).await;
+                context.pause_before_retry(4 * LOOK_EVERY).await;
             }
         }
         while context.handle.phase().await? == Phase::Recovering {

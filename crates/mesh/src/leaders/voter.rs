@@ -20,7 +20,9 @@ use super::remote::{Peers, Remote};
 use super::workers::Workers;
 use super::{Context, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId};
+use crate::protocol::{
+    Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId, typed,
+};
 
 /// The most commands that wait for the log.
 const MAX_PROPOSALS: usize = 4_096;
@@ -84,8 +86,7 @@ impl Voter {
             max_in_snapshot_log_to_keep: 200,
             ..Config::default()
         });
-        let peers =
-            Peers { handle: context.handle.clone(), rate: context.node.rate_limit_per_peer };
+        let peers = Peers(context.handle.clone());
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
@@ -237,9 +238,9 @@ impl Voter {
     async fn send_heartbeat(self: Arc<Self>, to: Remote, own: Vote<VoterId>) {
         lock(&self.timers).answered.entry(to.id).or_insert_with(Instant::now);
         let own_applied = self.raft.metrics().borrow().last_applied;
-        let heartbeat = Rpc::Heartbeat { vote: own, has_quorum: self.has_quorum() };
+        let heartbeat = typed::heartbeat(own, self.has_quorum());
         let answer = to.ask(heartbeat, self.context.settings.failover).await;
-        let Some(Answer::Heartbeat { vote, applied }) = answer else { return };
+        let Ok((vote, applied)) = answer else { return };
         if vote <= own {
             lock(&self.timers).answered.insert(to.id, Instant::now());
         }
@@ -259,14 +260,13 @@ impl Voter {
         let last = self.log.state().last_log_id();
         let mut answers = JoinSet::new();
         for to in self.others() {
-            answers.spawn(
-                async move { (to.id, to.ask(Rpc::PreVote(last), settings.silence()).await) },
-            );
+            let pre_vote = typed::yes_or_no(Rpc::PreVote(last));
+            answers.spawn(async move { (to.id, to.ask(pre_vote, settings.silence()).await) });
         }
         let mut agreeing = BTreeSet::new();
         while !self.is_majority(|id| agreeing.contains(&id)) {
             match answers.join_next().await {
-                Some(Ok((id, Some(Answer::Yes)))) => drop(agreeing.insert(id)),
+                Some(Ok((id, Ok(())))) => drop(agreeing.insert(id)),
                 Some(_) => {}
                 None => return self.postpone_campaign(Duration::ZERO),
             }

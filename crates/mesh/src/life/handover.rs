@@ -21,7 +21,7 @@ use crate::dropped::Dropped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Answer, Holdings, Request, TO_FORWARD};
+use crate::protocol::{Holdings, TO_FORWARD, typed};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -271,10 +271,7 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
 
 /// Asks `peer` what it holds of the records of this node.
 async fn holdings_of(handle: NodeHandle, peer: NodeId) -> Option<Holdings> {
-    match handle.ask(peer.0, &Request::Holdings, REQUEST_TIMEOUT).await? {
-        Answer::Holdings(held) => Some(held),
-        _ => None,
-    }
+    handle.ask(peer.0, typed::holdings(), REQUEST_TIMEOUT).await.ok()
 }
 
 /// What this node holds in each scope and no lasting member has confirmed yet.

@@ -35,8 +35,8 @@ use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
-use crate::protocol::TraceContext;
 use crate::protocol::files::is_reserved;
+use crate::protocol::{ForPost, Inbound};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
 
@@ -300,8 +300,16 @@ impl Sink for Effects {
     }
 
     fn call(&mut self, from: Caller, call: &Call) {
-        if !self.mail_traces.receive(from.node, call) && !self.questions.receive(from.node, call) {
-            self.requests.receive(from, call);
+        if call.is_answer {
+            if self.requests.complete(from.node, call) {
+                self.requests.budgets.count_received_answer(from.node, call.body.len());
+            }
+            return;
+        }
+        match Inbound::decode(&call.body) {
+            Inbound::Post(Some(ForPost::Traces(all))) => self.mail_traces.receive(from.node, all),
+            Inbound::Post(request) => self.questions.receive((from.node, call.id), request),
+            Inbound::Other => self.requests.dispatch(from, call),
         }
     }
 

@@ -23,11 +23,12 @@ use knhk_mesh_core::messages::{Call, Receipt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
+use super::budget::{Class, LinkBudgets};
 use super::guarded::{Guarded, Write};
 use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, NodeKey, Request, encode};
+use crate::protocol::{Answer, NodeKey, Request, RequestError, Typed, encode};
 use crate::transport::Link;
 
 pub(crate) use mail::Forwarded;
@@ -112,65 +113,71 @@ type AnyResult = Box<dyn Any + Send>;
 pub(crate) struct CommandQueue(pub(super) mpsc::Receiver<Command>);
 
 /// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
-pub(crate) struct NodeOwner(mpsc::Sender<Command>);
+pub(crate) struct NodeOwner {
+    commands: mpsc::Sender<Command>,
+    budgets: Arc<LinkBudgets>,
+}
 
 impl NodeOwner {
     /// Makes the command queue of a new node.
-    pub(crate) fn new() -> (Self, CommandQueue) {
+    pub(crate) fn new(budgets: Arc<LinkBudgets>) -> (Self, CommandQueue) {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
-        (NodeOwner(sender), CommandQueue(receiver))
+        (NodeOwner { commands: sender, budgets }, CommandQueue(receiver))
     }
 
     pub(crate) fn handle(&self) -> NodeHandle {
-        NodeHandle(self.0.downgrade())
+        NodeHandle { commands: self.commands.downgrade(), budgets: Arc::clone(&self.budgets) }
     }
 
     /// Queues a write. If the node has stopped, the write's reply channel is closed.
     pub(crate) async fn write(&self, write: Write) {
-        let _ = self.0.send(Command::Write(write)).await;
+        let _ = self.commands.send(Command::Write(write)).await;
     }
 
     /// Like [`NodeOwner::write`], for writes that are accepted or refused together.
     pub(crate) async fn write_guarded(&self, guarded: Guarded) {
-        let _ = self.0.send(Command::Guarded(guarded)).await;
+        let _ = self.commands.send(Command::Guarded(guarded)).await;
     }
 
     /// Tells the task to end. Returns a channel that resolves when it has ended, or `None` if it
     /// had ended before.
     pub(crate) async fn stop(&self, farewell: Farewell) -> Option<oneshot::Receiver<()>> {
         let (reply, stopped) = oneshot::channel();
-        self.0.send(Command::Stop { farewell, reply }).await.ok()?;
+        self.commands.send(Command::Stop { farewell, reply }).await.ok()?;
         Some(stopped)
     }
 
     pub(crate) fn has_stopped(&self) -> bool {
-        self.0.is_closed()
+        self.commands.is_closed()
     }
 
     /// Waits until the task has ended.
     pub(crate) async fn stopped(&self) {
-        self.0.closed().await;
+        self.commands.closed().await;
     }
 }
 
 /// Sends commands to the task of a node, and does not keep that node running. Each method returns
 /// `None` if the node has stopped.
 #[derive(Clone)]
-pub(crate) struct NodeHandle(mpsc::WeakSender<Command>);
+pub(crate) struct NodeHandle {
+    commands: mpsc::WeakSender<Command>,
+    budgets: Arc<LinkBudgets>,
+}
 
 impl NodeHandle {
     pub(crate) fn has_stopped(&self) -> bool {
-        self.0.upgrade().is_none_or(|commands| commands.is_closed())
+        self.commands.upgrade().is_none_or(|commands| commands.is_closed())
     }
 
     /// Queues a command, and waits if the queue is full.
     async fn send(&self, command: Command) -> Option<()> {
-        self.0.upgrade()?.send(command).await.ok()
+        self.commands.upgrade()?.send(command).await.ok()
     }
 
     /// Queues a command, unless the queue is full.
     fn try_send(&self, command: Command) -> Option<()> {
-        self.0.upgrade()?.try_send(command).ok()
+        self.commands.upgrade()?.try_send(command).ok()
     }
 
     /// Queues the command that `with_reply` makes, and waits for its reply.
@@ -245,18 +252,39 @@ impl NodeHandle {
         result.await.ok()
     }
 
-    /// Sends a request to a node, which may be this one. Also returns `None` if no answer that this
-    /// release can read comes within `limit`.
-    pub(crate) async fn ask(
+    /// Sends a request to a node, which may be this one, and waits up to `limit` for its reply.
+    pub(crate) async fn ask<R>(
         &self,
         to: NodeKey,
-        request: &Request,
+        request: Typed<R>,
         limit: Duration,
-    ) -> Option<Answer> {
-        let body = encode(request).into();
+    ) -> Result<R, RequestError> {
+        let answer = self.ask_untyped(to, request.body, limit).await?;
+        (request.read_reply)(answer).ok_or(RequestError::Unreadable)
+    }
+
+    /// The part of [`NodeHandle::ask`] that is not generic. It never returns [`Answer::No`].
+    pub(crate) async fn ask_untyped(
+        &self,
+        to: NodeKey,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Answer, RequestError> {
+        let body = encode(&request).into();
+        drop(request);
         let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
-        let answer = timeout(limit, asked).await.ok()??;
-        postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read")
+        let answer = timeout(limit, asked).await.map_err(|_| RequestError::Timeout)?;
+        let answer = answer.ok_or(RequestError::Stopped)?;
+        match postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read") {
+            Some(Answer::No) => Err(RequestError::Refused),
+            Some(answer) => Ok(answer),
+            None => Err(RequestError::Unreadable),
+        }
+    }
+
+    /// Waits until the budget of the link with `to` lets `bytes` of `class` pass.
+    pub(crate) async fn admit(&self, to: NodeKey, class: Class, bytes: usize) {
+        self.budgets.admit(NodeId(to), class, bytes).await;
     }
 
     /// Returns the link with `node`, and keeps it from being replaced. Dials if there is none.

@@ -12,7 +12,6 @@ use knhk_mesh_core::node::Node;
 
 use super::TaskContext;
 use super::spans::{MAX_CONTEXTS, Step};
-use crate::dropped::Dropped;
 use crate::protocol::{ForPost, Request, TraceContext, encode};
 
 /// A [`MailId`] as it is serialised in a request.
@@ -82,16 +81,9 @@ impl MailTraces {
         Some(Message::Call(Call { id: 0, is_answer: false, body: body.into() }))
     }
 
-    /// Consumes `call` and returns true if it holds the contexts of a batch.
-    pub(super) fn receive(&mut self, from: NodeId, call: &Call) -> bool {
-        if call.is_answer || !Request::has_traces(&call.body) {
-            return false;
-        }
-        let request = postcard::from_bytes(&call.body).or_debug("trace contexts are malformed");
-        if let Some(Request::Post(ForPost::Traces(all))) = request {
-            all.into_iter().for_each(|(id, context)| self.note(from, id, context));
-        }
-        true
+    /// Keeps the contexts of the batch that `from` sends next.
+    pub(super) fn receive(&mut self, from: NodeId, contexts: Vec<(Id, TraceContext)>) {
+        contexts.into_iter().for_each(|(id, context)| self.note(from, id, context));
     }
 
     fn note(&mut self, from: NodeId, id: Id, context: TraceContext) {

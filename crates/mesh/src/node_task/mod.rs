@@ -14,6 +14,7 @@
 pub(crate) mod addresses;
 mod admission;
 mod arrivals;
+pub(crate) mod budget;
 pub(crate) mod dedup;
 mod deliveries;
 mod dialler;
@@ -421,6 +422,7 @@ impl NodeTask {
             let region = self.node.settings().region.clone();
             self.effects.call(Caller { node, region, may_lead: true }, &call);
         } else {
+            self.effects.requests.budgets.count(node, self.node.price_of_call(call.body.len()));
             self.node.send_call(self.clock.now(), &node, call, &mut self.effects);
         }
     }

@@ -7,9 +7,9 @@
 //!
 //! Nothing is repeated: a question lives on one link, and fails at both ends when that ends. So
 //! nothing may be dropped on the way either. All of it takes the bulk lane, which keeps the order
-//! and leaves the control lane to heartbeats and Raft, and uses half of the rate that peers allow.
+//! and leaves the control lane to heartbeats and Raft, and has a share of the link's budget.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,24 +17,23 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::MailId;
-use knhk_mesh_core::messages::{Call, Lane, Message};
+use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::messages::{Call, Lane, Message, Sink};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::TaskContext;
+use super::budget::Class;
 use super::inboxes::{Asker, DirectMessage, Ending, ReplyError};
 use super::spans::Step;
-use crate::dropped::Dropped;
 use crate::protocol::{Answer, ForPost, Question, Request, Unanswerable, encode};
 
 /// The longest wait for an answer: as long as a message waits for its receiver.
 pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The most questions of this node that wait for answers.
 const MAX_ASKED: usize = 65_536;
-/// How far a node sends ahead of its rate. A peer allows the same time at twice the rate.
-const BURST: Duration = Duration::from_secs(8);
 /// The longest that a question or an answer waits for its link.
 const MOST_DELAY: Duration = Duration::from_secs(5);
 /// The pause while a link is dialled or its lane is full.
@@ -48,12 +47,8 @@ pub(crate) type Answered = Result<Bytes, Unanswerable>;
 /// The part that only the node task uses.
 #[derive(Default)]
 pub(crate) struct Questions {
-    /// The questions of this node, by their receivers and ids.
-    asked: BTreeMap<Asker, oneshot::Sender<Answered>>,
     /// The requests that arrived in this turn of the node task.
-    arrived: VecDeque<(NodeId, Call)>,
-    /// Until when the rate for each node is used up.
-    paid_at: BTreeMap<NodeId, Instant>,
+    arrived: VecDeque<(Asker, Option<ForPost>)>,
     silent: BTreeSet<NodeId>,
     watch_at: Option<Instant>,
     /// The last stored message of which the readers were told.
@@ -62,21 +57,18 @@ pub(crate) struct Questions {
 }
 
 impl Questions {
-    /// Takes a request or an answer if it concerns questions.
-    pub(super) fn receive(&mut self, from: NodeId, call: &Call) -> bool {
-        if !call.is_answer {
-            let is_mine = Request::is_for_post(&call.body);
-            self.arrived.extend(is_mine.then(|| (from, call.clone())));
-            return is_mine;
-        }
-        let Some(asker) = self.asked.remove(&(from, call.id)) else { return false };
-        // The asker may have stopped waiting.
-        let _ = asker.send(match postcard::from_bytes(&call.body) {
-            Ok(Answer::Reply(Ok(answer))) if answer.len() <= MAX_VALUE => Ok(answer.into()),
-            Ok(Answer::Reply(Err(why))) => Err(why),
-            _ => Err(Unanswerable::NodeOutdated),
-        });
-        true
+    /// Queues a request until the end of this turn; `None` stands for one that is unknown.
+    pub(super) fn receive(&mut self, asker: Asker, request: Option<ForPost>) {
+        self.arrived.push_back((asker, request));
+    }
+}
+
+/// Decodes the answer to a question.
+pub(super) fn read_answer(body: &[u8]) -> Answered {
+    match postcard::from_bytes(body) {
+        Ok(Answer::Reply(Ok(answer))) if answer.len() <= MAX_VALUE => Ok(answer.into()),
+        Ok(Answer::Reply(Err(why))) => Err(why),
+        _ => Err(Unanswerable::NodeOutdated),
     }
 }
 
@@ -129,15 +121,14 @@ impl TaskContext<'_> {
         to: NodeId,
         question: Outgoing,
     ) -> Result<Tried<(u64, oneshot::Receiver<Answered>)>, Unanswerable> {
-        if self.effects.questions.asked.len() >= MAX_ASKED {
+        if self.effects.requests.open_questions() >= MAX_ASKED {
             return Err(Unanswerable::Full);
         }
         let id = self.effects.requests.next_id();
         if let Tried::Later(at, it) = self.try_send((to, id), false, question)? {
             return Ok(Tried::Later(at, it));
         }
-        let (answer, answered) = oneshot::channel();
-        self.effects.questions.asked.insert((to, id), answer);
+        let answered = self.effects.requests.add_question((to, id));
         self.watch_link(&to);
         Ok(Tried::Sent((id, answered)))
     }
@@ -164,15 +155,18 @@ impl TaskContext<'_> {
         mut outgoing: Outgoing,
     ) -> Result<Tried<()>, Unanswerable> {
         let now = Instant::now();
-        let paid_at = self.effects.questions.paid_at.get(&to);
-        let delay = paid_at.map_or(Duration::ZERO, |at| (*at - now).saturating_sub(BURST));
-        if outgoing.turn.map_or(delay, |turn| now - turn) > MOST_DELAY {
-            return Err(Unanswerable::Full);
-        }
-        let turn = *outgoing.turn.get_or_insert_with(|| {
-            self.pay(to, outgoing.body.len());
-            now + delay
-        });
+        let turn = match outgoing.turn {
+            Some(turn) if now - turn > MOST_DELAY => return Err(Unanswerable::Full),
+            Some(turn) => turn,
+            None if to == self.node.id() => now,
+            None => {
+                let cost = self.node.price_of_call(outgoing.body.len());
+                let turn =
+                    self.effects.requests.budgets.reserve_question(to, now, cost, MOST_DELAY);
+                turn.ok_or(Unanswerable::Full)?
+            }
+        };
+        outgoing.turn = Some(turn);
         if turn > now {
             return Ok(Tried::Later(turn, outgoing));
         }
@@ -181,36 +175,29 @@ impl TaskContext<'_> {
         Ok(if is_sent { Tried::Sent(()) } else { Tried::Later(now + PAUSE, outgoing) })
     }
 
-    fn pay(&mut self, to: NodeId, len: usize) {
-        if to != self.node.id() {
-            let now = Instant::now();
-            let paid_at = self.effects.questions.paid_at.entry(to).or_insert(now);
-            *paid_at = now.max(*paid_at) + 2 * self.node.price_of_call(len);
-            self.effects.questions.watch_at.get_or_insert(now + WATCH_EVERY);
-        }
-    }
-
     /// Returns whether the link has taken the call.
     fn put(&mut self, to: NodeId, lane: Lane, call: Call) -> bool {
         if to == self.node.id() {
-            self.effects.questions.receive(to, &call);
+            let region = self.node.settings().region.clone();
+            self.effects.call(Caller { node: to, region, may_lead: true }, &call);
             return true;
         }
         self.node.count_call(self.now, call.body.len());
+        let cost = self.node.price_of_call(call.body.len());
         let message = Message::Call(call);
         let send = |peer| self.effects.links.send(peer, lane, message.encode()).is_ok();
         let is_sent = self.node.peer(&to).is_some_and(send);
+        if is_sent {
+            self.effects.requests.budgets.count(to, cost);
+        }
         self.effects.observe(|observer| observer.sent(usize::from(is_sent), lane, &message));
         is_sent
     }
 
     /// Sends a few bytes that cannot wait.
     fn tell(&mut self, (to, id): Asker, is_answer: bool, body: Vec<u8>) {
-        // A peer that asks too fast must not make this node's questions to it wait for ever.
-        let paid_at = self.effects.questions.paid_at.get(&to);
-        if paid_at.is_none_or(|at| *at < Instant::now() + BURST) {
-            self.pay(to, body.len());
-        }
+        let cost = self.node.price_of_call(body.len());
+        self.effects.requests.budgets.charge_urgent(to, Class::Questions, cost);
         let call = Call { id, is_answer, body: body.into() };
         if !self.put(to, Lane::Bulk, call.clone()) {
             self.put(to, Lane::Control, call);
@@ -234,13 +221,13 @@ impl TaskContext<'_> {
             (inboxes.take_withdrawn(), inboxes.check(now))
         };
         for asker in withdrawn {
-            if self.effects.questions.asked.remove(&asker).is_some() {
+            if self.effects.requests.remove_question(asker).is_some() {
                 self.tell(asker, false, encode(&Request::Post(ForPost::Withdraw(asker.1))));
             }
         }
         failed.into_iter().for_each(|(asker, why)| self.refuse(asker, why));
-        while let Some((from, call)) = self.effects.questions.arrived.pop_front() {
-            self.serve_request(from, &call);
+        while let Some((asker, request)) = self.effects.questions.arrived.pop_front() {
+            self.serve_request(asker, request);
         }
         if self.effects.questions.watch_at.take_if(|at| *at <= now).is_some() {
             self.watch_links();
@@ -250,18 +237,18 @@ impl TaskContext<'_> {
         questions.next_due = check_at.into_iter().chain(questions.watch_at).min();
     }
 
-    fn serve_request(&mut self, from: NodeId, call: &Call) {
-        let asker = (from, call.id);
-        match postcard::from_bytes(&call.body).or_debug("the request of a peer is unknown") {
-            Some(Request::Post(ForPost::Question(question))) if is_valid(&question) => {
+    fn serve_request(&mut self, asker: Asker, request: Option<ForPost>) {
+        let from = asker.0;
+        match request {
+            Some(ForPost::Question(question)) if is_valid(&question) => {
                 if let Err(why) = self.take_question(asker, question) {
                     self.refuse(asker, why);
                 }
             }
-            Some(Request::Post(ForPost::Withdraw(id))) => {
+            Some(ForPost::Withdraw(id)) => {
                 self.effects.inboxes.lock().end_of(from, id..=id, Ending::Late);
             }
-            Some(Request::Post(ForPost::Standing(agent))) => {
+            Some(ForPost::Standing(agent)) => {
                 let standing = self.effects.inboxes.lock().standing(&agent);
                 self.tell(asker, true, encode(&Answer::Standing(standing)));
             }
@@ -312,18 +299,10 @@ impl TaskContext<'_> {
     /// A link with a node that was killed ends only after half a minute, but the heartbeats of the
     /// node are missed much earlier.
     fn watch_links(&mut self) {
-        let now = Instant::now();
-        let questions = &mut self.effects.questions;
-        questions.paid_at.retain(|_, at| *at > now);
-        questions.watch_at = (!questions.paid_at.is_empty()).then_some(now + WATCH_EVERY);
         let mut nodes: BTreeSet<NodeId> = self.effects.inboxes.lock().asking_nodes().collect();
-        let mut next = questions.asked.keys().next();
-        while let Some(&(node, _)) = next {
-            nodes.insert(node);
-            next = questions.asked.range((node, u64::MAX)..).map(|it| it.0).find(|it| it.0 != node);
-        }
+        nodes.extend(self.effects.requests.questioned_nodes());
         nodes.remove(&self.node.id());
-        let was_silent = std::mem::take(&mut questions.silent);
+        let was_silent = std::mem::take(&mut self.effects.questions.silent);
         for node in nodes {
             let reaches = |peer| self.node.reaches(peer, self.now) != Some(false);
             let is_reached = self.node.peer(&node).is_some_and(reaches) && self.is_linked(&node);
@@ -341,9 +320,9 @@ impl TaskContext<'_> {
     /// Ends the questions to `node` and those from it, because the link with it is lost. If only
     /// this end thinks so, the other one is told.
     pub(super) fn lose_questions(&mut self, node: NodeId) {
-        let of_node = self.effects.questions.asked.range((node, 0)..=(node, u64::MAX));
-        for asker in Vec::from_iter(of_node.map(|(asker, _)| *asker)) {
-            if let Some(waiting) = self.effects.questions.asked.remove(&asker) {
+        let open: Vec<Asker> = self.effects.requests.questions_to(node).collect();
+        for asker in open {
+            if let Some(waiting) = self.effects.requests.remove_question(asker) {
                 // The asker may have stopped waiting.
                 let _ = waiting.send(Err(Unanswerable::LinkLost));
             }
@@ -359,7 +338,7 @@ impl TaskContext<'_> {
 
     /// Tells all who wait for an answer that this node stops.
     pub(super) fn end_questions(&mut self) {
-        self.effects.questions.asked.clear();
+        self.effects.requests.clear_questions();
         let askers = self.effects.inboxes.lock().askers();
         askers.into_iter().for_each(|asker| self.refuse(asker, Unanswerable::NodeStopped));
     }

@@ -1,7 +1,11 @@
-//! Requests to other nodes that wait for a link or for their answers. A caller sets its own time
-//! limit, and its request is forgotten when it stops waiting.
+//! The table of requests to other nodes that wait for a link or for their answers (ADR 0088).
+//!
+//! The caller of a request sets its own timeout, and the entry is dropped after it has stopped
+//! waiting. A question to an agent stays until it is answered, withdrawn or its link is lost,
+//! because the other node has to be told (`questions.rs`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,36 +15,66 @@ use knhk_mesh_core::messages::sink::Caller;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::budget::LinkBudgets;
+use super::questions::{Answered, read_answer};
 use crate::dropped::Dropped;
 
 /// The shortest time between two dials of a node for requests.
 const DIAL_EVERY: Duration = Duration::from_millis(500);
+/// Abandoned requests are not searched for in a smaller table.
+const MIN_SWEEP: usize = 64;
+
+/// The receiver of a request, and its id.
+type Key = (NodeId, u64);
 
 pub(crate) struct Requests {
     /// The first id is random, so that an answer to an earlier process matches no request.
     last_id: u64,
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<Key, Waiter>,
+    /// How many of `open` are questions.
+    questions: usize,
+    /// The size of `open` at which abandoned requests are dropped next.
+    sweep_at: usize,
+    /// The requests that wait for a link, in their order.
+    unsent: Vec<(NodeId, Call)>,
     dialled: BTreeMap<NodeId, Instant>,
-    /// The requests of peers. They are dropped if too many wait.
+    /// The requests of peers, for `dispatch.rs`. They are dropped if too many wait.
     incoming: mpsc::Sender<(Caller, Call)>,
+    pub(super) budgets: Arc<LinkBudgets>,
 }
 
-struct Open {
-    to: NodeId,
-    /// The body, until there is a link.
-    unsent: Option<Bytes>,
-    reply: oneshot::Sender<Bytes>,
+/// Who waits for an answer.
+enum Waiter {
+    Request(oneshot::Sender<Bytes>),
+    Question(oneshot::Sender<Answered>),
+}
+
+impl Waiter {
+    const fn is_question(&self) -> bool {
+        matches!(self, Waiter::Question(_))
+    }
+
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Waiter::Request(reply) if reply.is_closed())
+    }
 }
 
 impl Requests {
-    pub(crate) const fn new(random: u64, incoming: mpsc::Sender<(Caller, Call)>) -> Self {
-        Requests { last_id: random, open: BTreeMap::new(), dialled: BTreeMap::new(), incoming }
-    }
-
-    pub(super) fn add(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
-        self.open.retain(|_, open| !open.reply.is_closed());
-        let id = self.next_id();
-        self.open.insert(id, Open { to, unsent: Some(body), reply });
+    pub(crate) const fn new(
+        random: u64,
+        incoming: mpsc::Sender<(Caller, Call)>,
+        budgets: Arc<LinkBudgets>,
+    ) -> Self {
+        Requests {
+            last_id: random,
+            open: BTreeMap::new(),
+            questions: 0,
+            sweep_at: MIN_SWEEP,
+            unsent: Vec::new(),
+            dialled: BTreeMap::new(),
+            incoming,
+            budgets,
+        }
     }
 
     pub(super) const fn next_id(&mut self) -> u64 {
@@ -48,13 +82,27 @@ impl Requests {
         self.last_id
     }
 
-    /// The requests for `node` that were not sent yet.
+    /// Adds a request, which [`Requests::take_unsent`] returns once.
+    pub(super) fn add(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
+        if self.open.len() >= self.sweep_at {
+            self.open.retain(|_, waiter| !waiter.is_abandoned());
+            self.sweep_at = MIN_SWEEP.max(2 * self.open.len());
+        }
+        let id = self.next_id();
+        self.open.insert((to, id), Waiter::Request(reply));
+        self.unsent.push((to, Call { id, is_answer: false, body }));
+        self.drop_abandoned_unsent();
+    }
+
+    /// Takes the requests for `node` that were not sent yet, and whose callers still wait.
     pub(super) fn take_unsent(&mut self, node: &NodeId) -> Vec<Call> {
-        let open = self.open.iter_mut().filter(|(_, o)| o.to == *node && !o.reply.is_closed());
-        open.filter_map(|(&id, open)| {
-            Some(Call { id, is_answer: false, body: open.unsent.take()? })
-        })
-        .collect()
+        self.drop_abandoned_unsent();
+        self.unsent.extract_if(.., |(to, _)| *to == *node).map(|(_, call)| call).collect()
+    }
+
+    fn drop_abandoned_unsent(&mut self) {
+        let is_wanted = |key: Key| self.open.get(&key).is_some_and(|waiter| !waiter.is_abandoned());
+        self.unsent.retain(|(to, call)| is_wanted((*to, call.id)));
     }
 
     /// Whether it is time to dial `node`.
@@ -63,15 +111,111 @@ impl Requests {
         !self.dialled.contains_key(&node) && self.dialled.insert(node, now).is_none()
     }
 
-    pub(super) fn receive(&mut self, from: Caller, call: &Call) {
-        if !call.is_answer {
-            // The peer asks again.
-            self.incoming.try_send((from, call.clone())).or_debug("a request was dropped");
-        } else if self.open.get(&call.id).is_some_and(|open| open.to == from.node)
-            && let Some(open) = self.open.remove(&call.id)
-        {
-            // The caller may have stopped waiting.
-            let _ = open.reply.send(call.body.clone());
+    /// Queues the request of a peer for `dispatch.rs`.
+    pub(super) fn dispatch(&self, from: Caller, call: &Call) {
+        // The peer retries after its timeout.
+        self.incoming.try_send((from, call.clone())).or_debug("a request was dropped");
+    }
+
+    /// Gives an answer to its caller, who may have stopped waiting. Returns whether it was the
+    /// answer to a request, as opposed to a question or to nothing.
+    pub(super) fn complete(&mut self, from: NodeId, answer: &Call) -> bool {
+        match self.open.remove(&(from, answer.id)) {
+            Some(Waiter::Request(reply)) => {
+                drop(reply.send(answer.body.clone()));
+                return true;
+            }
+            Some(Waiter::Question(reply)) => {
+                self.questions -= 1;
+                drop(reply.send(read_answer(&answer.body)));
+            }
+            None => {}
         }
+        false
+    }
+
+    /// Adds a question that has been sent.
+    pub(super) fn add_question(&mut self, key: Key) -> oneshot::Receiver<Answered> {
+        let (reply, answered) = oneshot::channel();
+        self.open.insert(key, Waiter::Question(reply));
+        self.questions += 1;
+        answered
+    }
+
+    pub(super) fn remove_question(&mut self, key: Key) -> Option<oneshot::Sender<Answered>> {
+        // Questions and requests share the ids, so this removes no request.
+        let Waiter::Question(reply) = self.open.remove(&key)? else { return None };
+        self.questions -= 1;
+        Some(reply)
+    }
+
+    pub(super) fn clear_questions(&mut self) {
+        self.open.retain(|_, waiter| !waiter.is_question());
+        self.questions = 0;
+    }
+
+    pub(super) const fn open_questions(&self) -> usize {
+        self.questions
+    }
+
+    /// The open questions to `node`.
+    pub(super) fn questions_to(&self, node: NodeId) -> impl Iterator<Item = Key> {
+        let to_node = self.open.range((node, 0)..=(node, u64::MAX));
+        to_node.filter(|(_, waiter)| waiter.is_question()).map(|(key, _)| *key)
+    }
+
+    /// The nodes that have open questions of this one.
+    pub(super) fn questioned_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let first = self.open.keys().next().map(|(node, _)| *node);
+        let nodes = std::iter::successors(first, |node| {
+            self.open.range((*node, u64::MAX)..).map(|(key, _)| key.0).find(|next| next != node)
+        });
+        nodes.filter(|node| self.questions_to(*node).next().is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::{Answer, encode};
+
+    const A: NodeId = NodeId([1; 32]);
+    const B: NodeId = NodeId([2; 32]);
+
+    fn table() -> Requests {
+        Requests::new(0, mpsc::channel(1).0, Arc::new(LinkBudgets::new(1_000)))
+    }
+
+    fn add(table: &mut Requests, to: NodeId) -> oneshot::Receiver<Bytes> {
+        let (reply, replied) = oneshot::channel();
+        table.add(to, "request".into(), reply);
+        replied
+    }
+
+    #[test]
+    fn a_request_is_sent_once_and_only_its_receiver_can_answer_it() {
+        let mut table = table();
+        let (mut to_a, _to_b) = (add(&mut table, A), add(&mut table, B));
+        drop(add(&mut table, A));
+        let sent = table.take_unsent(&A);
+        assert_eq!((sent.len(), table.take_unsent(&A).len()), (1, 0));
+        let answer = Call { id: sent[0].id, is_answer: true, body: "answer".into() };
+        assert!(!table.complete(B, &answer) && to_a.try_recv().is_err());
+        assert!(table.complete(A, &answer));
+        assert_eq!(to_a.try_recv().unwrap(), "answer");
+    }
+
+    #[test]
+    fn abandoned_requests_are_dropped_and_questions_stay() {
+        let mut table = table();
+        let key = (B, table.next_id());
+        let mut answered = table.add_question(key);
+        (0..1_000).for_each(|_| drop(add(&mut table, A)));
+        assert!(table.open.len() <= MIN_SWEEP && table.unsent.len() <= 1);
+        assert_eq!(table.questioned_nodes().collect::<Vec<_>>(), [B]);
+        let body = encode(&Answer::Reply(Ok(vec![42]))).into();
+        table.complete(B, &Call { id: key.1, is_answer: true, body });
+        assert_eq!(answered.try_recv().unwrap(), Ok(vec![42].into()));
+        assert_eq!(table.open_questions(), 0);
     }
 }

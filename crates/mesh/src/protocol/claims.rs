@@ -277,3 +277,12 @@ pub enum ClaimError {
     #[error(transparent)]
     Version(#[from] VersionError),
 }
+
+impl ClaimError {
+    /// Whether no leader has decided, so that the same request may succeed after an election or
+    /// once this node has heard of the leaders.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(self, ClaimError::Unavailable | ClaimError::NoLeaders)
+    }
+}

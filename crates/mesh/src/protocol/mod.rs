@@ -12,6 +12,7 @@ mod post;
 pub(crate) mod survey;
 pub(crate) mod tasks;
 mod trace;
+pub(crate) mod typed;
 
 use std::net::SocketAddr;
 
@@ -32,7 +33,9 @@ pub use post::Unanswerable;
 pub(crate) use post::{ForPost, Question, Standing};
 use serde::{Deserialize, Serialize};
 pub use trace::{NotATraceparent, TraceContext};
+pub(crate) use typed::{RequestError, Typed};
 
+use crate::dropped::Dropped;
 use survey::Report;
 
 /// The agent of every node that carries the direct messages of a node that leaves.
@@ -82,15 +85,26 @@ pub(crate) enum Request {
     LiveLog(Name, u64, [u64; 2]),
 }
 
-impl Request {
-    /// Whether these are the bytes of a [`Request::Post`].
-    pub(crate) fn is_for_post(bytes: &[u8]) -> bool {
-        bytes.first() == Some(&10)
-    }
+/// A request that has arrived, decoded as far as is needed to route it.
+pub(crate) enum Inbound {
+    /// A [`Request::Post`], which the node task serves itself; `None` if it is malformed or of a
+    /// later version.
+    Post(Option<ForPost>),
+    /// Any other one. `dispatch.rs` decodes it, so that a long one does not hold up the node task.
+    Other,
+}
 
-    /// Whether these are the bytes of a [`ForPost::Traces`].
-    pub(crate) fn has_traces(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[10, 3])
+impl Inbound {
+    /// The index of [`Request::Post`], with which postcard begins its bytes.
+    const POST: u8 = 10;
+
+    pub(crate) fn decode(request: &[u8]) -> Self {
+        match request.split_first() {
+            Some((&Self::POST, rest)) => Inbound::Post(
+                postcard::from_bytes(rest).or_debug("the request of a peer is unknown"),
+            ),
+            _ => Inbound::Other,
+        }
     }
 }
 

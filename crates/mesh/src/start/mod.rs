@@ -46,6 +46,7 @@ use crate::leaders::{Context, FoundError, Leaders};
 use crate::life::forwarder;
 use crate::monitor::Monitor;
 use crate::node_task::addresses::OwnAddresses;
+use crate::node_task::budget::LinkBudgets;
 use crate::node_task::inboxes::Inboxes;
 use crate::node_task::seeds::SeedResolver;
 use crate::node_task::spans::Spans;
@@ -175,9 +176,10 @@ async fn launch(
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
-    let (owner, commands) = NodeOwner::new();
+    let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
+    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
     let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
-    let requests = Requests::new(mix(random ^ now.wall.0), incoming);
+    let requests = Requests::new(mix(random ^ now.wall.0), incoming, budgets);
     let shared = Shared::default();
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;

@@ -12,9 +12,9 @@ use tokio::time::sleep;
 
 use crate::blobs::Blobs;
 use crate::leaders::Context;
-use crate::protocol::Name;
 use crate::protocol::files::Content;
-use crate::protocol::tasks::{Look, Seen, fingerprint};
+use crate::protocol::tasks::fingerprint;
+use crate::protocol::{Name, typed};
 
 const COLLECT_EVERY: Duration = Duration::from_secs(5);
 /// The most contents in one question to the leader.
@@ -45,13 +45,9 @@ async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
     blobs.store.as_ref()?.has_task_contents(scope).then_some(())?;
     let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
-        let question = Look::InUse(contents.iter().map(|it| fingerprint(&it.hash)).collect());
-        match leaders.look(&region, question).await {
-            Ok(Seen::InUse(answers, digest)) if answers.len() == contents.len() => {
-                Some((answers, digest))
-            }
-            _ => None,
-        }
+        let question = typed::in_use(contents.iter().map(|it| fingerprint(&it.hash)).collect());
+        let reply = leaders.look(&region, question).await.ok();
+        reply.filter(|(answers, _)| answers.len() == contents.len())
     };
     let (_, digest) = ask(&[]).await?;
     let (candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());

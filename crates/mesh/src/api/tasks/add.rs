@@ -6,10 +6,8 @@ use super::{Added, NewTask, Purpose, Queue, TaskError};
 use crate::leaders::orders::{check_delay, check_draft, check_queue};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule};
-use crate::protocol::tasks::{
-    Draft, Look, MAX_INLINE, PART_BYTES, Payload, Seen, TaskOutcome, Verb,
-};
-use crate::protocol::{ClaimError, Outcome};
+use crate::protocol::tasks::{Draft, MAX_INLINE, PART_BYTES, Payload, TaskOutcome, Verb};
+use crate::protocol::{ClaimError, Outcome, typed};
 
 /// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
 const ADDED_AT_ONCE: usize = 256;
@@ -153,8 +151,8 @@ impl Queue {
         for page in tasks.chunks(ADDED_AT_ONCE) {
             let page =
                 Vec::from_iter(page.iter().map(|(it, _)| (it.id.clone(), it.body.fingerprint())));
-            let novelties = match self.look(Look::Compare(page.clone())).await {
-                Ok(Seen::Compared(novelties)) if novelties.len() == page.len() => novelties,
+            let novelties = match self.look(typed::compare(page.clone())).await {
+                Ok(novelties) if novelties.len() == page.len() => novelties,
                 Ok(_) => return Err(ClaimError::Unavailable.into()),
                 Err(ClaimError::Version(_)) => self.compare_one_by_one(&page).await?,
                 Err(error) => return Err(error.into()),

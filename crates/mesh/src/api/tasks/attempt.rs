@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo};
+use super::{
+    BACKOFF, Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo,
+};
 use crate::leaders::workers::REFRESH;
 use crate::protocol::attempts::Taking;
 use crate::protocol::tasks::{TaskOutcome, Verb};
@@ -14,8 +16,8 @@ use crate::protocol::{ClaimError, Outcome};
 const TTL: Duration = Duration::from_secs(30);
 /// The time that stands for no limit. It can be added to an `Instant`.
 const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
-/// The pause before a request is repeated.
-const RETRY: Duration = Duration::from_millis(200);
+/// How often a worker asks again while the tasks that are ready are reserved for other workers.
+const RESERVED_CHECK: Duration = Duration::from_millis(200);
 /// How often a paused worker asks whether its pause is over.
 const PAUSE_CHECK: Duration = Duration::from_secs(1);
 
@@ -102,6 +104,7 @@ impl Queue {
         let nonce = context.random();
         let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, context.worker_id()) };
         let mut pledge = Pledge { queue: self.clone(), nonce: None };
+        let mut backoff = BACKOFF;
         loop {
             match self.take_through_pauses(options).await {
                 Ok(Next::Task(task)) => {
@@ -116,10 +119,10 @@ impl Queue {
                     }));
                 }
                 Ok(_) => return Ok(None),
-                Err(error) if error.may_pass() => pledge.nonce = Some(nonce),
+                Err(error) if error.is_transient() => pledge.nonce = Some(nonce),
                 Err(error) => return Err(error),
             }
-            sleep(RETRY).await;
+            self.pause_before_retry(&mut backoff).await;
         }
     }
 
@@ -192,7 +195,7 @@ impl Queue {
             if counts.ready > 0 {
                 // They are for other workers, as long as those are there.
                 work.set(until_work());
-                sleep(wait.min(RETRY)).await;
+                sleep(wait.min(RESERVED_CHECK)).await;
             } else if !wait.is_zero() && timeout(wait, &mut work).await.is_ok() {
                 work.set(until_work());
                 continue;
@@ -279,14 +282,17 @@ impl Attempt {
     pub async fn keep(&mut self) {
         let (queue, TaskInfo { id, fence, .. }) = (&self.pledge.queue, &self.task);
         let renewing = async {
+            let mut backoff = BACKOFF;
             loop {
                 sleep_until(self.renew_at).await;
                 let asked_at = Instant::now();
-                self.renew_at = match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
-                    Ok(()) => asked_at + TTL / 3,
-                    Err(error) if error.may_pass() => Instant::now() + RETRY,
+                match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
+                    Ok(()) => (self.renew_at, backoff) = (asked_at + TTL / 3, BACKOFF),
+                    Err(error) if error.is_transient() => {
+                        queue.pause_before_retry(&mut backoff).await
+                    }
                     Err(_) => break,
-                };
+                }
             }
         };
         tokio::select! {
@@ -329,9 +335,12 @@ impl Attempt {
 
     async fn end(mut self, action: TaskAction) -> Result<(), TaskError> {
         self.pledge.nonce = None;
+        let (queue, mut backoff) = (&self.pledge.queue, BACKOFF);
         loop {
-            match self.pledge.queue.act(&self.task.id, action.clone()).await {
-                Err(error) if error.may_pass() && Instant::now() < self.ends => sleep(RETRY).await,
+            match queue.act(&self.task.id, action.clone()).await {
+                Err(error) if error.is_transient() && Instant::now() < self.ends => {
+                    queue.pause_before_retry(&mut backoff).await
+                }
                 result => return result,
             }
         }

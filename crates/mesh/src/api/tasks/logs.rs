@@ -16,7 +16,7 @@ use crate::error::Stopped;
 use crate::leaders::orders::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
 use crate::protocol::tasks::Verb;
-use crate::protocol::{Answer, ClaimError, Name, Request};
+use crate::protocol::{ClaimError, Name, RequestError, typed};
 use crate::start::Running;
 use crate::storage::blob_store::FileError;
 
@@ -148,11 +148,14 @@ impl Queue {
         if told.ok_or(ClaimError::from(Stopped))?.is_some_and(|protocol| protocol < 3) {
             return Err(TaskError::NoLog("the node of the worker runs a release that keeps none"));
         }
-        let request = Request::LiveLog(self.name.clone(), fence, offsets);
-        match self.mesh.inner.handle.ask(node, &request, TIMEOUT).await {
-            Some(Answer::LiveLog(tails)) => Ok(Some(*tails).filter(|it| it.iter().all(is_inline))),
-            Some(_) => Ok(None),
-            None => Err(TaskError::NoLog("it is at the node of the worker, which does not answer")),
+        let request = typed::live_log(self.name.clone(), fence, offsets);
+        match self.mesh.inner.handle.ask(node, request, TIMEOUT).await {
+            Ok(tails) => Ok(Some(*tails).filter(|it| it.iter().all(is_inline))),
+            Err(RequestError::Refused | RequestError::Unreadable) => Ok(None),
+            Err(RequestError::Stopped) => Err(ClaimError::from(Stopped).into()),
+            Err(RequestError::Timeout) => {
+                Err(TaskError::NoLog("it is at the node of the worker, which does not answer"))
+            }
         }
     }
 
@@ -250,7 +253,7 @@ impl Queue {
         let uploads = self.uploads(tails.iter().map(|(_, tail)| tail));
         let order = self.order(0, Verb::Log(id.into(), fence, tails.into()));
         match self.with_uploads(&uploads, order).await {
-            Err(error) if error.may_pass() => Err(error),
+            Err(error) if error.is_transient() => Err(error),
             _ => Ok(()),
         }
     }
@@ -297,7 +300,7 @@ async fn store_when_abandoned(
                 let is_stored = queue.store_log(&id, fence, None).await.is_ok();
                 (stored_ends, idle_checks) = (is_stored.then_some(ends), 0);
             }
-            Err(error) if error.may_pass() => {}
+            Err(error) if error.is_transient() => {}
             _ => break,
         }
     }

@@ -31,6 +31,7 @@ mod types;
 
 use std::time::Duration;
 
+use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::is_name;
 
 pub use attempt::{Attempt, Next, TakeOptions};
@@ -43,11 +44,12 @@ use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::orders::{MAX_ERROR, check_id, check_queue};
 pub use crate::protocol::attempts::{AttemptEnd, MAX_LOG, Pause};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
-use crate::protocol::tasks::{Look, Order, Seen, TaskOutcome, Verb};
-use crate::protocol::{ClaimError, Name, Outcome, PAGE};
+use crate::protocol::tasks::{Look, Order, Task, TaskOutcome, Verb};
+use crate::protocol::{ClaimError, Name, Outcome, PAGE, Typed, typed};
 
-/// How often [`Queue::wait`] asks.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The pauses between the retries of a request, or between the polls for something that is not
+/// there yet.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(200));
 
 /// # Tasks
 ///
@@ -67,8 +69,7 @@ impl Mesh {
         let mut all: Vec<(String, Counts)> = Vec::new();
         loop {
             let after = self.name_of_claim(all.last().map_or("", |last| &last.0));
-            let seen = self.inner.leaders.context.look(&after, Look::Queues).await?;
-            let Seen::Queues(mut page) = seen else { return Err(ClaimError::Unavailable.into()) };
+            let mut page = self.inner.leaders.context.look(&after, typed::queues()).await?;
             page.retain(|(name, _)| is_name(name) && *name > after.text);
             let is_last = page.len() < PAGE;
             all.extend(page);
@@ -87,10 +88,8 @@ impl Mesh {
     }
 
     async fn workers_of(&self, queue: &Name) -> Result<Vec<WorkerInfo>, TaskError> {
-        match self.inner.leaders.context.look(queue, Look::Workers).await? {
-            Seen::Workers(rows) => Ok(rows.into_iter().map(WorkerInfo::from).collect()),
-            _ => Err(ClaimError::Unavailable.into()),
-        }
+        let rows = self.inner.leaders.context.look(queue, typed::workers()).await?;
+        Ok(rows.into_iter().map(WorkerInfo::from).collect())
     }
 }
 
@@ -161,11 +160,7 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        match self.look_or(Look::AllCounts, Look::Counts).await? {
-            Seen::AllCounts(counts, forgotten) => Ok(Counts { forgotten, ..counts }),
-            Seen::Counts(counts) => Ok(counts),
-            _ => Err(ClaimError::Unavailable.into()),
-        }
+        Ok(self.look_or(typed::counts(Look::AllCounts), Look::Counts).await?)
     }
 
     /// The workers that wait for a task of the queue or hold one.
@@ -183,23 +178,26 @@ impl Queue {
     /// [`TaskError::Unknown`] if it was never added, or has been forgotten.
     pub async fn get(&self, id: &str) -> Result<TaskInfo, TaskError> {
         check_id(id)?;
-        let seen = self.look_or(Look::TaskInFull(id.into()), Look::Task(id.into())).await?;
-        let found = tasks_in(seen)?.pop();
-        found.ok_or_else(|| TaskError::Unknown(id.into()))
+        let query = typed::tasks(Look::TaskInFull(id.into()));
+        let found = self.look_or(query, Look::Task(id.into())).await?.pop();
+        found.map(TaskInfo::from).ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
-    /// Waits until a task is done, failed or cancelled, also while there is no leader.
+    /// Waits until a task is done, failed or cancelled, also while no leader answers.
     ///
     /// # Errors
-    /// Fails like [`Queue::get`].
+    /// Fails like [`Queue::get`] if the task is unknown, or this node knows no leaders at all.
     pub async fn wait(&self, id: &str) -> Result<TaskInfo, TaskError> {
+        let (leaders, mut backoff) = (&self.mesh.inner.leaders, BACKOFF);
         loop {
             match self.get(id).await {
                 Ok(task) if task.state.is_finished() => return Ok(task),
                 Ok(_) | Err(TaskError::Leaders(ClaimError::Unavailable)) => {}
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            if !leaders.until_finished(&self.name, id).await {
+                self.pause_before_retry(&mut backoff).await;
+            }
         }
     }
 
@@ -217,7 +215,7 @@ impl Queue {
         let mut all = Vec::new();
         while all.len() < limit {
             let page = self.mesh.inner.leaders.context.page(&self.name, (state, after), false);
-            let page = tasks_in(page.await?)?;
+            let page = infos(page.await?);
             let Some(last) = page.last().filter(|last| last.number > after) else { break };
             after = last.number;
             all.extend(page);
@@ -232,15 +230,19 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
-        tasks_in(self.look(Look::Sample).await?)
+        Ok(infos(self.look(typed::tasks(Look::Sample)).await?))
     }
 
-    async fn look_or(&self, new: Look, old: Look) -> Result<Seen, ClaimError> {
+    async fn pause_before_retry(&self, backoff: &mut Backoff) {
+        self.mesh.inner.leaders.context.pause_before_retry(backoff.next_delay()).await;
+    }
+
+    async fn look_or<R>(&self, new: Typed<R, Look>, old: Look) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
         self.mesh.inner.leaders.context.look_or(&self.name, new, old).await
     }
 
-    async fn look(&self, look: Look) -> Result<Seen, ClaimError> {
+    async fn look<R>(&self, look: Typed<R, Look>) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
         self.mesh.inner.leaders.context.look(&self.name, look).await
     }
@@ -261,9 +263,6 @@ impl Queue {
     }
 }
 
-fn tasks_in(seen: Seen) -> Result<Vec<TaskInfo>, TaskError> {
-    match seen {
-        Seen::Tasks(tasks) => Ok(tasks.into_iter().map(TaskInfo::from).collect()),
-        _ => Err(ClaimError::Unavailable.into()),
-    }
+fn infos(tasks: Vec<Task>) -> Vec<TaskInfo> {
+    tasks.into_iter().map(TaskInfo::from).collect()
 }

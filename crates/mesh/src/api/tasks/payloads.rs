@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::{MAX_INLINE, Payload, Queue, TaskError, check_queue};
+use super::{BACKOFF, MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileWriter, Target};
 use crate::dropped::Dropped;
@@ -15,9 +15,8 @@ use crate::storage::blob_store::FileError;
 use crate::task_storage;
 
 const DAY: u64 = 24 * 3_600;
-/// The name of a file reaches this node on another way than its task, and may come later.
-const TRIES: u32 = 50;
-const PAUSE: Duration = Duration::from_millis(200);
+/// How long to wait for the name of a file. It arrives by gossip, and so may come after its task.
+const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 const UNLISTED: &str = "a list of files lacks the bodies and results of tasks";
 
 /// What a [`Payload`] is for.
@@ -107,13 +106,12 @@ impl Queue {
             Payload::Bytes(bytes) => return Ok(bytes.clone()),
             Payload::File(name) => name,
         };
-        let (mut bytes, mut tries) = (Vec::new(), 0);
+        let (mut bytes, mut backoff, began) = (Vec::new(), BACKOFF, Instant::now());
         while let Err(error) = self.mesh.get_file(name, &mut bytes).await {
-            tries += 1;
-            if tries == TRIES || !matches!(error, FileError::NotFound(_)) {
+            if began.elapsed() >= NAME_TIMEOUT || !matches!(error, FileError::NotFound(_)) {
                 return Err(error.into());
             }
-            sleep(PAUSE).await;
+            sleep(backoff.next_delay()).await;
         }
         Ok(bytes)
     }

@@ -273,8 +273,10 @@ pub enum TaskError {
 }
 
 impl TaskError {
-    /// Whether the error may end with an election.
-    pub(super) const fn may_pass(&self) -> bool {
-        matches!(self, TaskError::Leaders(ClaimError::Unavailable | ClaimError::NoLeaders))
+    /// Whether no leader has decided, so that a retry may succeed: see
+    /// [`ClaimError::is_transient`].
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(self, TaskError::Leaders(error) if error.is_transient())
     }
 }

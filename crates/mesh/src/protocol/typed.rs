@@ -1,0 +1,239 @@
+//! Typed requests: each function builds a request, and names the type of its reply. So a caller
+//! gets that type or a [`RequestError`], and does not match on [`Answer`] (ADR 0088).
+
+use std::net::SocketAddr;
+
+use openraft::error::InstallSnapshotError;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{LogId, Vote};
+
+use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
+use super::survey::Report;
+use super::tasks::{Counts, Look, Order, Seen, Task};
+use super::{
+    Action, Agent, Answer, Filter, ForPost, GroupId, Holder, Holdings, Lease, Name, NodeKey,
+    Outcome, Parting, Position, Query, Request, Rpc, Seat, Standing, Types, VoterId,
+};
+
+/// Why a request to a node has no reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("this node has stopped")]
+    Stopped,
+    /// The request may still take effect.
+    #[error("the peer did not answer in time")]
+    Timeout,
+    /// [`Answer::No`]. The wire does not tell a peer that is busy from one that will not or cannot
+    /// serve the request.
+    #[error("the peer is busy, or refuses the request")]
+    Refused,
+    #[error("the answer is malformed, or does not fit the request")]
+    Unreadable,
+}
+
+impl RequestError {
+    /// Whether the same request to the same node may succeed later.
+    pub(crate) const fn is_transient(self) -> bool {
+        matches!(self, RequestError::Timeout | RequestError::Refused)
+    }
+}
+
+/// Takes the reply out of an answer; `None` if the answer is of another kind.
+pub(crate) type ReadReply<R> = fn(Answer) -> Option<R>;
+
+/// A request with a reply of type `R`. `B` is [`Request`], or a part of one: a [`Query`] or a
+/// [`Look`] for a leader, or an [`Rpc`] for a voter.
+///
+/// It holds a function instead of implementing a trait, so that the code that sends requests is
+/// compiled once.
+pub(crate) struct Typed<R, B = Request> {
+    pub(crate) body: B,
+    pub(crate) read_reply: ReadReply<R>,
+}
+
+impl<R> Typed<R, Query> {
+    /// Addresses the query to the leader of the group of `region`.
+    pub(crate) fn for_group(self, region: String) -> Typed<R> {
+        Typed { body: Request::Leader(region, self.body), read_reply: self.read_reply }
+    }
+}
+
+impl<R> Typed<R, Look> {
+    /// Addresses the query to the queue `name`.
+    pub(crate) fn for_queue(self, name: Name) -> Typed<R, Query> {
+        Typed { body: Query::Look(name, self.body), read_reply: self.read_reply }
+    }
+}
+
+impl<R> Typed<R, Rpc> {
+    /// Addresses the call to the voter `id`.
+    pub(crate) fn for_voter(self, id: VoterId) -> Typed<R> {
+        Typed { body: Request::Voter(id, Box::new(self.body)), read_reply: self.read_reply }
+    }
+}
+
+/// Builds a [`Typed`] from its body, and the match arms that turn an answer into its reply.
+macro_rules! typed {
+    ($body:expr, $($answer:pat => $reply:expr),+ $(,)?) => {
+        Typed {
+            body: $body,
+            read_reply: |answer| match answer {
+                $($answer => Some($reply),)+
+                _ => None,
+            },
+        }
+    };
+}
+
+// Requests to any member.
+
+pub(crate) fn agents(filter: Filter, after: String) -> Typed<Vec<Agent>> {
+    typed!(Request::Agents(filter, after), Answer::Agents(page) => page)
+}
+
+pub(crate) fn standing(agent: String) -> Typed<Option<Standing>> {
+    typed!(Request::Post(ForPost::Standing(agent)), Answer::Standing(standing) => standing)
+}
+
+pub(crate) fn totals() -> Typed<Vec<u8>> {
+    typed!(Request::Totals, Answer::Totals(encoded) => encoded)
+}
+
+pub(crate) fn survey(path: Vec<NodeKey>) -> Typed<Report> {
+    typed!(Request::Survey(path), Answer::Survey(report) => report)
+}
+
+pub(crate) fn holdings() -> Typed<Holdings> {
+    typed!(Request::Holdings, Answer::Holdings(holdings) => holdings)
+}
+
+pub(crate) fn seen_at() -> Typed<SocketAddr> {
+    typed!(Request::SeenAt, Answer::SeenAt(address) => address)
+}
+
+pub(crate) fn live_log(queue: Name, fence: u64, offsets: [u64; 2]) -> Typed<Box<Logs>> {
+    typed!(Request::LiveLog(queue, fence, offsets), Answer::LiveLog(tails) => tails)
+}
+
+// Requests about Raft groups.
+
+pub(crate) fn join(group: GroupId) -> Typed<VoterId> {
+    typed!(Request::Join(group), Answer::Joined(id) => id)
+}
+
+pub(crate) fn seat(region: String, id: VoterId) -> Typed<Seat> {
+    typed!(Request::Seat(region, id), Answer::Seat(seat) => seat)
+}
+
+pub(crate) fn has_leader(region: String) -> Typed<()> {
+    typed!(Request::HasLeader(region), Answer::Yes => ())
+}
+
+pub(crate) fn knows_no_group() -> Typed<()> {
+    typed!(Request::Unled, Answer::Yes => ())
+}
+
+pub(crate) fn stop(region: String, for_good: bool) -> Typed<Parting> {
+    typed!(Request::Stop { region, for_good }, Answer::Parting(parting) => parting)
+}
+
+// Calls between voters.
+
+/// The vote of a voter, and the last entry that it has applied.
+pub(crate) type Progress = (Vote<VoterId>, Option<LogId<VoterId>>);
+
+pub(crate) fn heartbeat(vote: Vote<VoterId>, has_quorum: bool) -> Typed<Progress, Rpc> {
+    let rpc = Rpc::Heartbeat { vote, has_quorum };
+    typed!(rpc, Answer::Heartbeat { vote, applied } => (vote, applied))
+}
+
+pub(crate) fn vote(request: VoteRequest<VoterId>) -> Typed<VoteResponse<VoterId>, Rpc> {
+    typed!(Rpc::Vote(request), Answer::Vote(response) => response)
+}
+
+pub(crate) fn append(
+    request: AppendEntriesRequest<Types>,
+) -> Typed<AppendEntriesResponse<VoterId>, Rpc> {
+    typed!(Rpc::Append(request), Answer::Append(response) => response)
+}
+
+pub(crate) fn snapshot(
+    request: InstallSnapshotRequest<Types>,
+) -> Typed<Result<InstallSnapshotResponse<VoterId>, InstallSnapshotError>, Rpc> {
+    typed!(Rpc::Snapshot(request), Answer::Snapshot(result) => result)
+}
+
+/// A call that a voter accepts or refuses: a pre-vote, a campaign, or a part of a new group.
+pub(crate) fn yes_or_no(rpc: Rpc) -> Typed<(), Rpc> {
+    typed!(rpc, Answer::Yes => ())
+}
+
+// Queries to a leader.
+
+pub(crate) fn claim(name: Name, holder: Holder, action: Action) -> Typed<Outcome, Query> {
+    typed!(Query::Claim(name, holder, action), Answer::Outcome(outcome) => outcome)
+}
+
+pub(crate) fn order(order: Order) -> Typed<Outcome, Query> {
+    typed!(Query::Orders(vec![order]), Answer::Outcome(outcome) => outcome)
+}
+
+/// One or several claims or task requests. The reply has `None` for each one that was refused.
+pub(crate) fn batch(query: Query) -> Typed<Vec<Option<Outcome>>, Query> {
+    typed!(query, Answer::Outcome(one) => vec![Some(one)], Answer::Outcomes(all) => all)
+}
+
+pub(crate) fn leases(prefix: Name, after: Option<Name>) -> Typed<Vec<Lease>, Query> {
+    typed!(Query::List(prefix, after), Answer::Leases(page) => page)
+}
+
+/// A page of changes, which is `None` if some were missed, and the next position.
+pub(crate) type Changes = (Option<Vec<Lease>>, Position);
+
+pub(crate) fn changes(prefix: Name, since: Option<Position>) -> Typed<Changes, Query> {
+    typed!(Query::Changes(prefix, since), Answer::Changes(page, next) => (page, next))
+}
+
+pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {
+    typed!(Query::Silent, Answer::Silent(voters) => voters)
+}
+
+/// The reply has the number of claims of `node`, and its limit.
+pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<(u32, u32), Query> {
+    typed!(Query::Room(name, node), Answer::Room(used, limit) => (used, limit))
+}
+
+// Queries about a queue.
+
+/// `query` is one of those that are answered with counts.
+pub(crate) fn counts(query: Look) -> Typed<Counts, Look> {
+    typed!(
+        query,
+        Answer::Seen(Seen::Counts(counts)) => counts,
+        Answer::Seen(Seen::AllCounts(counts, forgotten)) => Counts { forgotten, ..counts },
+    )
+}
+
+/// `query` is one of those that are answered with tasks.
+pub(crate) fn tasks(query: Look) -> Typed<Vec<Task>, Look> {
+    typed!(query, Answer::Seen(Seen::Tasks(tasks)) => tasks)
+}
+
+pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, Look> {
+    typed!(Look::Queues, Answer::Seen(Seen::Queues(page)) => page)
+}
+
+pub(crate) fn workers() -> Typed<Vec<WorkerRow>, Look> {
+    typed!(Look::Workers, Answer::Seen(Seen::Workers(rows)) => rows)
+}
+
+pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, Look> {
+    typed!(Look::Compare(tasks), Answer::Seen(Seen::Compared(novelties)) => novelties)
+}
+
+pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), Look> {
+    typed!(Look::InUse(contents), Answer::Seen(Seen::InUse(answers, digest)) => (answers, digest))
+}
