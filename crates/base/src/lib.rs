@@ -12,3 +12,4 @@ pub mod dropped;
 pub mod error;
 pub mod future;
 pub mod host;
+pub mod permits;

@@ -2,16 +2,16 @@
 //! in which the feature that it concerns makes the answer.
 //!
 //! ```text
-//!   link ─► node task ─► queue ─► room for this peer? ─► leaders, agents, survey, life ─► answer
+//!   link ─► node task ─► queue ─► permit of the peer? ─► leaders, agents, survey, life ─► answer
 //! ```
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::agents::Agents;
@@ -26,7 +26,7 @@ use crate::{discovery, life, survey};
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
 
-/// A peer has room for one batch of claims in each class, so that no class displaces another.
+/// A peer has permits for one batch of claims in each class, so that no class displaces another.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     /// Between voters.
@@ -49,8 +49,8 @@ impl Class {
     }
 }
 
-/// Each action on a claim or a task takes a place, however many share a request.
-fn places_for(request: &Request) -> u32 {
+/// Each action on a claim or a task takes a permit, however many share a request.
+fn permits_for(request: &Request) -> u32 {
     match request {
         Request::Leader(_, Query::Claims(all)) => all.len().clamp(1, PAGE + 1) as u32,
         Request::Leader(_, Query::Orders(all)) => all.len().clamp(1, PAGE + 1) as u32,
@@ -71,19 +71,17 @@ impl Dispatcher {
     /// Runs until the node stops, which closes `requests`.
     pub(crate) async fn serve(self, mut requests: mpsc::Receiver<(Caller, Call)>) {
         let mut answering = JoinSet::new();
-        let mut rooms: BTreeMap<(NodeId, Class), Arc<Semaphore>> = BTreeMap::new();
+        let mut permits: Permits<(NodeId, Class)> = Permits::default();
         while let Some((from, Call { id, body, .. })) = requests.recv().await {
             while answering.try_join_next().is_some() {}
-            rooms.retain(|_, room| room.available_permits() < PAGE);
             // A later version may have added the request.
             let request = postcard::from_bytes(&body).or_debug("the request of a peer is unknown");
             let admitted = request.and_then(|request| {
-                let room = rooms.entry((from.node, Class::of(&request)));
-                let room = Arc::clone(room.or_insert_with(|| Semaphore::new(PAGE).into()));
-                let place = room.try_acquire_many_owned(places_for(&request));
-                Some((request, place.or_debug("a peer has too many open requests")?))
+                let semaphore = permits.of((from.node, Class::of(&request)), PAGE);
+                let permit = semaphore.try_acquire_many_owned(permits_for(&request));
+                Some((request, permit.or_debug("a peer has too many open requests")?))
             });
-            let Some((request, place)) = admitted else {
+            let Some((request, permit)) = admitted else {
                 // Without an answer, its sender would wait.
                 self.handle.answer(from.node, id, &Answer::No).await;
                 continue;
@@ -92,7 +90,7 @@ impl Dispatcher {
             answering.spawn(async move {
                 let answer = this.answer(&from, request).await.unwrap_or(Answer::No);
                 this.handle.answer(from.node, id, &answer).await;
-                drop(place);
+                drop(permit);
             });
         }
         answering.shutdown().await;

@@ -42,7 +42,7 @@ const CORE: Crate = Crate {
 
 const BASE: Crate = Crate {
     root: "crates/base/src/lib.rs",
-    layers: &[&["error", "dropped", "clock", "host", "future"], &["fs", "protocol"]],
+    layers: &[&["error", "dropped", "clock", "host", "future", "permits"], &["fs", "protocol"]],
     beside: &[],
 };
 

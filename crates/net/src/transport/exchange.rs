@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Lane;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -26,7 +27,7 @@ const ROOM_WITHIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds of open requests, each of which has a limit for one peer.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Room {
     /// Six ranges leave a quarter of QUIC's send window free, so other lanes never wait for it.
     Ranges,
@@ -56,7 +57,7 @@ pub struct Exchange {
 struct State {
     last_id: u64,
     open: HashMap<u64, (NodeId, oneshot::Sender<Reply>)>,
-    rooms: HashMap<(NodeId, Room), Arc<Semaphore>>,
+    rooms: Permits<(NodeId, Room)>,
 }
 
 /// The request of a peer.
@@ -105,12 +106,7 @@ impl Exchange {
     }
 
     fn room(&self, peer: NodeId, room: Room) -> Arc<Semaphore> {
-        let rooms = &mut self.lock().rooms;
-        if !rooms.contains_key(&(peer, room)) {
-            rooms.retain(|_, places| Arc::strong_count(places) > 1);
-        }
-        let places = rooms.entry((peer, room));
-        Arc::clone(places.or_insert_with(|| Semaphore::new(room.places()).into()))
+        self.lock().rooms.of((peer, room), room.places())
     }
 
     /// Asks the peer of `link`, which has to read protocol version 2. Returns `None` if the link

@@ -23,6 +23,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 /// Most addresses that are counted one by one.
@@ -219,19 +220,17 @@ impl ReadRate {
     }
 }
 
-/// A token bucket. It holds the time at which everything taken from it is paid for.
+/// A [`TokenBucket`] that counts whole tokens, and is full until its first use.
 #[derive(Clone, Copy, Default)]
-struct Bucket(Option<Instant>);
+struct Bucket(Option<TokenBucket<Instant>>);
 
 impl Bucket {
     /// Takes `tokens`. Each second adds `per_second` of them, and unused ones are kept for `burst`.
-    /// Returns when the tokens are available, which may be in the past.
+    /// Returns when the tokens are available.
     fn take(&mut self, tokens: usize, per_second: u32, burst: Duration, now: Instant) -> Instant {
-        let price = Duration::from_secs(tokens as u64) / per_second.max(1);
-        let oldest = now.checked_sub(burst).unwrap_or(now);
-        let paid_at = self.0.map_or(oldest, |paid_at| paid_at.max(oldest)) + price;
-        self.0 = Some(paid_at);
-        paid_at
+        let bucket = self.0.get_or_insert(TokenBucket::new(now));
+        bucket.charge(now, Duration::from_secs(tokens as u64) / per_second.max(1));
+        bucket.ready_at(now, burst)
     }
 }
 

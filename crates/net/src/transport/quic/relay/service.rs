@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 use super::Relays;
@@ -25,27 +26,27 @@ const FIRST_BYTES: u64 = 8 << 10;
 /// How many questions of a member are answered in a second.
 const SEEKS: u64 = 200;
 
-/// A token bucket that refuses what it cannot pay for.
+/// A [`TokenBucket`] whose rate is known only when it is used.
 pub(super) struct Budget {
-    /// In billionths, so that short pauses count.
-    credit: u128,
-    at: Instant,
+    bucket: TokenBucket<Instant>,
+    /// The tokens with which it starts, until its first use.
+    initial: Option<u64>,
 }
 
 impl Budget {
-    const ONE: u128 = 1_000_000_000;
-
-    pub(super) fn new(credit: u64) -> Self {
-        Budget { credit: u128::from(credit) * Self::ONE, at: Instant::now() }
+    pub(super) fn new(initial: u64) -> Self {
+        Budget { bucket: TokenBucket::new(Instant::now()), initial: Some(initial) }
     }
 
+    /// Takes `price` tokens if they are available.
     pub(super) fn pays(&mut self, price: usize, per_second: u64, now: Instant) -> bool {
-        let earned = |time: Duration| time.as_nanos() * u128::from(per_second);
-        self.credit = (self.credit + earned((now - self.at).min(BURST))).min(earned(BURST));
-        self.at = now;
-        let left = self.credit.checked_sub(price as u128 * Self::ONE);
-        self.credit = left.unwrap_or(self.credit);
-        left.is_some()
+        let cost = |tokens: u64| {
+            Duration::from_nanos(tokens.saturating_mul(1_000_000_000) / per_second.max(1))
+        };
+        if let Some(initial) = self.initial.take() {
+            self.bucket.charge(self.bucket.full_at(), BURST.saturating_sub(cost(initial)));
+        }
+        self.bucket.try_charge(now, cost(price as u64), BURST)
     }
 }
 
