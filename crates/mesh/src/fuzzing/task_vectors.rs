@@ -98,11 +98,11 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         ("in_use", Look::InUse(vec![[7; 16], [8; 16]])),
     ];
     let query = |look| encode(&Request::Leader("eu".into(), Query::Look(name("q"), look)));
-    let mut requests = Vec::from_iter(looks.clone().map(|(at, look)| (at, query(look))));
+    let mut requests: Vec<_> = looks.clone().map(|(at, look)| (at, query(look))).collect();
     requests.push(("workers", query(Look::Workers)));
     requests.push(("live_log", encode(&Request::LiveLog(name("q"), 1, [2, 3]))));
     let seen = |look| encode(&Answer::Seen(table.look(&name("q"), &look, Duration::ZERO)));
-    let mut answers = Vec::from_iter(looks.map(|(at, look)| (at, seen(look))));
+    let mut answers: Vec<_> = looks.map(|(at, look)| (at, seen(look))).collect();
     let (queue, agent, tasks) = ("q".into(), "w".into(), vec!["a".into()]);
     let worker =
         WorkerRow { queue, node: [1; 32], agent, key: 5, tasks, failures: 3, pause: Some(TTL) };
@@ -119,7 +119,7 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
 pub(super) fn all() -> [(&'static str, Samples); 4] {
     let mut table = Table::default();
     table.is_open = true;
-    let commands = Vec::from_iter(orders().into_iter().map(Command::Order));
+    let commands: Vec<_> = orders().into_iter().map(Command::Order).collect();
     let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
     let part = table.tasks_of("eu").remove(0);
     let others = [

@@ -283,7 +283,7 @@ fn pinned() -> impl Iterator<Item = &'static str> {
 fn the_pinned_bytes_are_written() {
     let pinned: BTreeSet<String> = pinned().map(String::from).collect();
     let samples = samples();
-    let new = Vec::from_iter(samples.difference(&pinned).map(String::as_str)).join("\n");
+    let new = samples.difference(&pinned).map(String::as_str).collect::<Vec<_>>().join("\n");
     assert!(samples == pinned, "vectors.txt differs. It lacks these lines:\n{new}\n");
 }
 

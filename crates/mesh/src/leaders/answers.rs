@@ -41,7 +41,9 @@ impl Leaders {
             let all = all.into_iter().map(|order| Some(order).filter(is_allowed)).collect();
             return Some(voter.on_orders(all).await);
         }
-        self.allows(from, region, &query).then_some(())?;
+        if !self.allows(from, region, &query) {
+            return None;
+        }
         Some(voter.on_query(query).await)
     }
 
@@ -67,7 +69,9 @@ impl Leaders {
             && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
             && self.context.accepts(&group)
             && Instant::now() >= lock(&self.context.moments).stops_until;
-        is_welcome.then_some(())?;
+        if !is_welcome {
+            return None;
+        }
         let voter = self.join(group, Table::default()).await;
         Some(Answer::Joined(voter.or_debug("this node cannot become a voter")?.log.owner.id))
     }
@@ -80,7 +84,9 @@ impl Leaders {
     fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
         match query {
             Query::Silent => true,
-            Query::Claim(name, holder, it) => self.allows_action(from, region, (name, holder, *it)),
+            Query::Claim(name, holder, action) => {
+                self.allows_action(from, region, (name, holder, *action))
+            }
             Query::Claims(_) | Query::Orders(_) => false,
             Query::Look(name, _) => self.allows_name(from, region, name),
             Query::List(name, _) | Query::Changes(name, _) | Query::Room(name, _) => {

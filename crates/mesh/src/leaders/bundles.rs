@@ -85,7 +85,7 @@ async fn send_all(
         taken.push(first);
         taken.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PAGE - 1));
         let mut by_leader: BTreeMap<(Leader, bool), Vec<Waiting>> = BTreeMap::new();
-        for (leader, waiting) in taken.drain(..).filter(|(_, it)| !it.reply.is_closed()) {
+        for (leader, waiting) in taken.drain(..).filter(|(_, queued)| !queued.reply.is_closed()) {
             let is_order = matches!(waiting.wish, Wish::Order(_));
             by_leader.entry((leader, is_order)).or_default().push(waiting);
         }

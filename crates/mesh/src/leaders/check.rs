@@ -55,8 +55,8 @@ fn obstacle(
 ) -> Obstacle {
     use SeatState::{Copy, Disk, Lost, Votes};
     let new = |kind, cause: String, remedy: String| Obstacle { kind, cause, remedy };
-    let with = |state| Vec::from_iter(voters.iter().filter(|voter| voter.state == state));
-    let names = |all: &[&Seen]| Vec::from_iter(all.iter().map(|v| &v.name[..])).join(", ");
+    let with = |state| voters.iter().filter(|voter| voter.state == state).collect::<Vec<_>>();
+    let names = |all: &[&Seen]| all.iter().map(|v| &v.name[..]).collect::<Vec<_>>().join(", ");
     let [votes, disk, copy, lost] = [Votes, Disk, Copy, Lost].map(|state| with(Some(state)));
     let absent = with(None);
     let missing = (voters.len() / 2 + 1).saturating_sub(votes.len());
@@ -150,7 +150,7 @@ impl Leaders {
                 Seen { name: label(view.node, node), is_self: false, state }
             }
         };
-        let mut voters = Vec::from_iter(known.iter().flat_map(|known| &known.voters).map(see));
+        let mut voters: Vec<_> = known.iter().flat_map(|known| &known.voters).map(see).collect();
         if known.is_none() && matches!(self.trouble(scope), Some(Trouble::Copy)) {
             voters.push(Seen::this_node(SeatState::Copy));
         }
@@ -251,7 +251,9 @@ impl Context {
         let is_trusted = self.handle.read(move |view| {
             reads_version_2(view.node, node) && view.node.may_lead(&NodeId(node))
         });
-        (node != self.me && is_trusted.await?).then_some(())?;
+        if node == self.me || !is_trusted.await? {
+            return None;
+        }
         let failover = self.settings.failover;
         let answer = self.handle.ask(node, typed::seat(region, id), failover / 2).await;
         let Seat { state, is_handing_over, announced } = answer.ok()?;

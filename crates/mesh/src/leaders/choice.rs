@@ -68,14 +68,14 @@ fn plan_with(
     most: usize,
     wanted: Level,
 ) -> Option<Vec<&Candidate>> {
-    let voters = Vec::from_iter(all.iter().filter(|candidate| candidate.seat.is_some()));
-    let lasting = Vec::from_iter(voters.iter().copied().filter(|c| c.state != State::Gone));
+    let voters: Vec<_> = all.iter().filter(|candidate| candidate.seat.is_some()).collect();
+    let lasting: Vec<_> = voters.iter().copied().filter(|c| c.state != State::Gone).collect();
     // An always-on voter that stops does not give its seat to a laptop, which might be asleep when
     // it returns. One that is absent and has no seat does not keep the others from voting.
     let only_always_on = all.iter().any(|c| c.is_always_on && c.state <= worst)
         || (!lasting.is_empty() && lasting.iter().all(|voter| voter.is_always_on));
     let may_vote = |candidate: &&Candidate| candidate.is_always_on || !only_always_on;
-    let mut pool = Vec::from_iter(all.iter().filter(may_vote).filter(|c| c.state <= worst));
+    let mut pool: Vec<_> = all.iter().filter(may_vote).filter(|c| c.state <= worst).collect();
     let chosen = choose(&pool, most, wanted);
     let first = *chosen.first()?;
     if chosen.len() > 1 || most == 1 || voters.len() == 1 {

@@ -55,7 +55,7 @@ impl Leaders {
             }
             rounds = rounds.saturating_add(1);
             if rounds == QUIET_ROUNDS {
-                let nodes = Vec::from_iter(missing.iter().map(NodeId::short)).join(", ");
+                let nodes = missing.iter().map(NodeId::short).collect::<Vec<_>>().join(", ");
                 tracing::warn!(target: "knhk_mesh", %nodes, "the first leaders wait for nodes");
             }
         }

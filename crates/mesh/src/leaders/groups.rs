@@ -127,7 +127,9 @@ impl Leaders {
     /// that has lost its disk looks like one that has not.
     async fn voter_that_knows_more(&self, scope: Scope) -> Option<String> {
         let has_nothing = !self.is_restored() && !self.last_table(scope).await.ok()?.is_open;
-        (has_nothing && self.is_of_fleet.load(Relaxed)).then_some(())?;
+        if !has_nothing || !self.is_of_fleet.load(Relaxed) {
+            return None;
+        }
         let context = Arc::clone(&self.context);
         let voters = context.announced(context.region_of(scope))?.voters;
         let find = self.context.handle.read(move |view| {

@@ -178,7 +178,9 @@ impl Voter {
     /// Answers a node that is about to stop, if this voter leads.
     pub(super) async fn on_stop(&self, node: NodeKey, for_good: bool) -> Option<Answer> {
         let (reply, parting) = oneshot::channel();
-        self.is_current().then_some(())?;
+        if !self.is_current() {
+            return None;
+        }
         self.stops.try_send(Stop { node, for_good, reply }).ok()?;
         timeout(CHANGE, parting).await.ok()?.ok().map(Answer::Parting)
     }
@@ -194,7 +196,7 @@ impl Voter {
         let seats = self.seats();
         let majority = seats.len() / 2 + 1;
         let is_heir = |(id, _): &(VoterId, NodeKey)| *id != self.log.owner.id && self.answers(*id);
-        let mut heirs = Vec::from_iter(seats.into_iter().filter(is_heir));
+        let mut heirs: Vec<_> = seats.into_iter().filter(is_heir).collect();
         let heirs = context.handle.read(move |view| {
             heirs.retain(|(_, node)| reads_version_2(view.node, *node));
             heirs

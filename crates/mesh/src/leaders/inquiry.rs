@@ -34,7 +34,10 @@ impl Context {
                 members.partition(|node| reaches(view, *node) == Some(true));
             nodes.extend(here.into_iter().chain(others.into_iter().take(MOST_DIALLED)));
             nodes.insert(view.node.id().0);
-            Vec::from_iter(nodes.into_iter().map(|node| (node, reads_version_2(view.node, node))))
+            nodes
+                .into_iter()
+                .map(|node| (node, reads_version_2(view.node, node)))
+                .collect::<Vec<_>>()
         });
         let mut asked = JoinSet::new();
         for (node, reads_version_2) in nodes.await? {

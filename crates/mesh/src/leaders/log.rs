@@ -278,7 +278,8 @@ impl Log {
         let write = move || {
             let (mut file, mut result) = (lock(&file), false);
             let database = file.as_mut().ok_or_else(|| io::Error::other("the log is closed"))?;
-            let committed = database.commit(|it| change(it).map(|changed| result = changed));
+            let committed =
+                database.commit(|transaction| change(transaction).map(|changed| result = changed));
             committed.map(|()| result).map_err(io::Error::other)
         };
         let written = spawn_blocking(write).await?;

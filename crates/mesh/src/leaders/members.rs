@@ -53,7 +53,8 @@ pub(super) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
 }
 
 pub(super) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
-    key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|it| it.protocol >= version)
+    key == node.id().0
+        || node.announced_by(&NodeId(key)).is_some_and(|announced| announced.protocol >= version)
 }
 
 /// What to call a node: see [`Mesh::names`](crate::Mesh::names).

@@ -243,7 +243,7 @@ impl Context {
         let all = self.handle.read(|view| {
             let all = view.node.announced_groups();
             let read = |bytes| postcard::from_bytes(bytes).or_debug("an announcement is not valid");
-            Vec::from_iter(all.filter_map(read))
+            all.filter_map(read).collect::<Vec<_>>()
         });
         all.await.into_iter().flatten().for_each(|announcement| self.learn(announcement));
     }

@@ -112,7 +112,7 @@ pub(super) fn check(order: &Order) -> Checked {
     match verb {
         Verb::Add(drafts) => {
             require(order.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
-            drafts.iter().try_for_each(|it| check_draft(it).and(check_payload(&it.body)))
+            drafts.iter().try_for_each(|draft| check_draft(draft).and(check_payload(&draft.body)))
         }
         Verb::Act(id, TaskAction::Finish(_, result)) => check_id(id).and(check_payload(result)),
         Verb::Act(id, TaskAction::Fail(_, error)) => {
@@ -162,11 +162,11 @@ impl Context {
                 (of_all && node.mesh_version() < needed)
                     || voters.iter().any(|voter| voter.1 == id.0)
             };
-            let outdated = Vec::from_iter(all.map(|(id, _)| id).filter(counts));
+            let outdated: Vec<_> = all.map(|(id, _)| id).filter(counts).collect();
             let mut names =
                 if outdated.is_empty() { BTreeMap::new() } else { labels(&members(node)) };
             let name = |id: &NodeId| names.remove(id).unwrap_or_else(|| label(node, id.0));
-            Vec::from_iter(outdated.iter().map(name))
+            outdated.iter().map(name).collect::<Vec<_>>()
         });
         let mut machines = outdated.await.ok_or(Stopped)?;
         machines.sort_unstable();
@@ -333,7 +333,7 @@ impl Context {
         };
         let _turn = turn.lock().await;
         let mut groups = self.groups.subscribe();
-        let leader = || self.deciding(&name.region).map(|it| (it.group.region, it.leader));
+        let leader = || self.deciding(&name.region).map(|known| (known.group.region, known.leader));
         while let Some((region, node)) = leader() {
             let before = Some((region.clone(), node));
             let query = typed::counts(Look::Wait { until_empty });

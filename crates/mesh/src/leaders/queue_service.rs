@@ -65,20 +65,25 @@ impl Voter {
                 *order = None;
                 Some(outcome)
             };
-            let known = Vec::from_iter(all.iter_mut().map(decide));
+            let known: Vec<_> = all.iter_mut().map(decide).collect();
             let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
             let now = self.context.clock.now().0;
-            let is_off =
-                state.table.unix_ms(elapsed).is_none_or(|it| it.abs_diff(now) > MAX_DRIFT_MS);
+            let is_off = state
+                .table
+                .unix_ms(elapsed)
+                .is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
             let is_needed = version >= 3 && is_off && all.iter().any(Option::is_some);
             (known, is_needed.then_some(Command::WallClock(now)))
         };
-        let reports = Vec::from_iter(all.iter().map(|order| match order {
-            Some(Order { name, verb: Verb::Act(id, action), .. }) => {
-                Report::of(action).map(|report| (name.clone(), id.clone(), report))
-            }
-            _ => None,
-        }));
+        let reports: Vec<_> = all
+            .iter()
+            .map(|order| match order {
+                Some(Order { name, verb: Verb::Act(id, action), .. }) => {
+                    Report::of(action).map(|report| (name.clone(), id.clone(), report))
+                }
+                _ => None,
+            })
+            .collect();
         let commands = all.into_iter().map(|order| order.map(Command::Order));
         let mut outcomes =
             self.propose_all([wall_clock].into_iter().chain(commands).collect()).await;
@@ -100,10 +105,14 @@ impl Voter {
         }
         let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
         loop {
-            self.is_current().then_some(())?;
+            if !self.is_current() {
+                return None;
+            }
             let seen = {
                 let state = self.log.state();
-                state.table.decides(&name.region).then_some(())?;
+                if !state.table.decides(&name.region) {
+                    return None;
+                }
                 let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
                 match look {
                     Look::Workers => Seen::Workers(lock(&self.workers).list(
@@ -145,7 +154,9 @@ fn answer_without_commit(
         }
         _ => None,
     };
-    (is_current && table.decides(&name.region)).then_some(())?;
+    if !is_current || !table.decides(&name.region) {
+        return None;
+    }
     Some(Outcome::Task(match pause {
         Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
         None => TaskOutcome::Empty(table.tasks.has_nothing_for(order)?),

@@ -105,7 +105,12 @@ impl Recruiter {
     async fn forget_moved_tasks(&self) {
         let mut regions = {
             let table = &self.voter.log.state().table;
-            Vec::from_iter(table.founders.keys().filter(|it| table.tasks.has_region(it)).cloned())
+            table
+                .founders
+                .keys()
+                .filter(|region| table.tasks.has_region(region))
+                .cloned()
+                .collect::<Vec<_>>()
         };
         regions.retain(|region| self.voter.context.announced(region).is_some());
         for region in regions {
@@ -131,7 +136,7 @@ impl Recruiter {
         }
         let seats = self.voter.seats();
         let stays = |node: &NodeKey| all.iter().any(|c| c.node == *node && c.is_awake());
-        let absent = Vec::from_iter(seats.values().copied().filter(|node| !stays(node)));
+        let absent: Vec<_> = seats.values().copied().filter(|node| !stays(node)).collect();
         let goes_on = 2 * absent.len() < seats.len();
         if !self.voter.is_voter() || (goes_on && node == self.voter.context.me) {
             self.voter.resign(&absent).await;
@@ -165,7 +170,9 @@ impl Recruiter {
     /// Finishes a change that was interrupted. Returns `None` unless this voter can make changes.
     async fn settle(&self) -> Option<()> {
         let voter = &self.voter;
-        (voter.is_current() && voter.log.state().table.is_open).then_some(())?;
+        if !voter.is_current() || !voter.log.state().table.is_open {
+            return None;
+        }
         let members = voter.members();
         if let [_, .., last] = &members.membership().get_joint_config()[..] {
             self.change(ChangeMembers::ReplaceAllVoters(last.clone())).await?;
@@ -215,13 +222,13 @@ impl Recruiter {
     async fn find_new_logs(&mut self, all: &mut [Candidate]) {
         let is_silent = |c: &&Candidate| matches!(c.state, State::Quiet | State::Away);
         let silent = all.iter().filter(is_silent).map(|candidate| candidate.node);
-        let mut nodes = Vec::from_iter(silent.filter(|node| !self.is_paused(*node)));
+        let mut nodes: Vec<_> = silent.filter(|node| !self.is_paused(*node)).collect();
         if nodes.is_empty() {
             return;
         }
         let here = self.voter.context.handle.read(move |view| {
             nodes.retain(|node| reaches(view, *node) == Some(true));
-            Vec::from_iter(nodes.into_iter().map(|node| (node, State::Here)))
+            nodes.into_iter().map(|node| (node, State::Here)).collect::<Vec<_>>()
         });
         let nodes = here.await.unwrap_or_default();
         let group = self.voter.log.owner.group.clone();
@@ -284,13 +291,15 @@ impl Recruiter {
             let wanted: Option<BTreeMap<VoterId, NodeKey>> =
                 chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
             let unasked = chosen.iter().filter(|c| c.is_awake() && !agreed.contains_key(&c.node));
-            let unasked = Vec::from_iter(unasked.map(|c| (c.node, c.state)));
+            let unasked: Vec<_> = unasked.map(|c| (c.node, c.state)).collect();
             let is_ready = |wanted: &_| unasked.is_empty() || (!is_hand_over && *wanted == seats);
             if let Some(wanted) = wanted.filter(is_ready) {
                 return self.change_voters(wanted, is_hand_over).await;
             }
             agreed.extend(self.invite(&group, unasked.clone(), limit).await);
-            self.voter.has_quorum().then_some(())?;
+            if !self.voter.has_quorum() {
+                return None;
+            }
             let failed = |c: &Candidate| {
                 unasked.iter().any(|(node, _)| *node == c.node) && !agreed.contains_key(&c.node)
             };
@@ -426,14 +435,27 @@ fn candidates(view: &NodeView<'_>, voter: &Voter, knows_founder: bool) -> Vec<Ca
         };
         (key, Some(id), state)
     });
-    let mut all = Vec::from_iter(voters.chain(spares).map(|(key, seat, state)| {
-        let member = node.member(&NodeId(key)).unwrap_or_default();
-        let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
-        let is_always_on = node.is_always_on(&NodeId(key));
-        let relayed = node.reliance_of(&NodeId(key)).relayed;
-        let (region, zone, level) = (member.region, member.zone, member.level);
-        Candidate { node: key, region, zone, level, is_always_on, is_founder, relayed, seat, state }
-    }));
+    let mut all: Vec<_> = voters
+        .chain(spares)
+        .map(|(key, seat, state)| {
+            let member = node.member(&NodeId(key)).unwrap_or_default();
+            let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
+            let is_always_on = node.is_always_on(&NodeId(key));
+            let relayed = node.reliance_of(&NodeId(key)).relayed;
+            let (region, zone, level) = (member.region, member.zone, member.level);
+            Candidate {
+                node: key,
+                region,
+                zone,
+                level,
+                is_always_on,
+                is_founder,
+                relayed,
+                seat,
+                state,
+            }
+        })
+        .collect();
     if let Some(own) = all.iter().position(|candidate| candidate.node == node.id().0) {
         // Among equally good voters the leader stays, and its record may not be written yet.
         all[..=own].rotate_right(1);

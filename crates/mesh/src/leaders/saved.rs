@@ -143,7 +143,8 @@ impl Leaders {
         let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(()) };
         // Whoever recovers the leaders says that the others are gone.
         self.context.handle.end_recovery_if(|view| !view.has_links()).await;
-        let (leases, tasks) = note.claims.map(|it| (it.leases, it.tasks)).unwrap_or_default();
+        let (leases, tasks) =
+            note.claims.map(|saved| (saved.leases, saved.tasks)).unwrap_or_default();
         table.open_with(leases, tasks);
         Ok(())
     }

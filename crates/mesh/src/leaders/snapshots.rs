@@ -104,7 +104,7 @@ impl Log {
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
         let index = last.index.min(OWNER - 1);
         let before = kept.map(|id| id.index.min(OWNER - 1));
-        while self.commit(move |it| remove_some(it, before)).await? {}
+        while self.commit(move |transaction| remove_some(transaction, before)).await? {}
         for number in 1..table.len().div_ceil(PART_BYTES) {
             let table = Arc::clone(&table);
             let write = move |transaction: &WriteTransaction| {
@@ -117,7 +117,7 @@ impl Log {
         let row = encode(&(meta, &table[..table.len().min(PART_BYTES)]));
         self.write(0..0, vec![(SNAPSHOT, row)]).await?;
         self.state().snapshot = (meta.clone(), table);
-        while self.commit(move |it| remove_some(it, Some(index))).await? {}
+        while self.commit(move |transaction| remove_some(transaction, Some(index))).await? {}
         Ok(())
     }
 }

@@ -281,7 +281,9 @@ impl Voter {
     /// Campaigns at once, because the leader with the vote `of_leader` has resigned.
     async fn succeed(&self, of_leader: Vote<VoterId>) -> Option<()> {
         let settings = self.context.settings;
-        (self.raft.metrics().borrow().vote == of_leader).then_some(())?;
+        if self.raft.metrics().borrow().vote != of_leader {
+            return None;
+        }
         self.context.begin_hand_over();
         // If this election fails, the next one need not wait for the silence.
         let long_ago = Instant::now().checked_sub(settings.silence());
@@ -302,10 +304,14 @@ impl Voter {
     /// Appends commands in their order, and returns the outcome of each if it is known.
     pub(super) async fn propose_all(&self, all: Vec<Option<Command>>) -> Vec<Option<Outcome>> {
         let has_quorum = self.has_quorum();
-        let proposed = Vec::from_iter(all.into_iter().map(|command| {
-            let (reply, outcome) = oneshot::channel();
-            (has_quorum && self.proposals.try_send((command?, reply)).is_ok()).then_some(outcome)
-        }));
+        let proposed: Vec<_> = all
+            .into_iter()
+            .map(|command| {
+                let (reply, outcome) = oneshot::channel();
+                (has_quorum && self.proposals.try_send((command?, reply)).is_ok())
+                    .then_some(outcome)
+            })
+            .collect();
         let deadline = Instant::now() + 5 * self.context.settings.failover;
         let mut outcomes = Vec::with_capacity(proposed.len());
         for outcome in proposed {
@@ -406,8 +412,12 @@ impl Voter {
                 Err(RaftError::APIError(error)) => Answer::Snapshot(Err(error)),
                 Err(RaftError::Fatal(_)) => return None,
             },
-            Rpc::FoundGroup(it) => self.found(Command::Import(it)).await.map(|()| Answer::Yes)?,
-            Rpc::FoundWith(it) => self.found(Command::Tasks(it)).await.map(|()| Answer::Yes)?,
+            Rpc::FoundGroup(claims) => {
+                self.found(Command::Import(claims)).await.map(|()| Answer::Yes)?
+            }
+            Rpc::FoundWith(tasks) => {
+                self.found(Command::Tasks(tasks)).await.map(|()| Answer::Yes)?
+            }
         })
     }
 

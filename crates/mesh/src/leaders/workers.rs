@@ -113,7 +113,7 @@ impl View<'_> {
 
     /// If all workers fail, the tasks are the likely cause, and nobody pauses.
     fn pause(&self, key: WorkerKey, has_healthy: impl FnOnce() -> bool) -> Option<Pause> {
-        let streak = self.workers.get(&key)?.streak.as_ref().filter(|it| it.pauses > 0)?;
+        let streak = self.workers.get(&key)?.streak.as_ref().filter(|streak| streak.pauses > 0)?;
         let left = streak.pause_left(self.now);
         // After a pause, it tries one task at a time.
         let is_paused =
@@ -144,7 +144,8 @@ impl Workers {
         let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
         if pause.is_none() && queue.is_some_and(Queue::has_retries) {
             let has_healthy = view.has_healthy();
-            let has_only_failed = |it: &Worker| it.streak.is_some() && !it.has_succeeded;
+            let has_only_failed =
+                |worker: &Worker| worker.streak.is_some() && !worker.has_succeeded;
             taking.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
             let others = view.present().filter(|(other, worker)| {
                 *other != key
@@ -165,7 +166,9 @@ impl Workers {
     ) -> Option<&mut Worker> {
         if self.queues.get(name).is_none_or(|workers| !workers.contains_key(&key)) {
             let of_node = self.by_node.entry(holder.node).or_default();
-            (self.count < MAX_WORKERS && *of_node < MAX_OF_A_NODE).then_some(())?;
+            if self.count >= MAX_WORKERS || *of_node >= MAX_OF_A_NODE {
+                return None;
+            }
             (self.count, *of_node) = (self.count + 1, *of_node + 1);
             let holder = holder.clone();
             let worker = Worker { holder, present_until: now, has_succeeded: false, streak: None };
@@ -185,7 +188,7 @@ impl Workers {
             workers.retain(|key, worker| {
                 let kept = if worker.streak.is_some() { EXPIRY } else { REFRESH };
                 now < worker.present_until + kept
-                    || tasks.queue(name).is_some_and(|it| it.held_by(*key).next().is_some())
+                    || tasks.queue(name).is_some_and(|queue| queue.held_by(*key).next().is_some())
             });
             !workers.is_empty()
         });
@@ -199,7 +202,9 @@ impl Workers {
     /// A worker has withdrawn its request, so it is about to stop.
     pub(super) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
         let workers = self.queues.get_mut(name).into_iter().flat_map(BTreeMap::values_mut);
-        workers.filter(|worker| worker.holder == *holder).for_each(|it| it.present_until = now);
+        workers
+            .filter(|worker| worker.holder == *holder)
+            .for_each(|worker| worker.present_until = now);
     }
 
     /// The table has accepted the end of the attempt with `fence` at the task `id`.
@@ -221,7 +226,7 @@ impl Workers {
             Report::Success => {
                 (worker.has_succeeded, worker.streak) = (true, None);
                 for other in &earlier {
-                    let streak = workers.get_mut(other).and_then(|it| it.streak.as_mut());
+                    let streak = workers.get_mut(other).and_then(|worker| worker.streak.as_mut());
                     streak.into_iter().for_each(|streak| streak.done_elsewhere += 1);
                 }
             }

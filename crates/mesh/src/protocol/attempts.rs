@@ -73,8 +73,10 @@ impl Details {
     /// The workers at which an attempt failed, timed out or was lost.
     pub(crate) fn failed_at(&self) -> impl Iterator<Item = WorkerKey> {
         use AttemptEnd::{Failed, Lost, Timeout};
-        let failed =
-            self.history.iter().filter(|it| matches!(it.end, Some(Failed | Timeout | Lost)));
+        let failed = self
+            .history
+            .iter()
+            .filter(|attempt| matches!(attempt.end, Some(Failed | Timeout | Lost)));
         failed.map(|attempt| attempt.worker)
     }
 }

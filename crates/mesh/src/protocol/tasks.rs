@@ -96,7 +96,10 @@ impl Payload {
             data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
         };
         let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
-        self.stored().map(|it| fingerprint(&it.hash)).or_else(in_name).unwrap_or_else(of_name)
+        self.stored()
+            .map(|stored| fingerprint(&stored.hash))
+            .or_else(in_name)
+            .unwrap_or_else(of_name)
     }
 }
 

@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn only_a_valid_traceparent_is_read() {
         let ids = format!("{}-{}", "ab".repeat(16), "cd".repeat(8));
-        let read = |text: String| text.parse::<TraceContext>().map(|it| it.to_string());
+        let read = |text: String| text.parse::<TraceContext>().map(|context| context.to_string());
         assert_eq!(read(format!("00-{ids}-00")), Ok(format!("00-{ids}-00")));
         assert_eq!(read(format!(" 01-{ids}-03-later")), Ok(format!("00-{ids}-01")));
         for wrong in [

@@ -70,7 +70,9 @@ impl LiveLogs {
     ) -> Option<bool> {
         let mut all = self.lock();
         let is_new = !all.contains_key(key);
-        (!is_new || all.len() < MAX_ATTEMPTS).then_some(())?;
+        if is_new && all.len() >= MAX_ATTEMPTS {
+            return None;
+        }
         all.entry(key.clone()).or_default()[stream].write(offset, bytes);
         Some(is_new)
     }

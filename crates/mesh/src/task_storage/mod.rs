@@ -42,10 +42,13 @@ pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
 }
 
 async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
-    blobs.store.as_ref()?.has_task_contents(scope).then_some(())?;
+    if !blobs.store.as_ref()?.has_task_contents(scope) {
+        return None;
+    }
     let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
-        let question = typed::in_use(contents.iter().map(|it| fingerprint(&it.hash)).collect());
+        let question =
+            typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
         let reply = leaders.look(&region, question).await.ok();
         reply.filter(|(answers, _)| answers.len() == contents.len())
     };

@@ -75,7 +75,7 @@ impl Queue {
         };
         let parts = split(drafts);
         if has_ids && parts.len() > 1 {
-            refuse(&self.compare_drafts(&Vec::from_iter(parts.iter().flatten())).await?)?;
+            refuse(&self.compare_drafts(&parts.iter().flatten().collect::<Vec<_>>()).await?)?;
         }
         let mut all = Vec::new();
         for mut part in parts {
@@ -116,11 +116,15 @@ impl Queue {
         part: Part,
         (has_ids, is_list): (bool, bool),
     ) -> Result<Vec<Added>, TaskError> {
-        let ids = Vec::from_iter(part.iter().map(|(draft, _)| draft.id.clone()));
+        let ids: Vec<_> = part.iter().map(|(draft, _)| draft.id.clone()).collect();
         let needs_version_3 = part.iter().any(|(_, schedule)| *schedule != Schedule::default());
         let outdated = match self.order(0, Verb::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
-                return Ok(ids.into_iter().zip(all).map(|(id, it)| added(id, it)).collect());
+                return Ok(ids
+                    .into_iter()
+                    .zip(all)
+                    .map(|(id, novelty)| added(id, novelty))
+                    .collect());
             }
             Ok(_) => return Err(ClaimError::Unavailable.into()),
             Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !needs_version_3 => error,
@@ -129,7 +133,7 @@ impl Queue {
         // Leaders of version 2 do not compare bodies.
         if has_ids && self.counts().await?.total() > 0 {
             let compared = self.compare_drafts(&Vec::from_iter(&part)).await?;
-            if compared.iter().any(|it| it.differs) || (!is_list && !compared[0].is_new) {
+            if compared.iter().any(|task| task.differs) || (!is_list && !compared[0].is_new) {
                 return Ok(compared);
             }
         }
@@ -149,8 +153,10 @@ impl Queue {
     async fn compare_drafts(&self, tasks: &[&(Draft, Schedule)]) -> Result<Vec<Added>, TaskError> {
         let (mut all, mut earlier) = (Vec::new(), BTreeMap::new());
         for page in tasks.chunks(ADDED_AT_ONCE) {
-            let page =
-                Vec::from_iter(page.iter().map(|(it, _)| (it.id.clone(), it.body.fingerprint())));
+            let page: Vec<_> = page
+                .iter()
+                .map(|(draft, _)| (draft.id.clone(), draft.body.fingerprint()))
+                .collect();
             let novelties = match self.look(typed::compare(page.clone())).await {
                 Ok(novelties) if novelties.len() == page.len() => novelties,
                 Ok(_) => return Err(ClaimError::Unavailable.into()),

@@ -27,9 +27,9 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) ->
         let inner = node.upgrade()?;
         let mesh =
             Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None };
-        let is_needed = mesh
-            .handle()
-            .read(|view| view.node.announced_by_members().any(|(_, it)| it.protocol < 3));
+        let is_needed = mesh.handle().read(|view| {
+            view.node.announced_by_members().any(|(_, announced)| announced.protocol < 3)
+        });
         if Instant::now() >= next && is_needed.await? {
             next = Instant::now() + EXPORT_EVERY;
             for mesh in [mesh.region(), mesh] {
@@ -50,7 +50,7 @@ async fn export(mesh: &Mesh) -> Result<(), TaskError> {
         let (mut bodies, mut results) = (Vec::new(), Vec::new());
         for task in queue.list(None, 0, usize::MAX).await? {
             match task.state.is_finished() {
-                true => results.extend(task.result.filter(|it| it.stored().is_some())),
+                true => results.extend(task.result.filter(|result| result.stored().is_some())),
                 false => bodies.push(task.body),
             }
         }

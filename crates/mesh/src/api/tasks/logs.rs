@@ -150,7 +150,7 @@ impl Queue {
         }
         let request = typed::live_log(self.name.clone(), fence, offsets);
         match self.mesh.inner.handle.ask(node, request, TIMEOUT).await {
-            Ok(tails) => Ok(Some(*tails).filter(|it| it.iter().all(is_inline))),
+            Ok(tails) => Ok(Some(*tails).filter(|tails| tails.iter().all(is_inline))),
             Err(RequestError::Refused | RequestError::Unreadable) => Ok(None),
             Err(RequestError::Stopped) => Err(ClaimError::from(Stopped).into()),
             Err(RequestError::Timeout) => {

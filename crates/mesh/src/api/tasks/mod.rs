@@ -115,9 +115,10 @@ impl Queue {
         let effect = observed::Effect::of(&action);
         let live_logs = &self.mesh.inner.live_logs;
         let ending =
-            effect.and_then(observed::Effect::ended_fence).map(|it| (self.name.clone(), it));
+            effect.and_then(observed::Effect::ended_fence).map(|fence| (self.name.clone(), fence));
         let with_output = ending.filter(|attempt| live_logs.ends(attempt).is_some());
-        let mut result = if let TaskAction::Finish(_, it) = &mut action { Some(it) } else { None };
+        let mut result =
+            if let TaskAction::Finish(_, result) = &mut action { Some(result) } else { None };
         if let Some((_, fence)) = &with_output {
             Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
         }

@@ -58,10 +58,17 @@ impl Mesh {
     pub(crate) async fn task_files(&self, prefix: &str) -> Vec<FileInfo> {
         let Some(rest) = prefix.strip_prefix("tasks/") else { return Vec::new() };
         let queues = match rest.split_once('/') {
-            None => {
-                self.queues().await.or_warn(UNLISTED).into_iter().flatten().map(|it| it.0).collect()
-            }
-            Some((queue, rest)) if ["body-", "result-"].iter().any(|it| it.starts_with(rest)) => {
+            None => self
+                .queues()
+                .await
+                .or_warn(UNLISTED)
+                .into_iter()
+                .flatten()
+                .map(|queue| queue.0)
+                .collect(),
+            Some((queue, rest))
+                if ["body-", "result-"].iter().any(|stem| stem.starts_with(rest)) =>
+            {
                 vec![queue.to_owned()]
             }
             Some(_) => return Vec::from_iter(FileInfo::of_task(prefix)),
@@ -76,7 +83,7 @@ impl Mesh {
                 .unwrap_or_default()
             {
                 let (author, written) =
-                    (task.author.map(|it| it.1).unwrap_or_default(), task.added);
+                    (task.author.map(|author| author.1).unwrap_or_default(), task.added);
                 let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();
                 files.extend(stored.filter_map(|(payload, agent)| match payload? {
                     Payload::File(name) if name.starts_with(prefix) => {
@@ -125,7 +132,7 @@ impl Queue {
         check_queue(&self.name.text)?;
         let all_read_it = self.mesh.handle().read_versions(|view| {
             view.node.mesh_version() >= 3
-                && view.node.announced_by_members().all(|(_, it)| it.protocol >= 3)
+                && view.node.announced_by_members().all(|(_, announced)| announced.protocol >= 3)
         });
         let target = match all_read_it.await.ok_or(FileError::from(Stopped))? {
             true => Target::Task(purpose.stem(&self.name.text)),

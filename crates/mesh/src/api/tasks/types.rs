@@ -210,7 +210,7 @@ impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let Task { number, draft, state, attempts, holder, fence, due, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, .. } = task.details;
-        let agent = holder.as_ref().map(|it| checked_name(it.agent.clone()));
+        let agent = holder.as_ref().map(|holder| checked_name(holder.agent.clone()));
         TaskInfo {
             id: if check_id(&draft.id).is_ok() { draft.id } else { String::new() },
             number,

@@ -24,7 +24,7 @@ impl Frozen {
         let Frozen { mut claims, tasks: Some(all), version_3 } = self else { return self.claims };
         let all: Vec<(&Name, Vec<&Task>)> = all
             .iter()
-            .map(|(name, tasks)| (name, tasks.iter().map(|it| &**it).collect()))
+            .map(|(name, tasks)| (name, tasks.iter().map(|task| &**task).collect()))
             .collect();
         claims.reserve(all.iter().flat_map(|queue| &queue.1).map(|task| task.weight()).sum());
         // Encoding fails only for sequences of unknown length.
@@ -99,13 +99,14 @@ impl Table {
             return Outcome::Elsewhere;
         }
         self.is_version_2 = true;
-        let lease = |table: &Table| table.leases.get(&order.name).map(|it| it.seen_at(table.clock));
+        let lease =
+            |table: &Table| table.leases.get(&order.name).map(|lease| lease.seen_at(table.clock));
         match &order.verb {
             Verb::Paths(names, action) => {
                 let name = |text: &String| Name { text: text.clone(), ..order.name.clone() };
-                self.paths(&Vec::from_iter(names.iter().map(name)), &order.holder, *action)
+                self.paths(&names.iter().map(name).collect::<Vec<_>>(), &order.holder, *action)
             }
-            Verb::DoneFor(time) => match lease(self).filter(|it| it.holder == order.holder) {
+            Verb::DoneFor(time) => match lease(self).filter(|lease| lease.holder == order.holder) {
                 Some(held) if held.state == ClaimState::Held => self.mark_done(held, *time),
                 Some(_) => Outcome::Applied,
                 None => Outcome::Lost,
@@ -123,7 +124,8 @@ impl Table {
     }
 
     fn paths(&mut self, names: &[Name], holder: &Holder, action: Action) -> Outcome {
-        let is_own = |name: &Name| self.leases.get(name).is_some_and(|it| it.holder == *holder);
+        let is_own =
+            |name: &Name| self.leases.get(name).is_some_and(|lease| lease.holder == *holder);
         let missing = names.iter().filter(|name| !is_own(name)).count();
         match action {
             Action::Take(_) => {
@@ -153,9 +155,9 @@ impl Table {
         let above = above.filter_map(|(end, _)| self.leases.get(&named(inside.text[..end].into())));
         let below = self.leases.range(inside.clone()..).map(|(_, lease)| lease);
         let mut all = above.chain(below.take_while(|lease| lease.name.starts_with(&inside)));
-        all.find(|it| match it.state {
-            ClaimState::Held => it.holder != *holder,
-            _ => it.name == *path,
+        all.find(|lease| match lease.state {
+            ClaimState::Held => lease.holder != *holder,
+            _ => lease.name == *path,
         })
     }
 

@@ -54,10 +54,12 @@ impl Desk<'_> {
         let (clock, unix_ms) = (self.clock, self.ledger.unix_ms(self.clock));
         let worker = worker_key(&holder, taking.worker);
         let beside = self.queue.held_by(worker).filter(|_| taking.worker != 0);
-        let beside = Vec::from_iter(beside.take(2).map(|task| task.number));
+        let beside: Vec<_> = beside.take(2).map(|task| task.number).collect();
         // If there are more, all of them are marked already.
         if let [only] = beside[..] {
-            self.change(only, |task| running(task).into_iter().for_each(|it| it.is_shared = true));
+            self.change(only, |task| {
+                running(task).into_iter().for_each(|attempt| attempt.is_shared = true)
+            });
         }
         self.change(number, |task| {
             task.attempts = task.attempts.saturating_add(1);
@@ -96,7 +98,8 @@ impl Desk<'_> {
         };
         let (number, mut state, clock) = (task.number, task.state, self.clock);
         if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
-            && (*fence != task.fence || task.holder.as_ref().is_none_or(|it| it.node != by.node))
+            && (*fence != task.fence
+                || task.holder.as_ref().is_none_or(|holder| holder.node != by.node))
         {
             return Outcome::Lost;
         }
@@ -106,7 +109,7 @@ impl Desk<'_> {
         }
         match (action, state) {
             (Renew(_, ttl), Held) => {
-                self.change(number, |it| extend(it, clock.saturating_add(ttl)));
+                self.change(number, |task| extend(task, clock.saturating_add(ttl)));
             }
             (Finish(_, result), Held) => self.finish(number, |task| {
                 end_attempt(task, AttemptEnd::Done, "", clock);
@@ -120,7 +123,7 @@ impl Desk<'_> {
             }),
             (Retry, Failed | Cancelled) => return self.retry(number),
             (Fail(_, error), Waiting | Failed) => {
-                self.change(number, |it| explain_timeout(it, error));
+                self.change(number, |task| explain_timeout(task, error));
             }
             // These repeat what has happened.
             (Finish(..), Done)
@@ -167,7 +170,7 @@ impl Desk<'_> {
 
     /// The lease, the backoff or the delay of a task is over.
     pub(super) fn on_timer(&mut self, number: u64) {
-        match self.queue.tasks.get(&number).map(|it| (it.state, it.due == Some(it.ends))) {
+        match self.queue.tasks.get(&number).map(|task| (task.state, task.due == Some(task.ends))) {
             Some((Held, true)) => {
                 self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());
             }
@@ -182,7 +185,7 @@ impl Desk<'_> {
         let clock = self.clock;
         self.change(number, |task| {
             // Any task of a dead worker may be the cause. Each runs alone next, and then counts.
-            if end == AttemptEnd::Lost && running(task).is_some_and(|it| it.is_shared) {
+            if end == AttemptEnd::Lost && running(task).is_some_and(|attempt| attempt.is_shared) {
                 task.attempts = task.attempts.saturating_sub(1);
             }
             end_attempt(task, end, &error, clock);
@@ -190,7 +193,12 @@ impl Desk<'_> {
             (task.state, task.due, task.error) =
                 (Waiting, Some(clock.saturating_add(pause)), error);
         });
-        if self.queue.tasks.get(&number).is_some_and(|it| it.attempts >= it.draft.max_attempts) {
+        if self
+            .queue
+            .tasks
+            .get(&number)
+            .is_some_and(|task| task.attempts >= task.draft.max_attempts)
+        {
             self.finish(number, |task| task.state = Failed);
         }
     }
@@ -200,7 +208,8 @@ impl Desk<'_> {
         self.change(number, |task| {
             end_attempt(task, AttemptEnd::Released, "", clock);
             let last = task.details.history.iter().rev();
-            let releases = last.take_while(|it| it.end == Some(AttemptEnd::Released)).count();
+            let releases =
+                last.take_while(|attempt| attempt.end == Some(AttemptEnd::Released)).count();
             let excess = releases.saturating_sub(RELEASES_WITHOUT_BACKOFF);
             let pause = (excess > 0).then(|| backoff(excess).min(MAX_BACKOFF_AFTER_RELEASE));
             (task.state, task.due) = (Waiting, pause.map(|pause| clock.saturating_add(pause)));
@@ -246,7 +255,8 @@ fn resume(task: &mut Task) {
 
 /// The leader's timer is faster than the worker, whose error has the end of the output.
 fn explain_timeout(task: &mut Task, error: String) {
-    let last = task.details.history.last_mut().filter(|it| it.end == Some(AttemptEnd::Timeout));
+    let last =
+        task.details.history.last_mut().filter(|attempt| attempt.end == Some(AttemptEnd::Timeout));
     if let Some(last) = last.filter(|_| error.contains("time limit")) {
         last.error.clone_from(&error);
         task.error = error;

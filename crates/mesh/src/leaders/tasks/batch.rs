@@ -60,7 +60,9 @@ impl Queue {
 
     /// Enters the state of a member into the index of its batch, or takes it out.
     pub(super) fn index_in_batch(&mut self, member: &Task, is_in: bool) {
-        if let Some(batch) = batch_name(&member.draft.id).and_then(|it| self.batches.get_mut(it)) {
+        if let Some(batch) =
+            batch_name(&member.draft.id).and_then(|name| self.batches.get_mut(name))
+        {
             batch.index(member, is_in);
         }
     }

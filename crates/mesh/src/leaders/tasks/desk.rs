@@ -37,7 +37,7 @@ fn room_for(draft: &Draft) -> usize {
 }
 
 fn room_of(task: &Task) -> usize {
-    let result = task.result.as_ref().map_or(0, |it| it.weight());
+    let result = task.result.as_ref().map_or(0, |result| result.weight());
     room_for(&task.draft) + task.error.len() + result + task.details.weight()
 }
 
@@ -100,7 +100,8 @@ impl Desk<'_> {
             let obstacle = obstacle.draft.id.clone();
             block(&mut task, obstacle, self.clock);
         }
-        let pairs = self.queue.named_dependencies(&task).map(|it| (it.number, task.number));
+        let pairs =
+            self.queue.named_dependencies(&task).map(|dependency| (dependency.number, task.number));
         let pairs = Vec::from_iter(pairs);
         self.queue.dependents.extend(pairs);
         self.index(&task, true);
@@ -121,9 +122,11 @@ impl Desk<'_> {
         self.index(&task, false);
         self.queue.by_id.remove(&task.draft.id);
         self.queue.remove_from_batches(&task);
-        let earlier = self.queue.named_dependencies(&task).map(|it| (it.number, number));
-        let later = self.queue.named_dependents_of(number).into_iter().map(|it| (number, it));
-        for pair in Vec::from_iter(earlier.chain(later)) {
+        let earlier =
+            self.queue.named_dependencies(&task).map(|dependency| (dependency.number, number));
+        let later =
+            self.queue.named_dependents_of(number).into_iter().map(|dependent| (number, dependent));
+        for pair in earlier.chain(later).collect::<Vec<_>>() {
             self.queue.dependents.remove(&pair);
         }
     }
@@ -137,7 +140,9 @@ impl Desk<'_> {
     ) -> Outcome {
         let novelties = self.compare(&tasks, version);
         let outcome = Outcome::Task(match version {
-            2 => TaskOutcome::Added(novelties.iter().map(|it| *it == Novelty::New).collect()),
+            2 => TaskOutcome::Added(
+                novelties.iter().map(|novelty| *novelty == Novelty::New).collect(),
+            ),
             _ => TaskOutcome::Submitted(novelties.clone()),
         });
         if novelties.contains(&Novelty::OtherBody) {
@@ -223,8 +228,8 @@ impl Desk<'_> {
 
     pub(super) fn clear(&mut self) -> Outcome {
         let finished = [Done, Failed, Cancelled].map(|state| &self.queue.by_state[state as usize]);
-        let finished =
-            Vec::from_iter(finished.into_iter().flatten().copied().take(FORGOTTEN_AT_ONCE));
+        let finished: Vec<_> =
+            finished.into_iter().flatten().copied().take(FORGOTTEN_AT_ONCE).collect();
         finished.iter().for_each(|number| self.remove(*number));
         self.queue.forgotten = 0;
         Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
@@ -239,9 +244,11 @@ impl Desk<'_> {
         });
         let mut left = self.queue.dependents_of(number);
         while let Some(number) = left.pop() {
-            let waiting = self.queue.tasks.get(&number).filter(|it| it.state == Waiting);
+            let waiting = self.queue.tasks.get(&number).filter(|task| task.state == Waiting);
             let Some(task) = waiting else { continue };
-            if let Some(obstacle) = self.queue.obstacle(task).map(|it| it.draft.id.clone()) {
+            if let Some(obstacle) =
+                self.queue.obstacle(task).map(|dependency| dependency.draft.id.clone())
+            {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
             } else if self.queue.is_ready(task) {
@@ -253,8 +260,9 @@ impl Desk<'_> {
     /// What keeps a finished task from waiting again.
     fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(&number)?;
-        let obstacle = self.queue.obstacle(task).map(|it| it.draft.id.clone());
-        let is_kept = |id: &String| self.queue.find(id).is_some_and(|it| it.number < number);
+        let obstacle = self.queue.obstacle(task).map(|dependency| dependency.draft.id.clone());
+        let is_kept =
+            |id: &String| self.queue.find(id).is_some_and(|dependency| dependency.number < number);
         obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
     }
 
@@ -278,8 +286,11 @@ impl Desk<'_> {
                     task.error.clear();
                 }
             });
-            let is_blocked = |it: &u64| {
-                self.queue.tasks.get(it).is_some_and(|it| it.details.blocked_by.is_some())
+            let is_blocked = |number: &u64| {
+                self.queue
+                    .tasks
+                    .get(dependent)
+                    .is_some_and(|dependent| dependent.details.blocked_by.is_some())
             };
             left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));
         }

@@ -178,7 +178,8 @@ impl Tasks {
 
     /// Does what is due at `clock`.
     pub(super) fn advance(&mut self, clock: Duration) {
-        let is_due = |timers: &BTreeSet<Timer>| timers.first().is_some_and(|it| it.0 <= clock);
+        let is_due =
+            |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
         while is_due(&self.ledger.timers)
             && let Some((_, name, number)) = self.ledger.timers.pop_first()
         {
@@ -229,10 +230,15 @@ impl Tasks {
             Look::Queues => {
                 let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
                 let page = later.take_while(|(other, _)| other.region == name.region).take(PAGE);
-                return Seen::Queues(page.map(|(it, of)| (it.text.clone(), of.counts())).collect());
+                return Seen::Queues(
+                    page.map(|(queue_name, of)| (queue_name.text.clone(), of.counts())).collect(),
+                );
             }
             Look::AllCounts => {
-                return Seen::AllCounts(self.counts(name), queue.map_or(0, |it| it.forgotten));
+                return Seen::AllCounts(
+                    self.counts(name),
+                    queue.map_or(0, |queue| queue.forgotten),
+                );
             }
             Look::Compare(tasks) => {
                 let novelty = |(id, body): &(String, Fingerprint)| {
@@ -242,7 +248,8 @@ impl Tasks {
             }
             Look::InUse(contents) => {
                 let Ledger { in_use, in_use_digest, .. } = &self.ledger;
-                let is_used = |it: &Fingerprint| in_use.contains_key(&(*it, name.region.clone()));
+                let is_used =
+                    |content: &Fingerprint| in_use.contains_key(&(*content, name.region.clone()));
                 return Seen::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
             }
             // The leader knows the workers, and the table does not.
@@ -290,7 +297,10 @@ impl Tasks {
 
     pub(super) fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
         let first = Name { region: region.into(), text: String::new() };
-        self.queues.range(first..).map(|(name, _)| name).take_while(move |it| it.region == region)
+        self.queues
+            .range(first..)
+            .map(|(name, _)| name)
+            .take_while(move |name| name.region == region)
     }
 
     pub(super) fn has_region(&self, region: &str) -> bool {
@@ -298,7 +308,7 @@ impl Tasks {
     }
 
     pub(super) fn forget_region(&mut self, region: &str) {
-        for name in Vec::from_iter(self.names_in(region).cloned()) {
+        for name in self.names_in(region).cloned().collect::<Vec<_>>() {
             self.at(&name, Duration::ZERO, |desk| {
                 while let Some(number) = desk.queue.tasks.keys().next_back().copied() {
                     desk.remove(number);

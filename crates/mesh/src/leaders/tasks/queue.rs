@@ -82,7 +82,11 @@ impl Queue {
     /// The single dependencies that are still kept. A later task with the id of a forgotten one is
     /// none.
     pub(super) fn named_dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
-        of.draft.after.iter().filter_map(|id| self.find(id)).filter(|it| it.number < of.number)
+        of.draft
+            .after
+            .iter()
+            .filter_map(|id| self.find(id))
+            .filter(|dependency| dependency.number < of.number)
     }
 
     /// The same, and of each batch the tasks that decide whether `of` waits or fails.
@@ -96,7 +100,7 @@ impl Queue {
     /// A dependency that failed or was cancelled.
     pub(super) fn obstacle<'a>(&'a self, of: &'a Task) -> Option<&'a Task> {
         self.dependencies(of)
-            .find(|it| matches!(it.state, TaskState::Failed | TaskState::Cancelled))
+            .find(|dependency| matches!(dependency.state, TaskState::Failed | TaskState::Cancelled))
     }
 
     pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
@@ -136,7 +140,7 @@ impl Queue {
     pub(super) fn is_ready(&self, task: &Task) -> bool {
         task.state == TaskState::Waiting
             && task.due.is_none()
-            && self.dependencies(task).all(|it| it.state == TaskState::Done)
+            && self.dependencies(task).all(|dependency| dependency.state == TaskState::Done)
     }
 
     pub(super) fn counts(&self) -> Counts {

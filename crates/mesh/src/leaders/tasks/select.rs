@@ -18,7 +18,7 @@ impl Queue {
         }
         let worker = worker_key(holder, taking.worker);
         // Without an id, several processes may look like one worker.
-        let held = Vec::from_iter(self.held_by(worker).filter(|_| taking.worker != 0));
+        let held: Vec<_> = self.held_by(worker).filter(|_| taking.worker != 0).collect();
         if held.iter().any(|task| task.details.runs_alone()) {
             return None;
         }
@@ -43,7 +43,11 @@ impl Queue {
 
 /// The other workers at which `task` has not failed.
 fn untried(task: &Task, taking: &Taking) -> impl Iterator<Item = WorkerKey> {
-    taking.others.iter().copied().filter(|other| task.details.failed_at().all(|it| it != *other))
+    taking
+        .others
+        .iter()
+        .copied()
+        .filter(|other| task.details.failed_at().all(|worker| worker != *other))
 }
 
 fn avoids(task: &Task, worker: WorkerKey, taking: &Taking) -> bool {

@@ -222,7 +222,7 @@ fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
 #[test]
 fn nobody_pauses_if_the_tasks_fail_everywhere() {
     let ids = Vec::from_iter((0..20).map(|n| n.to_string()));
-    let mut leader = Leader::with(&Vec::from_iter(ids.iter().map(String::as_str)));
+    let mut leader = Leader::with(&ids.iter().map(String::as_str).collect::<Vec<_>>());
     for worker in [1, 2].repeat(10) {
         let id = leader.take(worker);
         leader.fail(&id);
