@@ -14,7 +14,7 @@ pub const MAX_LOG: usize = 64 << 10;
 pub(crate) const MAX_INLINE_LOG: usize = 1_024;
 /// The most other workers that a [`Taking`] names.
 pub(crate) const MAX_OTHERS: usize = 32;
-/// More than an [`AttemptRecord`] takes when it is encoded, besides its texts.
+/// An upper bound of the encoded length of an [`AttemptRecord`], without its strings.
 const RECORD_BYTES: usize = 96;
 
 /// Identifies a worker process: a hash of its node, its agent and the id that it chose.
@@ -59,7 +59,7 @@ impl Details {
         *self != self.for_version_2()
     }
 
-    /// The bytes of the parts that can grow.
+    /// The encoded length of the fields that can grow, in bytes.
     pub(crate) fn weight(&self) -> usize {
         let batches: usize = self.after_batches.iter().map(|name| name.len() + 2).sum();
         batches + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
@@ -182,7 +182,7 @@ pub(crate) fn weight_of_logs(logs: &Logs) -> usize {
     logs.iter().map(|(_, tail)| 16 + tail.weight()).sum()
 }
 
-/// When a new task gets its turn.
+/// The priority and the initial delay of a new task.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Schedule {
     pub(crate) priority: i32,

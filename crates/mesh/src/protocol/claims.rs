@@ -1,4 +1,4 @@
-//! Claims: what nodes ask a leader, what its log holds, and what the caller gets.
+//! Claims: the queries to a leader, the commands in its Raft log, and the types that callers see.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -28,17 +28,17 @@ pub(crate) enum Query {
     Changes(Name, Option<Position>),
     /// The voters that do not answer.
     Silent,
-    /// How much of its room for claims a node uses in the scope of a name. From version 2 on.
+    /// The claim quota of a node in the scope of a name. Since version 2.
     Room(Name, NodeKey),
-    /// Several of [`Query::Claim`], which are carried out in their order. From version 2 on.
+    /// Several of [`Query::Claim`], which are applied in order. Since version 2.
     Claims(Vec<(Name, Holder, Action)>),
-    /// These are carried out in their order. From version 2 on.
+    /// Task requests, which are applied in order. Since version 2.
     Orders(Vec<Order>),
     /// Reads a queue. From version 2 on.
     Look(Name, Look),
 }
 
-/// A group, and the number of its changes.
+/// A position in the stream of claim changes: the group, and the number of changes so far.
 pub(crate) type Position = (GroupId, u64);
 
 /// What to do with a claim.
@@ -55,7 +55,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The time for which the holder has the claim afterwards.
+    /// The time to live of the claim after this action, if it is still held then.
     pub(crate) const fn ttl(self) -> Option<Duration> {
         match self {
             Action::Take(ttl) | Action::Renew(ttl) => Some(ttl),
@@ -110,7 +110,7 @@ impl PartialOrd for Name {
 pub(crate) struct Holder {
     pub(crate) node: NodeKey,
     pub(crate) agent: String,
-    /// The holder chooses it, and repeats a request with the same one if the answer is lost.
+    /// A random number of the holder. A retry has the same one, which makes requests idempotent.
     pub(crate) nonce: u64,
 }
 
@@ -121,7 +121,7 @@ pub(crate) struct Lease {
     pub(crate) holder: Holder,
     pub(crate) fence: u64,
     pub(crate) state: ClaimState,
-    /// The time that is left. In the table, it counts from the start of the table's clock.
+    /// The remaining time. Inside the table, this is the expiry time on the table's clock instead.
     pub(crate) left: Duration,
 }
 
@@ -131,7 +131,7 @@ impl Lease {
     }
 }
 
-/// A part of the claims with which a new group begins.
+/// A chunk of the initial claims of a new group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Import {
     pub(crate) leases: Vec<Lease>,
@@ -153,7 +153,7 @@ pub(crate) enum Command {
     /// those that follow.
     Upgrade,
     Order(Order),
-    /// Tasks with which a new group begins.
+    /// A chunk of the initial tasks of a new group.
     Tasks(Part),
     /// Forgets the tasks of a region, whose own group has them now.
     Moved(String),
@@ -163,7 +163,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// About its encoded length.
+    /// An estimate of its encoded length in bytes.
     pub(crate) fn weight(&self) -> usize {
         match self {
             Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
@@ -174,7 +174,7 @@ impl Command {
     }
 }
 
-/// What the table makes of a [`Command`].
+/// The result of applying a [`Command`] to the table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     /// The caller holds the claim with this fence.
@@ -187,7 +187,7 @@ pub(crate) enum Outcome {
     Full,
     /// This group does not decide about the claim, or not yet.
     Elsewhere,
-    /// The mesh or a voter does not read the version of the order.
+    /// The mesh or a voter lacks the protocol version of the request.
     Outdated,
     Task(TaskOutcome),
 }
@@ -195,7 +195,7 @@ pub(crate) enum Outcome {
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// The number of batches that the leader knew.
+    /// The number of batches that the leader had applied when it proposed this one.
     pub(crate) after: u64,
     /// The time since the last of them.
     pub(crate) elapsed: Duration,
@@ -208,7 +208,7 @@ pub(crate) struct SavedClaims {
     /// When they were read, in milliseconds since 1970.
     pub(crate) taken: u64,
     pub(crate) leases: Vec<Lease>,
-    /// They follow the rest of the file, so that a file without them stays as it was.
+    /// These are appended to the file separately, so that a backup without tasks keeps its format.
     #[serde(skip)]
     pub(crate) tasks: Vec<Part>,
 }
@@ -239,7 +239,7 @@ pub struct ClaimInfo {
 impl From<Lease> for ClaimInfo {
     fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
         let Holder { node, agent, .. } = holder;
-        // A leader must not put text of its own before a language model.
+        // Language models read this field, so a leader must not be able to inject free text.
         let agent = if is_name(&agent) { agent } else { String::new() };
         ClaimInfo { name: name.text, state, node: NodeId(node), agent, fence, left }
     }

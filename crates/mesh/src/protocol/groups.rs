@@ -1,4 +1,4 @@
-//! The groups of leaders: what they announce to the mesh, and what their voters ask each other.
+//! Raft groups: their ids, their announcements to the mesh, and the calls between their voters.
 
 use std::io::Cursor;
 
@@ -13,7 +13,7 @@ use super::{Batch, Import, Outcome};
 
 pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
 
-/// The id of a voter, which is drawn when its log is created.
+/// The Raft id of a voter. It is random, and new with each new log.
 pub(crate) type VoterId = u64;
 
 openraft::declare_raft_types!(
@@ -33,7 +33,7 @@ pub(crate) struct Announcement {
     pub(crate) voters: Vec<(VoterId, NodeKey)>,
 }
 
-/// What the voters of one group ask each other.
+/// A call from one voter to another of the same group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Rpc {
     Heartbeat {
@@ -45,7 +45,8 @@ pub(crate) enum Rpc {
     Vote(VoteRequest<VoterId>),
     Append(AppendEntriesRequest<Types>),
     Snapshot(InstallSnapshotRequest<Types>),
-    /// The log of the mesh names the receiver as the founder of its group.
+    /// Initial claims for the receiver, whom the mesh's group has appointed to found a region's
+    /// group.
     FoundGroup(Import),
     /// The leader with this vote has resigned. Since version 2.
     Campaign(Vote<VoterId>),
@@ -53,7 +54,7 @@ pub(crate) enum Rpc {
     FoundWith(super::tasks::Part),
 }
 
-/// What a node says about one of its voters.
+/// The status of a voter, as its own node reports it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Seat {
     pub(crate) state: SeatState,
@@ -74,7 +75,7 @@ pub(crate) enum SeatState {
     Lost,
 }
 
-/// What became of the seat of a voter that stops.
+/// The leader's answer to a voter that is about to stop.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Parting {
     Released,

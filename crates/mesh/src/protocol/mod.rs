@@ -1,5 +1,6 @@
-//! What nodes ask each other outside the gossip of core.
-//! The types are below the features, so that one enum can hold the requests of all of them.
+//! The requests and answers that nodes exchange outside core's gossip, and how messages are packed
+//! for a link. The types are in a layer below the features, so that one enum can hold the requests
+//! of all of them.
 //!
 //! Postcard encodes requests and answers without names, so the order of all fields and variants is
 //! part of the protocol. `fuzzing/vectors.txt` pins their bytes.
@@ -38,11 +39,11 @@ pub(crate) use typed::{RequestError, Typed};
 use crate::dropped::Dropped;
 use survey::Report;
 
-/// The agent of every node that carries the direct messages of a node that leaves.
+/// The reserved agent name under which every node forwards the direct messages of a node that
+/// leaves.
 pub(crate) const TO_FORWARD: &str = "knhk-mesh.forward";
 
-/// By scope: what stands for the records that a node holds of one author, and how many entries it
-/// holds in all.
+/// Per scope: the hash of one author's records, and the total number of entries.
 pub(crate) type Holdings = [([u8; 32], u64); 2];
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -50,7 +51,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
-/// What one node asks another. `dispatch.rs` answers it.
+/// A request from one node to another. `typed.rs` builds it, and `dispatch.rs` answers it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// From any member to the leader of the group of a region, or of the mesh if that is empty.
@@ -65,20 +66,21 @@ pub(crate) enum Request {
     Totals,
     /// From any member to any other: its report, or that of the node at the end of this path.
     Survey(Vec<NodeKey>),
-    /// From any member to a voter of the group of a region: how it is. Since version 2, like all
+    /// From any member to a voter of the group of a region: its state. Since version 2, like all
     /// that follow.
     Seat(String, VoterId),
     /// From any member to any other: whether it reaches a working leader of this group.
     HasLeader(String),
     /// From a voter to its leader: it is about to stop.
     Stop { region: String, for_good: bool },
-    /// From a member that leaves to any other: what that one holds of its records.
+    /// From a member that leaves to any other: which of the sender's records the receiver holds.
     Holdings,
-    /// From any member to any other. The node task answers it.
+    /// From any member to any other, about the receiver's agents. The node task answers it.
     Post(ForPost),
-    /// From any member to any other: the address from which the packets of their link come.
+    /// From any member to any other: the sender's address as the receiver sees it.
     SeenAt,
-    /// From the node that may start the first group to any other: whether it has heard of none.
+    /// From the node that may start the first Raft group to any other: whether the receiver knows
+    /// of no group, past or present.
     Unled,
     /// From any member to the node of a worker: the output of the attempt with this fence in this
     /// queue, from these positions on. Since version 3.
@@ -130,7 +132,7 @@ pub(crate) enum Answer {
     Agents(Vec<Agent>),
     Totals(Vec<u8>),
     Survey(Report),
-    /// The claims of a node, and the number from which it gets no more.
+    /// The number of claims of a node, and its limit.
     Room(u32, u32),
     Seat(Seat),
     Parting(Parting),

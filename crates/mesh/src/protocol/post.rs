@@ -1,4 +1,4 @@
-//! Questions to agents, and what a node says about one of its agents. Since version 2.
+//! Questions to agents, and queries for the state of an agent. Since version 2.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,12 +8,12 @@ use super::{AgentState, TraceContext};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ForPost {
     Question(Question),
-    /// Nobody waits any more for the answer to the request with this id. This has no answer.
+    /// Cancels the question with this request id. This has no answer.
     Withdraw(u64),
     /// Asks for the [`Standing`] of the agent with this name.
     Standing(String),
-    /// The contexts of the direct messages that follow, by the incarnations and positions of their
-    /// ids. This has no answer.
+    /// The trace contexts of the direct messages that follow, each with the incarnation and
+    /// sequence number of its id. This has no answer.
     Traces(Vec<((u64, u64), TraceContext)>),
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct Question {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// How an agent is at a node.
+/// Whether and how an agent is present at a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Standing {
     Attached(AgentState),

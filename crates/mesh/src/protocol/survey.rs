@@ -1,4 +1,4 @@
-//! What a node tells another one that draws a picture of the mesh.
+//! The report of a node about its links and recent frames, from which the topology is drawn.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! Tasks, reserved paths and the later actions on claims: what nodes ask a leader, and what its log
-//! holds. All of this needs protocol version 2, and what is marked so needs version 3.
+//! Tasks, path reservations and the claim operations of version 2: the requests to a leader, and
+//! their form in its Raft log. All of this needs protocol version 2, or 3 where it says so.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use super::{Action, Holder, Name, TraceContext};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
-/// An order, a part of an import or a page of tasks takes no further task beyond this many bytes.
+/// A request, a chunk of an import or a page takes no further task beyond this many bytes.
 pub(crate) const PART_BYTES: usize = 48 << 10;
-/// More than an order or a task takes when it is encoded, besides its texts.
+/// An upper bound of the encoded length of a request or a task, without its strings.
 const FIXED_BYTES: usize = 80;
 
 /// The state of a task.
@@ -76,7 +76,7 @@ impl Payload {
         }
     }
 
-    /// The content that a node has stored for it.
+    /// Its name in the blob store, if it is not inline and not an ordinary file.
     pub(crate) fn stored(&self) -> Option<StoredName> {
         match self {
             Payload::Bytes(_) => None,
@@ -113,7 +113,7 @@ impl<T: Into<Vec<u8>>> From<T> for Payload {
     }
 }
 
-/// Copies bytes at once. Serde would visit each of them.
+/// Encodes a byte vector with one copy. By default, serde visits each byte.
 mod whole {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -126,7 +126,7 @@ mod whole {
     }
 }
 
-/// What never changes in a task.
+/// The immutable part of a task, as it was added.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Draft {
     pub(crate) id: String,
@@ -151,7 +151,7 @@ impl Draft {
 /// clock, and everywhere else from now.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Task {
-    /// Its place in its queue.
+    /// Its sequence number in its queue.
     pub(crate) number: u64,
     pub(crate) draft: Draft,
     pub(crate) state: TaskState,
@@ -159,7 +159,7 @@ pub(crate) struct Task {
     /// Who made the last attempt, and under which fence.
     pub(crate) holder: Option<Holder>,
     pub(crate) fence: u64,
-    /// The end of its pause, of its lease, or of the time for which it is kept.
+    /// When its next timer fires: the end of its backoff, its lease or its retention.
     pub(crate) due: Option<Duration>,
     /// When the last attempt reaches its limit. Before the first one, the end of its delay.
     pub(crate) ends: Duration,
@@ -192,10 +192,10 @@ impl Task {
     }
 }
 
-/// Some tasks of one queue, in its order.
+/// A chunk of the tasks of one queue, in order.
 pub(crate) type Part = (Name, Vec<Task>);
 
-/// A change that a member asks for. `name` is that of a queue, a claim or a project.
+/// A request to change the table. `name` is that of a queue, a claim or a project.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) name: Name,
@@ -203,7 +203,7 @@ pub(crate) struct Order {
     pub(crate) verb: Verb,
 }
 
-/// What an [`Order`] does. Each can be repeated.
+/// The operation of a [`Order`]. Each is idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Verb {
     /// Adds all tasks whose ids are new, or none.
@@ -258,7 +258,7 @@ pub enum TaskAction {
 }
 
 impl Order {
-    /// An upper limit of its encoded length.
+    /// An upper bound of its encoded length in bytes.
     pub(crate) fn weight(&self) -> usize {
         let Order { name, holder, verb } = self;
         let own = match verb {
@@ -335,12 +335,12 @@ impl Counts {
     }
 }
 
-/// A question about the queue with a name.
+/// A read-only query about a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Look {
     Counts,
-    /// The counts as soon as a task is ready, or the queue is empty if that is wanted, and after a
-    /// few seconds at the latest.
+    /// A long poll for the counts. It returns when a task is ready, with `until_empty` also when
+    /// the queue is empty, and after ten seconds at the latest.
     Wait {
         until_empty: bool,
     },
@@ -375,7 +375,7 @@ impl Look {
         }
     }
 
-    /// About its encoded length, if that can be large.
+    /// An estimate of its encoded length in bytes; 0 if it is always short.
     pub(crate) fn weight(&self) -> usize {
         match self {
             Look::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
@@ -385,7 +385,7 @@ impl Look {
     }
 }
 
-/// The answer to a [`Look`].
+/// The reply to a [`Look`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Seen {
     Counts(Counts),

@@ -1,4 +1,4 @@
-//! The place of a request in a trace, as in W3C Trace Context.
+//! The trace id and span id of a request, as in W3C Trace Context.
 
 use std::fmt;
 use std::str::FromStr;
