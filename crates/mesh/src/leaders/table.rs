@@ -1,5 +1,5 @@
-//! The state that a group replicates: the claims, the tasks, and the founders of the groups of
-//! regions. It is a pure function of the batches in the log.
+//! The state machine that a Raft group replicates: the claims, the tasks, and the founders of the
+//! groups of regions. It is a pure function of the batches in the log.
 //!
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
 //! batch before it, so this clock is never faster than real time, whoever leads.
@@ -21,8 +21,8 @@ use crate::protocol::{
 
 /// How long nobody gets a claim that is done.
 const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// The most held claims of a group, and the most done ones. In version 1, they share this room. One
-/// node gets at most half of what the others leave.
+/// The limit of held claims in a group, and separately of done ones. In version 1, it applies to
+/// both together. One node gets at most half of what the others leave.
 const MAX_CLAIMS: usize = 1 << 18;
 /// The number of changes that are kept for watchers.
 const MAX_CHANGES: usize = 4_096;
@@ -30,7 +30,7 @@ const MAX_CHANGES: usize = 4_096;
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Table {
     pub(crate) batches: u64,
-    /// Whether the last import has arrived.
+    /// Whether the initial import is complete, so that the table takes requests.
     pub(crate) is_open: bool,
     pub(crate) founders: BTreeMap<String, (VoterId, NodeKey)>,
     clock: Duration,
@@ -135,8 +135,8 @@ impl Table {
         Outcome::Granted(fence)
     }
 
-    /// The claims of `node`, and the number from which it gets no more. If done claims have their
-    /// own room, this is about the fuller one.
+    /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
+    /// this is the pair that is closer to its limit.
     pub(crate) fn room_of(&self, node: &NodeKey) -> (usize, usize) {
         let room = |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
         let own = self.by_node.get(node).copied().unwrap_or(0);
@@ -234,8 +234,8 @@ impl Table {
         (self.last_fence >> 48) as u16
     }
 
-    /// Lets the fences of `epoch` begin at a number that rises with the time. The same copy of a
-    /// table may be recovered twice, and nobody may be left to tell the second time of the first.
+    /// Starts the fences of `epoch` at a number that grows with the wall clock. The same copy of a
+    /// table may be recovered twice, and the second recovery may know nothing of the first.
     pub(crate) fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
         // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
         let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
@@ -247,7 +247,8 @@ impl Table {
         leases.map(|lease| lease.seen_at(self.clock)).collect()
     }
 
-    /// Opens the table with what a backup has. An open one knows better, and stays as it is.
+    /// Initialises the table from a backup. A table that is open already is newer, and stays as it
+    /// is.
     pub(crate) fn open_with(&mut self, leases: Vec<Lease>, tasks: Vec<Part>) {
         for part in tasks {
             self.execute(Command::Tasks(part));

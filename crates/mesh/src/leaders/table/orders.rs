@@ -11,7 +11,7 @@ use crate::leaders::tasks::{Shared, Version3};
 use crate::protocol::tasks::{Counts, Look, Order, Part, Seen, Task, Verb};
 use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
 
-/// A table that can be encoded without its lock.
+/// A cheap copy of a table, which can be encoded without holding the table's lock.
 pub(crate) struct Frozen {
     claims: Vec<u8>,
     tasks: Option<Shared>,
@@ -19,7 +19,7 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    /// The bytes of version 1, behind them the tasks, and then the rest of version 3.
+    /// Encodes the fields of version 1, then the tasks, and then the additions of version 3.
     pub(crate) fn encode(self) -> Vec<u8> {
         let Frozen { mut claims, tasks: Some(all), version_3 } = self else { return self.claims };
         let all: Vec<(&Name, Vec<&Task>)> = all
@@ -67,12 +67,13 @@ impl Table {
         self.tasks.unix_ms(self.clock.saturating_add(elapsed))
     }
 
-    /// Whether done claims may soon take the room of others, as they do in version 1.
+    /// Whether done claims may soon crowd out held ones, with which they share a limit in version
+    /// 1.
     pub(crate) fn wants_version_2(&self) -> bool {
         !self.is_version_2 && self.done >= MAX_CLAIMS / 8
     }
 
-    /// Whether `node` gets `count` more claims.
+    /// Whether the quota of `node` allows `count` more claims.
     pub(super) fn has_room(&self, node: &NodeKey, count: usize) -> bool {
         let all = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
         let done = if self.is_version_2 { self.done_against(node) } else { 0 };
@@ -161,7 +162,7 @@ impl Table {
         })
     }
 
-    /// Answers a question about tasks, `elapsed` after the last batch.
+    /// Answers a query about tasks, `elapsed` after the last batch.
     pub(crate) fn look(&self, name: &Name, look: &Look, elapsed: Duration) -> Seen {
         self.tasks.look(name, look, self.clock.saturating_add(elapsed))
     }
