@@ -125,7 +125,7 @@ impl Desk<'_> {
             (Fail(_, error), Waiting | Failed) => {
                 self.change(number, |task| explain_timeout(task, error));
             }
-            // These repeat what has happened.
+            // Duplicates of an action that has been applied.
             (Finish(..), Done)
             | (Release(_), Waiting | Failed)
             | (Cancel, Cancelled)
@@ -253,7 +253,8 @@ fn resume(task: &mut Task) {
     (task.state, task.attempts, task.due) = (Held, last.number, None);
 }
 
-/// The leader's timer is faster than the worker, whose error has the end of the output.
+/// Replaces the leader's timeout error by the worker's, which arrives later and has the end of the
+/// output.
 fn explain_timeout(task: &mut Task, error: String) {
     let last =
         task.details.history.last_mut().filter(|attempt| attempt.end == Some(AttemptEnd::Timeout));

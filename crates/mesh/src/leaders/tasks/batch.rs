@@ -36,8 +36,8 @@ impl Batch {
         firsts.copied().filter(move |member| *member < dependent)
     }
 
-    /// The dependents whose state may change because `member` has got its present one. Leaving out
-    /// the others keeps one batch that waits for another from taking quadratic time.
+    /// The dependents that the new state of `member` may affect. Skipping the others avoids
+    /// quadratic time when one batch waits for another.
     pub(super) fn affected_by(&self, member: &Task) -> impl Iterator<Item = u64> {
         let others = if member.state == TaskState::Done { &self.not_done } else { &self.failed };
         let next = others.iter().copied().find(|other| *other != member.number);

@@ -1,4 +1,4 @@
-//! The rules by which the tasks of one queue change. Those for attempts are in `attempts.rs`.
+//! The state transitions of the tasks of one queue. Those of attempts are in `attempts.rs`.
 //!
 //! ```text
 //!   add ─► waiting ──take──► held ──finish──► done
@@ -19,12 +19,12 @@ use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Draft, Task, TaskOutcome, fingerprint};
 use crate::protocol::{Holder, Name, Outcome};
 
-/// What a task counts as besides its texts, because of its fields and indexes.
+/// The memory that is charged for a task besides its strings: its fields and index entries.
 const BYTES_A_TASK: usize = 256;
 /// The same for each of its dependencies.
 const BYTES_A_DEPENDENCY: usize = 64;
 
-/// A queue that is being changed.
+/// Mutable access to a queue, which keeps its indexes and the totals of all queues up to date.
 pub(super) struct Desk<'a> {
     pub(super) name: &'a Name,
     pub(super) queue: &'a mut Queue,
@@ -131,7 +131,7 @@ impl Desk<'_> {
         }
     }
 
-    /// Adds the tasks whose ids are new, or none. `version` is that of the order.
+    /// Adds the tasks whose ids are new, all or none. `version` is that of the request.
     pub(super) fn add(
         &mut self,
         by: &Holder,
@@ -235,7 +235,7 @@ impl Desk<'_> {
         Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
     }
 
-    /// Gives a task its last state, and draws the consequences for those that wait for it.
+    /// Finishes a task, and then makes its dependents ready or fails them.
     pub(super) fn finish(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
         let clock = self.clock;
         self.change(number, |task| {
@@ -257,7 +257,7 @@ impl Desk<'_> {
         }
     }
 
-    /// What keeps a finished task from waiting again.
+    /// The id of the dependency that prevents a retry of this task.
     fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(&number)?;
         let obstacle = self.queue.obstacle(task).map(|dependency| dependency.draft.id.clone());
@@ -266,7 +266,7 @@ impl Desk<'_> {
         obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
     }
 
-    /// Lets a task wait again, and with it those that failed because of it.
+    /// Makes a task wait again, and also the dependents that failed because of it.
     pub(super) fn retry(&mut self, number: u64) -> Outcome {
         if let Some(blocker) = self.blocker(number) {
             return Outcome::Task(TaskOutcome::Blocked(blocker));

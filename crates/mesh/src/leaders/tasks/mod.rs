@@ -24,17 +24,17 @@ use crate::protocol::{Name, Outcome, PAGE};
 
 /// How long a finished task is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// The room for finished tasks. Beyond it, the oldest ones are forgotten early.
+/// The capacity for finished tasks. Beyond it, the oldest ones are forgotten early.
 const FINISHED_BYTES: usize = 64 << 20;
 /// The same in version 3, where tasks also have a history.
 const FINISHED_BYTES_3: usize = 128 << 20;
-/// The room for all other tasks. One queue gets at most half of what the others leave.
+/// The capacity for unfinished tasks. One queue gets at most half of what the others leave.
 const OPEN_BYTES: usize = 128 << 20;
 const MAX_QUEUES: usize = 16_384;
 /// The most tasks that are forgotten in one step, which has to be shorter than an election.
 pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 
-/// When something is due for the task with a number in a queue.
+/// The due time, the queue and the number of a task.
 type Timer = (Duration, Name, u64);
 /// All tasks, which a table shares with its snapshot while that is encoded.
 pub(super) type Shared = Vec<(Name, Vec<Arc<Task>>)>;
@@ -49,10 +49,10 @@ pub(crate) struct Tasks {
     ledger: Ledger,
 }
 
-/// What all queues share.
+/// The timers, byte counts and reference counts of all queues together.
 #[derive(Clone, Default, Debug)]
 struct Ledger {
-    /// The ends of leases and pauses.
+    /// The ends of leases, backoffs and delays.
     timers: BTreeSet<Timer>,
     /// When tasks are forgotten: those that are done, and those that failed or were cancelled.
     finished: [BTreeSet<Timer>; 2],
@@ -101,7 +101,7 @@ impl Tasks {
         result
     }
 
-    /// Carries out an order about a queue. `fence` is the last one of the table.
+    /// Applies a request to its queue. `fence` is the last one that the table has issued.
     pub(super) fn execute(&mut self, order: Order, clock: Duration, fence: &mut u64) -> Outcome {
         let Order { name, holder, verb } = order;
         let is_new =
@@ -129,7 +129,7 @@ impl Tasks {
             Verb::Paths(..) | Verb::DoneFor(_) | Verb::Reopen => Outcome::Applied,
         });
         let room = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
-        // Results do not displace failures, or a queue would seem to have succeeded.
+        // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
         while let [done, failed] = self.ledger.finished_bytes
             && done + failed > room
             && self.forget_oldest(usize::from(failed > room / 2), clock)
@@ -176,7 +176,7 @@ impl Tasks {
         self.queues.get(name)
     }
 
-    /// Does what is due at `clock`.
+    /// Fires the timers that are due at `clock`.
     pub(super) fn advance(&mut self, clock: Duration) {
         let is_due =
             |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
@@ -198,7 +198,7 @@ impl Tasks {
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.0).min()
     }
 
-    /// The counts of the queue if `order` asks for a task and would get none.
+    /// The counts of the queue, if the request is for a task and would get none.
     pub(super) fn has_nothing_for(&self, order: &Order) -> Option<Counts> {
         let taking = match &order.verb {
             Verb::Take(_) => &Taking::default(),
@@ -264,7 +264,7 @@ impl Tasks {
         Seen::Tasks(tasks.unwrap_or_default())
     }
 
-    /// Copies no task, so it is quick.
+    /// Clones only the `Arc`s of the tasks, so it is quick.
     pub(super) fn share(&self) -> Shared {
         let tasks = |queue: &Queue| queue.tasks.values().cloned().collect();
         self.queues.iter().map(|(name, queue)| (name.clone(), tasks(queue))).collect()

@@ -17,7 +17,7 @@ const PREVIEW: usize = 200;
 const SAMPLED: [(TaskState, usize); 3] =
     [(TaskState::Held, 20), (TaskState::Failed, 5), (TaskState::Done, 5)];
 
-/// The order in which ready tasks are taken: by priority, and then by number.
+/// The sort key of ready tasks: by priority, and then by number.
 pub(super) type Turn = (Reverse<i32>, u64);
 
 pub(super) const fn turn_of(task: &Task) -> Turn {
@@ -79,8 +79,8 @@ impl Queue {
         }
     }
 
-    /// The single dependencies that are still kept. A later task with the id of a forgotten one is
-    /// none.
+    /// The dependencies that `of` names by id, as far as they are still kept. A later task that
+    /// reuses the id of a forgotten one is not a dependency.
     pub(super) fn named_dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
         of.draft
             .after
@@ -132,7 +132,7 @@ impl Queue {
         self.holders.contains_key(holder)
     }
 
-    /// Whether it matters to any task which other workers there are.
+    /// Whether an unfinished task has failed before. Only then does it matter which worker asks.
     pub(in crate::leaders) fn has_retries(&self) -> bool {
         !self.retried.is_empty()
     }
