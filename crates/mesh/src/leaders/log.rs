@@ -1,6 +1,6 @@
-//! The log, the vote and the table of one voter. They are read from memory. With a data folder,
-//! each change is on disk before it is acknowledged, in a file of its own, so that records never
-//! delay it.
+//! The Raft storage of one voter: its log, its vote and its table. Reads come from memory. With a
+//! data folder, each change is on disk before it is acknowledged. The log has a file of its own, so
+//! that writes of records never delay it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -32,7 +32,7 @@ use crate::storage::database::{self, FORMAT, META, OneSync};
 
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
-/// The format of these files, and of those that name none.
+/// The format version of these files. A file without one has this version too.
 const FORMAT_KNOWN: u64 = 1;
 /// The entries by their index, and four other rows.
 pub(super) const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -40,7 +40,7 @@ pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
 pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
-/// A request gets no further entry beyond this many bytes.
+/// An append request takes no further entry beyond this many bytes.
 pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
@@ -78,7 +78,8 @@ pub(super) struct State {
     /// The table that a recovery is importing. It is needed again if that is interrupted.
     inherited: Table,
     pub(super) table: Table,
-    /// A moment at which the last batch of the table had been proposed already.
+    /// A time not before the proposal of the table's last batch. The table's clock advances from
+    /// here, so it never runs fast.
     pub(super) last_batch: Option<Instant>,
     /// Why a write failed. The voter stops after that.
     pub(super) last_error: Option<String>,
@@ -139,7 +140,7 @@ struct Kept {
     state: State,
 }
 
-/// Returns `None` if the log was never begun.
+/// Returns `None` if the file has no log yet.
 fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<Kept>> {
     let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
     let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
@@ -172,7 +173,8 @@ pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
     database::look(&path, FORMAT_KNOWN, |copy| read_file(copy, &path)).map(drop)
 }
 
-/// Gives a file its number. That happens in place, because a new file would count as a copy.
+/// Writes the format version if it is missing. That happens in place, because a new file would
+/// count as a copy.
 fn write_format(database: &Database) -> Result<(), redb::Error> {
     if database::format_of(database)?.is_none() {
         let transaction = database::begin_write(database)?;
@@ -269,7 +271,7 @@ impl Log {
         })
     }
 
-    /// Makes a change durable, and returns what it does. Without a data folder, that is false.
+    /// Commits `change` to disk, and returns its result; false if there is no data folder.
     pub(super) async fn commit(
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<bool, redb::Error> + Send + 'static,
@@ -289,7 +291,7 @@ impl Log {
         written
     }
 
-    /// Waits until the file is free.
+    /// Closes the file, after any write that is in progress.
     pub(super) async fn close(&self) {
         if let Some(file) = self.file.clone() {
             // This fails only if the runtime ends, which closes the file too.
@@ -436,7 +438,7 @@ impl RaftStateMachine<Types> for Log {
         let (log, of, copy) = (self.clone(), meta.clone(), Arc::clone(&bytes));
         let installed = blocking(move || {
             let table = decode_table(&copy)?;
-            // Freeing the old table takes a while, so the lock ends before.
+            // Dropping the old table takes a while, so it happens after the lock is released.
             let _old = log.state().install(&of, table);
             io::Result::Ok(())
         });

@@ -1,5 +1,5 @@
-//! Starts a voter again after an error of its disk. It goes on from what its file holds, as after a
-//! crash, so it keeps its seat and every promise that it has made.
+//! Restarts a voter after a disk error. It resumes from its file, as after a crash, so it keeps its
+//! seat, its vote and all entries that it has acknowledged.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -16,9 +16,9 @@ use super::{Leaders, lock};
 use crate::fs::new_file::NewFile;
 use crate::protocol::GroupId;
 
-/// The time between two attempts, and for which a voter has to run until it counts as repaired.
+/// The time between two restarts. A voter that runs for this long counts as repaired.
 const TRY_EVERY: Duration = Duration::from_secs(1);
-/// A full disk has room again if it takes this many bytes.
+/// A full disk counts as usable again once it takes this many bytes.
 const ROOM: usize = 64 << 10;
 
 /// Why a log of this node does not vote.
@@ -33,7 +33,7 @@ pub(super) enum Trouble {
 }
 
 impl Trouble {
-    /// The group whose log may work again.
+    /// The group of the log, if the fault may be transient.
     fn passing(self) -> Option<GroupId> {
         match self {
             Trouble::Copy => None,
@@ -44,7 +44,7 @@ impl Trouble {
 
 /// Reports when the voter has stopped by itself.
 pub(super) async fn watch(voter: Arc<Voter>) {
-    // An error means the same.
+    // A closed channel also means that it has stopped.
     let _ = voter.raft.metrics().wait_for(|now| now.running_state.is_err()).await.map(drop);
     voter.context.voter_failed.notify_one();
 }

@@ -1,4 +1,4 @@
-//! When a voter takes a snapshot, and how it gets onto the disk without holding up the log.
+//! When a voter takes a snapshot, and how it is written without blocking the log.
 //!
 //! ```text
 //!   table ─share─► encode on a blocking thread ─► parts, one commit each ─► its row: now it counts
@@ -15,17 +15,17 @@ use super::log::{Log, Meta, OWNER, ROWS, SNAPSHOT, State};
 use super::voter::Voter;
 use crate::protocol::encode;
 
-/// The bytes of a snapshot beyond those in its row, by its last index and their number.
+/// The chunks of a snapshot after the first one, by its last log index and the chunk number.
 const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
 /// With its key, this fills a page of redb whose size is a power of two.
 const PART_BYTES: usize = (512 << 10) - 1_024;
 /// How many entries or parts one commit removes.
 const ENTRIES_A_COMMIT: usize = 500;
 const PARTS_A_COMMIT: usize = 16;
-/// A snapshot follows after so many entries or bytes, unless it would be longer than they are.
+/// A snapshot is due after this many entries or bytes, unless it would be larger than they are.
 const LEAST_ENTRIES: usize = 2_000;
 const LEAST_BYTES: usize = 16 << 20;
-/// What an entry counts as besides its bytes.
+/// The overhead that is charged for each entry.
 const BYTES_AN_ENTRY: usize = 512;
 
 /// How much the log has grown since its last snapshot.
@@ -36,8 +36,8 @@ pub(super) struct Growth {
 }
 
 impl State {
-    /// Counts an entry, and returns whether a snapshot is due. A longer one is taken less often, so
-    /// that an entry costs the same however many tasks wait.
+    /// Counts an entry, and returns whether a snapshot is due. A large snapshot is taken less
+    /// often, so that the cost per entry does not grow with the number of tasks.
     pub(super) fn count_entry(&mut self, length: usize) -> bool {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
@@ -97,7 +97,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 }
 
 impl Log {
-    /// Replaces the entries on disk by a snapshot. After a crash, the old or the new one counts.
+    /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
     pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.0.last_log_id;
