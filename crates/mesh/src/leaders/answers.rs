@@ -1,4 +1,4 @@
-//! What the voters of this node answer to the requests of peers. `None` refuses a request.
+//! Checks the requests of peers, and routes them to this node's voters. `None` refuses a request.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::protocol::{
 };
 
 impl Leaders {
-    /// A question of any member to the leader of the group of `region`.
+    /// A query from any member to the leader of the group of `region`.
     pub(crate) async fn on_query(
         &self,
         from: &Caller,
@@ -80,7 +80,7 @@ impl Leaders {
         lock(&self.voters).iter().flatten().find(|voter| wanted(&voter.log.owner)).cloned()
     }
 
-    /// Whether `from` may put this query to the group of `region`.
+    /// Whether `from` may send this query to the group of `region`.
     fn allows(&self, from: &Caller, region: &str, query: &Query) -> bool {
         match query {
             Query::Silent => true,

@@ -3,7 +3,7 @@
 use super::Leaders;
 use crate::protocol::tasks::Counts;
 
-/// So many queues of a group are listed with their names.
+/// The most queues of a group that are listed by name.
 const NAMED: usize = 64;
 
 impl Leaders {

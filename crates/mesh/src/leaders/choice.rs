@@ -39,8 +39,8 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// The least value is the best for a group of the level `wanted`. A voter that needs a relay is
-    /// lost together with that one.
+    /// The sort key for a group of the level `wanted`; lower is better. A voter behind a relay
+    /// ranks last, because it is lost together with the relay.
     pub(super) fn rank(&self, wanted: Level) -> (bool, bool, bool) {
         (self.relayed == Relayed::Mostly, self.level != wanted, self.level == Level::Edge)
     }
@@ -51,7 +51,8 @@ impl Candidate {
     }
 }
 
-/// The voters that a group of at most `most` should have; `None` if there are none that work.
+/// The voters that a group of at most `most` should have; `None` if no choice has a working
+/// majority.
 pub(super) fn plan(all: &[Candidate], most: usize, wanted: Level) -> Option<Vec<&Candidate>> {
     // Quiet voters keep their seats only while the majority does not depend on them.
     [State::Quiet, State::Unknown].into_iter().find_map(|worst| {
@@ -83,11 +84,13 @@ fn plan_with(
     }
     let absent = lasting.iter().copied().filter(may_vote).filter(|voter| voter.state > worst);
     if let (2, Some(absent)) = (pool.len(), absent.min_by_key(|voter| voter.state)) {
-        // Two of three voters go on without a spare one, because a single one can lose its disk.
+        // Without a spare, keep the absent third voter: shrinking to one would risk everything on
+        // one disk.
         pool.push(absent);
         return Some(pool);
     }
-    // Any two of three voters can come back, so one takes it all only if it is likely to be there.
+    // Three voters work again when any two return. So shrink to one only if that one is likely to
+    // stay up, or if a voter is gone for good.
     (first.is_always_on || first.is_founder || lasting.len() < voters.len()).then_some(chosen)
 }
 

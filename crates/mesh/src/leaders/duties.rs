@@ -1,4 +1,5 @@
-//! What a leader does besides answering: it announces its group, and lets claims expire.
+//! The background work of a leader: it announces its group, and advances the table's clock so that
+//! claims expire.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio::time::sleep;
 use super::voter::Voter;
 use crate::protocol::{Announcement, Command, NodeKey, VoterId};
 
-/// How often a leader looks at the members.
+/// How often a leader checks its group and the members.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// While there are claims, the clock is written at least this often, because a restart loses the
 /// time since the last batch.

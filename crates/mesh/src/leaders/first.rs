@@ -1,5 +1,5 @@
-//! Starts the first group of a mesh that was founded ahead of its nodes (ADR 0079). An empty disk
-//! does not show whether there has been a group, so all nodes of the founding are asked.
+//! Starts the first Raft group of a mesh that was founded before its nodes ran (ADR 0079). An empty
+//! disk does not show whether there has been a group, so all founding nodes are asked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const QUIET_ROUNDS: u32 = 30;
 
 impl Leaders {
-    /// Whether nothing that this node has or has heard shows that the mesh has had a group. Returns
-    /// `None` while it cannot tell, because it does not have its own records.
+    /// True if this node knows of no Raft group, past or present. Returns `None` while it cannot
+    /// tell, because it has not recovered its own records yet.
     pub(crate) async fn is_unled(&self) -> Option<bool> {
         let phase = self.context.handle.phase().await;
         self.context.read_announcements().await;
@@ -34,8 +34,8 @@ impl Leaders {
         (phase == Some(Phase::Ready)).then_some(true)
     }
 
-    /// Starts the group, unless this node hears of one before all the others say that they have
-    /// not.
+    /// Starts the group once all other founding nodes confirm that they know of none. Gives up if
+    /// this node hears of one first.
     pub(crate) async fn start_first(
         self: Arc<Self>,
         first: FirstGroup,
@@ -94,7 +94,8 @@ impl Leaders {
         Some(())
     }
 
-    /// All nodes of the founding have answered, so a seed that has not hides no outdated member.
+    /// Moves the mesh to the newest protocol version at once. All founding nodes have answered, so
+    /// no outdated member can be behind a seed that has not.
     async fn move_to_newest_version(&self) -> Option<()> {
         // An outdated member may have joined already.
         for _ in 0..QUIET_ROUNDS {

@@ -123,8 +123,8 @@ impl Leaders {
         self.found(scope, last.unwrap_or(0).saturating_add(1), operator).await
     }
 
-    /// The name of a voter that has its log, if this node of a fleet has none. From outside, a node
-    /// that has lost its disk looks like one that has not.
+    /// If this node of a fleet has no log: the name of a voter that has one. To the operator, a
+    /// node that has lost its disk looks like any other.
     async fn voter_that_knows_more(&self, scope: Scope) -> Option<String> {
         let has_nothing = !self.is_restored() && !self.last_table(scope).await.ok()?.is_open;
         if !has_nothing || !self.is_of_fleet.load(Relaxed) {

@@ -1,4 +1,4 @@
-//! What a voter does before its node stops.
+//! Graceful shutdown of a voter: it gives up its seat, and transfers the leadership.
 //!
 //! ```text
 //!   the node      refuses new seats, and tells the leader, which may be itself
@@ -24,7 +24,7 @@ use crate::protocol::{Answer, Command, NodeKey, Parting, RequestError, Rpc, Vote
 
 /// The longest time for which a stop waits for the leaders.
 const LONGEST: Duration = Duration::from_secs(10);
-/// A node that leaves waits longer, because it cannot make up for it later.
+/// A node that leaves for good waits longer, because it cannot hand over later.
 const LONGEST_FOR_GOOD: Duration = Duration::from_secs(20);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(25);
@@ -207,13 +207,13 @@ impl Voter {
         heirs.truncate(if heirs.len() < majority { 0 } else { majority });
         heirs.sort_unstable();
         context.begin_hand_over();
-        // After this entry, none but the last of the heirs can win.
+        // After this entry, only the last of the successors can win.
         self.propose(Command::Tick).await;
         self.pause_leading(vote);
         let wait = self.raft.wait(Some(failover / 2));
         let last = || self.log.state().last_log_id();
         let have_all = wait.metrics(|now| heirs.iter().all(|v| has_entry(now, v.0, last())), "");
-        // An heir that lags only makes the election slower.
+        // A successor that lags only makes the election slower.
         let _ = have_all.await;
         for (id, node) in heirs {
             let (heir, campaign) = (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));

@@ -61,7 +61,8 @@ impl Context {
         None
     }
 
-    /// A node of protocol version 1 only shows whether it leads, or hears a leader as a voter.
+    /// The same check for a node of protocol version 1, which only shows whether it leads or hears
+    /// a leader as a voter.
     async fn outdated_has_leader(
         &self,
         node: NodeKey,

@@ -1,5 +1,10 @@
 //! Leaders and claims. The mesh has one small Raft group, and so has each region if there are
-//! several. Its log decides who holds a claim or a task. State and messages never depend on it.
+//! several. Its log decides who holds a claim or a task. Shared state and messages never depend on
+//! it.
+//!
+//! A voter's membership in its group is called its *seat*, and a member that could take one is a
+//! *spare*. A voter that stops *hands over*: it gives up its seat, and transfers the leadership if
+//! it has it.
 //!
 //! ```text
 //!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
@@ -75,9 +80,9 @@ pub(crate) use tasks::FORGOTTEN_AT_ONCE;
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
-/// The most voters that wait to tell their leader that they stop.
+/// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;
-/// The shortest time between two searches for announcements.
+/// The shortest time between two scans of the records for announcements.
 const READ_EVERY: Duration = Duration::from_millis(20);
 /// A node deletes its log if it is not a voter, and no leader has spoken to it for this long.
 const RETIRE_AFTER: Duration = Duration::from_secs(60);
@@ -102,7 +107,7 @@ impl Default for LeaderSettings {
 }
 
 impl LeaderSettings {
-    /// After this silence, a voter is taken for gone.
+    /// A voter that is silent for this long counts as failed.
     fn silence(&self) -> Duration {
         (self.failover * 2 / 5).max(self.heartbeat + self.failover / 4)
     }
@@ -121,7 +126,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the voters and the claims of a node share.
+/// The state that a node's voters share with its clients of claims and tasks.
 pub(crate) struct Context {
     me: NodeKey,
     /// The settings of the own node.
@@ -138,13 +143,13 @@ pub(crate) struct Context {
     probes: probe::Probes,
     moments: Mutex<Moments>,
     seats: Mutex<check::Seats>,
-    /// A request waits for a leader.
+    /// Notified when a request gets no answer from a leader.
     leader_missed: Notify,
-    /// A voter has stopped by itself.
+    /// Notified when a voter has stopped by itself.
     voter_failed: Notify,
 }
 
-/// When each state around a hand-over ends. A time in the past means that it does not hold.
+/// The deadlines of the states of a hand-over. A state holds until its deadline.
 struct Moments {
     /// The node is about to stop, so it takes no seat.
     stops_until: Instant,
@@ -253,7 +258,7 @@ impl Context {
 #[derive(Default)]
 pub(crate) struct Logs {
     folder: Option<PathBuf>,
-    /// Each log, and whether it is the original.
+    /// Each log, and whether its file is the original and not a copy.
     logs: Vec<(Log, bool)>,
     restored: Option<crate::storage::restored::Note>,
 }
@@ -330,7 +335,7 @@ impl Leaders {
         self.has_stopped.send_replace(true);
     }
 
-    /// Waits until the files are free, after the node has stopped.
+    /// Waits until the node has stopped and the log files are closed.
     pub(crate) async fn stopped(&self) {
         // The sender is a part of `self`.
         let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
@@ -369,7 +374,8 @@ impl Leaders {
         lock(&self.voters)[scope as usize] = None;
     }
 
-    /// The voter of this node in `group`. A new one replaces that of another group.
+    /// Returns this node's voter in `group`, and creates it if necessary. That replaces a voter of
+    /// another group in the same scope.
     async fn join(&self, group: GroupId, inherited: Table) -> io::Result<Arc<Voter>> {
         let scope = group.scope();
         let mut tasks = self.tasks[scope as usize].lock().await;
@@ -405,12 +411,13 @@ impl Leaders {
                 context.handle.set_roles(roles).await;
             }
             sleep(READ_EVERY).await;
-            // A voter also retires by time.
+            // Retiring a voter also depends on time, so this wakes up without an announcement too.
             let _ = timeout(RETIRE_AFTER, announced.notified()).await;
         }
     }
 
-    /// Deletes the voter of `scope` if its group was replaced, or has replaced it.
+    /// Deletes the voter of `scope` if a newer group has replaced its group, or if its group has
+    /// replaced this voter.
     async fn retire(&self, scope: Scope) -> Option<()> {
         let mut tasks = self.tasks[scope as usize].lock().await;
         let voter = self.voter(scope)?;

@@ -1,7 +1,7 @@
-//! How a leader answers orders and questions about tasks.
+//! How a leader serves requests and queries about tasks.
 //!
-//! A worker without a task causes no entry in the log. The leader refuses its order from the table,
-//! and then holds its question until a task is ready.
+//! An idle worker causes no log entry. The leader refuses its request straight from the table, and
+//! then holds its long poll until a task is ready.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::workers::{Report, Workers};
 use crate::protocol::tasks::{Look, Order, Seen, TaskOutcome, Verb};
 use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
-/// How long a leader holds the question of an idle worker.
+/// How long a leader holds the long poll of an idle worker.
 pub(super) const HOLD: Duration = Duration::from_secs(10);
 /// The wall clock of the table is set again if it is off by more milliseconds.
 const MAX_DRIFT_MS: u64 = 250;
@@ -49,7 +49,7 @@ impl Voter {
         1
     }
 
-    /// Carries out the orders that are allowed.
+    /// Applies the requests. `None` stands for one that was refused.
     pub(super) async fn on_orders(&self, mut all: Vec<Option<Order>>) -> Answer {
         if !self.has_quorum() {
             return Answer::Outcomes(vec![None; all.len()]);
@@ -136,7 +136,8 @@ impl Voter {
     }
 }
 
-/// Notes what `order` says about its worker. Returns its outcome if it asks for a task in vain.
+/// Updates the list of workers from a request. Returns its outcome if it asks for a task and gets
+/// none, which needs no commit.
 fn answer_without_commit(
     table: &Table,
     workers: &mut Workers,

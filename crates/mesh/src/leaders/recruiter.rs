@@ -1,5 +1,5 @@
-//! The leader keeps the voters of its group, and founds the groups of regions. One task makes all
-//! changes, so they never overlap. A step that fails is repeated.
+//! Membership changes: the leader adds and replaces the voters of its group, and founds the groups
+//! of regions. One task makes all changes, so they never overlap. A step that fails is retried.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,14 +33,14 @@ pub(super) const CHANGE: Duration = Duration::from_secs(60);
 /// From this many candidates on, the group of the mesh has five voters instead of three.
 const FIVE_FROM: usize = 15;
 
-/// A node that is about to stop, and waits for what becomes of its seat.
+/// The request of a node that is about to stop. It waits for the decision about its seat.
 pub(super) struct Stop {
     pub(super) node: NodeKey,
     pub(super) for_good: bool,
     pub(super) reply: oneshot::Sender<Parting>,
 }
 
-/// Runs until the voter stops. A node that stops does not wait for what the leader was doing.
+/// Runs until the voter stops. The request of a stopping node interrupts the routine work.
 pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
     let (paused, imports) = (BTreeMap::new(), BTreeMap::new());
     let mut recruiter = Recruiter { voter, paused, imports, knows_founder: None };
@@ -69,9 +69,10 @@ struct Recruiter {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<NodeKey, Instant>,
-    /// What the founder of each region has not got yet.
+    /// The chunks of the initial table that the founder of each region still lacks.
     imports: BTreeMap<String, VecDeque<Command>>,
-    /// Whether the id of the group names a node. It is found out once, because there may be many.
+    /// Whether the group's id names a known node as its founder. It is cached, because that scans
+    /// all members.
     knows_founder: Option<bool>,
 }
 
@@ -101,7 +102,7 @@ impl Recruiter {
         Some(())
     }
 
-    /// Frees the room of the tasks that the groups of regions have taken over.
+    /// Deletes the tasks that the groups of regions have taken over.
     async fn forget_moved_tasks(&self) {
         let mut regions = {
             let table = &self.voter.log.state().table;
@@ -118,7 +119,7 @@ impl Recruiter {
         }
     }
 
-    /// Arranges the group for the time without `node`.
+    /// Reconfigures the group so that it works without `node`.
     async fn let_go(&mut self, node: NodeKey, for_good: bool) -> Option<Parting> {
         self.settle().await?;
         // A spare that did not answer may have restarted since.
@@ -217,8 +218,8 @@ impl Recruiter {
         self.paused.get(&node).is_some_and(|until| Instant::now() < *until)
     }
 
-    /// A node that is here while its voter is silent may have lost its log, or have a copy of it.
-    /// It then gets a new log without the wait for its old one.
+    /// A reachable node whose voter is silent may have lost its log, or have only a copy of it. It
+    /// gets a new log at once, without waiting for [`REPLACE_AFTER`].
     async fn find_new_logs(&mut self, all: &mut [Candidate]) {
         let is_silent = |c: &&Candidate| matches!(c.state, State::Quiet | State::Away);
         let silent = all.iter().filter(is_silent).map(|candidate| candidate.node);
@@ -273,8 +274,8 @@ impl Recruiter {
         joined
     }
 
-    /// Plans the voters until all that the plan counts on have agreed, and carries it out. Except
-    /// in a hand-over, it asks nobody while the voters stay the same.
+    /// Chooses voters and invites them, until all chosen ones have agreed, and then makes the
+    /// change. Except in a hand-over, it invites nobody while the voters stay the same.
     async fn rearrange(
         &mut self,
         all: &mut [Candidate],
@@ -303,7 +304,8 @@ impl Recruiter {
             let failed = |c: &Candidate| {
                 unasked.iter().any(|(node, _)| *node == c.node) && !agreed.contains_key(&c.node)
             };
-            // Any number of unknown members may be dead, so the next one has to wait for its turn.
+            // Any number of unknown members may be dead, so after one failure the others wait for
+            // the next round.
             let no_unknown = all.iter().any(|c| c.state == State::Unknown && failed(c));
             for candidate in all.iter_mut() {
                 if agreed.contains_key(&candidate.node) {

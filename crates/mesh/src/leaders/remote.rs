@@ -1,4 +1,4 @@
-//! Carries the requests of openraft to the other voters.
+//! openraft's network: sends its calls to the other voters over the mesh's links.
 
 use std::time::Duration;
 

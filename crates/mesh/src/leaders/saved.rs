@@ -1,12 +1,12 @@
-//! The claims and tasks in a backup, and how they return.
+//! Saves claims and tasks in a backup, and restores them.
 //!
 //! ```text
 //!   leader, or the own log ──backup, restore──> file `restored` ──`leaders recover`──> new group
 //!                                                    └── a leader ──> done claims that it lacks
 //! ```
 //!
-//! The mesh may have gone on after the backup, with fences that nobody remembers. So a group that
-//! starts from a backup skips some epochs, and takes the rest of its first fence from the clock.
+//! The mesh may have issued further fences after the backup. So a group that starts from a backup
+//! skips some epochs, and takes the low bits of its first fence from the clock.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -98,7 +98,7 @@ impl Leaders {
                 None => self.known_leases(scope).await,
                 asked => asked,
             };
-            // The claims of the mesh are worth more than nothing.
+            // If the region's claims are unknown, still save those of the mesh.
             let (leases, tasks) =
                 known.or_else(|| (scope == Scope::Region).then(Default::default))?;
             saved.leases.extend(leases);
@@ -176,7 +176,7 @@ impl Leaders {
             sleep(LOOK_EVERY).await;
         }
         let file = self.folder.as_ref()?.join(restored::FILE);
-        // If this fails, the next start finds nothing to hand in, and tries again.
+        // If this fails, the next start finds nothing to restore, and tries again.
         let removed = blocking(move || std::fs::remove_file(file)).await;
         removed.or_warn("the file `restored` cannot be deleted")
     }

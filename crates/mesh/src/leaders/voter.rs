@@ -38,7 +38,8 @@ pub(super) struct Voter {
     proposals: mpsc::Sender<Proposal>,
     pub(super) stops: mpsc::Sender<Stop>,
     timers: Mutex<Timers>,
-    /// Moves the timer of the campaign, so that an idle follower wakes up only for heartbeats.
+    /// Notified when the election timer is reset, so that an idle follower wakes up only for
+    /// heartbeats.
     postponed: Notify,
     pub(super) workers: Mutex<Workers>,
 }
@@ -51,7 +52,8 @@ struct Timers {
     answered: BTreeMap<VoterId, Instant>,
     /// The vote under which this process last committed a batch. Its table is current since then.
     committed: Option<Vote<VoterId>>,
-    /// The vote with which this voter has resigned, and when it goes on if no other one took over.
+    /// The vote under which this voter has resigned, and when it resumes if no other one takes
+    /// over.
     resigned: Option<(Vote<VoterId>, Instant)>,
     rng: Rng,
 }
@@ -152,7 +154,8 @@ impl Voter {
         Instant::now() < until && self.raft.metrics().borrow().vote == vote
     }
 
-    /// Whether this voter and those that `agree` are a majority, also while the voters change.
+    /// Whether this voter and those for which `agrees` holds are a majority, also of a joint
+    /// configuration.
     fn is_majority(&self, agrees: impl Fn(VoterId) -> bool) -> bool {
         self.members().membership().get_joint_config().iter().all(|voters| {
             let agreeing = voters.iter().filter(|&&id| id == self.log.owner.id || agrees(id));
@@ -188,7 +191,7 @@ impl Voter {
     fn postpone_campaign(&self, by: Duration) {
         let failover = self.context.settings.failover;
         let mut timers = lock(&self.timers);
-        // The others have to notice the silence too, and should not all campaign at once.
+        // The margin lets the others notice the silence too, and the jitter avoids split votes.
         timers.campaign_at = Instant::now() + by + failover / 20 + timers.rng.part_of(failover / 8);
         self.postponed.notify_one();
     }
@@ -250,8 +253,8 @@ impl Voter {
         }
     }
 
-    /// Starts an election if a majority would vote for this voter. So a voter that was cut off does
-    /// not depose the leader when it returns.
+    /// Pre-vote: starts an election only if a majority would vote for this voter. So a voter that
+    /// was cut off does not depose the leader when it returns.
     async fn campaign(&self) {
         let settings = self.context.settings;
         if !self.is_voter() || self.has_resigned() {
@@ -367,7 +370,7 @@ impl Voter {
         Some(written.data)
     }
 
-    /// Makes this voter the only one of a new group, and adds a part of its first table.
+    /// Makes this voter the only one of a new group, and commits a chunk of its initial table.
     pub(super) async fn found(&self, part: Command) -> Option<()> {
         // This fails from the second part on.
         let _ = self.raft.initialize(BTreeMap::from([(self.log.owner.id, self.context.me)])).await;
@@ -388,7 +391,8 @@ impl Voter {
                 }
                 Answer::Heartbeat { vote: metrics.vote, applied: metrics.last_applied }
             }
-            // Its vote would let the first heir win, whom the second one is about to depose.
+            // Do not vote during a leadership transfer: that would elect the first successor, whom
+            // the next one deposes at once.
             Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => return None,
             Rpc::Campaign(of_leader) => self.succeed(of_leader).await.map(|()| Answer::Yes)?,
             Rpc::PreVote(last) => {

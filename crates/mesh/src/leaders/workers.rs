@@ -22,10 +22,10 @@ const EXPIRY: Duration = Duration::from_secs(600);
 /// The most workers that are known, in all and of one node. Further ones get tasks all the same.
 const MAX_WORKERS: usize = 32_768;
 const MAX_OF_A_NODE: usize = 2_048;
-/// So many failures in a row pause a worker that has never succeeded, and one that has.
+/// The consecutive failures that pause a worker which has never succeeded, and one which has.
 const FAILURES_OF_NEW: u32 = 3;
 const FAILURES_OF_PROVEN: u32 = 6;
-/// The first pause. It doubles with each task that the worker tries in vain.
+/// The first pause. It doubles with each trial task that fails.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 /// The longest pause, before and after others have done tasks at which this worker failed.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -123,7 +123,8 @@ impl View<'_> {
 }
 
 impl Workers {
-    /// Notes a request for a task, and completes it. Returns the worker's pause, if it has one.
+    /// Records a request for a task, and fills in its fields about other workers. Returns the
+    /// worker's pause, if it has one.
     pub(super) fn on_take(
         &mut self,
         tasks: &Tasks,
