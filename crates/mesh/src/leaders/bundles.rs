@@ -1,5 +1,5 @@
-//! Sends the actions on claims or tasks that wait at the same time to their leader in one request.
-//! A lone one leaves at once (ADR 0065).
+//! Batches concurrent operations on claims or tasks into one request to their leader. A single one
+//! is sent at once (ADR 0065).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,20 +14,21 @@ use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{Order, Verb};
 use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed};
 
-/// The longest that actions wait for the answers to earlier ones, whose leader may be far away.
+/// The longest time that operations wait for the answer to the previous batch, whose leader may be
+/// far away.
 const MOST_DELAY: Duration = Duration::from_millis(2);
 /// A longer request would wait in the bulk lane, behind the records that a peer catches up with.
 const MAX_BYTES: usize = 4_000;
-/// More than an action takes in a request, besides its texts.
+/// An upper bound of the encoded length of a claim operation, without its strings.
 const FIXED_BYTES: usize = 60;
-/// What an order counts as at least if a task or a path may be in its answer, which has to fit into
-/// a message with those of the others.
+/// The minimum cost of a request whose reply may hold a task or a path, so that the batch of
+/// replies fits into one message.
 const ANSWERED_BYTES: usize = 125;
 
 /// A leader, and the region of its group.
 type Leader = (NodeKey, String);
 
-/// What a caller wants of its leader.
+/// An operation that can be batched.
 pub(super) enum Wish {
     Claim(Name, Holder, Action),
     Order(Order),
@@ -52,11 +53,11 @@ struct Waiting {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The queue of the actions that have not left yet.
+/// The queue of the operations that have not been sent yet.
 pub(super) struct Bundles(mpsc::Sender<(Leader, Waiting)>);
 
 impl Bundles {
-    /// Starts a task that ends with the queue. A leader has `patience` to answer.
+    /// Starts the sending task, which ends with the queue. A leader has `patience` to answer.
     pub(super) fn start(handle: NodeHandle, patience: Duration) -> Self {
         let (queue, waiting) = mpsc::channel(PAGE);
         tokio::spawn(send_all(handle, waiting, patience));
@@ -79,8 +80,8 @@ async fn send_all(
 ) {
     let mut taken = Vec::new();
     while let Some(first) = queue.recv().await {
-        // The first caller wakes this task before the others that arrived with it have run. It
-        // would leave alone, and they would wait for its commit.
+        // The first caller wakes this task before concurrent ones have run. Without this yield it
+        // would be sent alone, and they would wait for its commit.
         yield_now().await;
         taken.push(first);
         taken.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PAGE - 1));
@@ -92,7 +93,7 @@ async fn send_all(
         let mut sent = JoinSet::new();
         for ((leader, _), all) in by_leader {
             let node = leader.0;
-            // Until there is a link, each action has to be able to leave the queue by itself.
+            // Without a link, send singly, so that each caller can still cancel its own operation.
             let takes_many = || {
                 handle.read_now(move |view| {
                     view.is_linked(&NodeId(node)) && reads_version_2(view.node, node)
@@ -112,7 +113,7 @@ async fn send_all(
     }
 }
 
-/// Splits actions into bundles that have one of them, or at most so many bytes.
+/// Splits operations into batches that have a single one, or at most `most_bytes`.
 fn split(all: Vec<Waiting>, most_bytes: usize) -> Vec<Vec<Waiting>> {
     let mut bundles: Vec<Vec<Waiting>> = Vec::new();
     let mut bytes = 0;

@@ -1,5 +1,6 @@
-//! Whether claims work at this node, and if not, why. While a request waits for a leader, the node
-//! asks the voters how they are. Their answers also name a new leader before gossip does.
+//! Diagnoses whether claims work at this node, and if not, why. While a request waits for a leader,
+//! the node polls the status of the voters. Their answers also name a new leader before gossip
+//! does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::health::obstacle::{Obstacle, ObstacleKind};
 use crate::node_task::NodeView;
 use crate::protocol::{Announcement, NodeKey, Seat, SeatState, VoterId, typed};
 
-/// A group has no more voters, even while all of them change. An announcement could name more.
+/// The most voters of a group, during a change of all five. An announcement could name more.
 const MOST_VOTERS: usize = 10;
 
 /// The state of claims at one node: [`Mesh::check_claims`].
@@ -47,7 +48,8 @@ impl Seen {
     }
 }
 
-/// What stops a group with these `voters`. `recover` gives the advice to recover it at one of them.
+/// Why a group with these `voters` does not work. `recover` words the advice to recover it at one
+/// of them.
 fn obstacle(
     voters: &[Seen],
     own_disk: Option<Obstacle>,
@@ -61,7 +63,7 @@ fn obstacle(
     let absent = with(None);
     let missing = (voters.len() / 2 + 1).saturating_sub(votes.len());
     let here = Seen::this_node(Lost);
-    // A log that still votes knows the most.
+    // A log that still votes is the most recent.
     let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
     if voters.is_empty() {
         let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
@@ -187,7 +189,7 @@ impl Leaders {
         }
     }
 
-    /// Answers the question how the voter `id` of the group of `region` is.
+    /// The status of the voter `id` in the group of `region`.
     pub(crate) fn seat(&self, region: &str, id: VoterId) -> Seat {
         let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
         Seat {
@@ -220,7 +222,8 @@ impl Context {
         }
     }
 
-    /// Asks the voters how they are whenever a request misses its leader, a few times a failover.
+    /// Polls the status of the voters while requests miss their leader, at most four times per
+    /// failover time.
     pub(super) async fn ask_voters(self: &Arc<Self>) {
         let mut asked = JoinSet::new();
         loop {

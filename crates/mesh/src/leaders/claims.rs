@@ -1,4 +1,5 @@
-//! The side of a claim's holder: it asks the leader, also through an election, and keeps its lease.
+//! The client side of claims: sends requests to the leader, retries them across an election, and
+//! keeps a holder's lease.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -25,7 +26,7 @@ use crate::protocol::{
 };
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
-/// The pause before a request is repeated.
+/// The longest pause before a request to the leader is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// How often a watcher asks a leader on another node for changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -118,8 +119,8 @@ impl Context {
         let _ = timeout(delay, self.groups.subscribe().changed()).await;
     }
 
-    /// Returns when a request has waited long enough: a little less than the failover time, or up
-    /// to four times that while a leader hands over to its successor.
+    /// Returns when a request times out: after a little less than the failover time, or up to four
+    /// times that during a leadership transfer.
     async fn until_out_of_patience(&self) {
         let (began, failover) = (Instant::now(), self.settings.failover);
         loop {
@@ -163,7 +164,7 @@ impl Context {
         fence_in(self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await?)
     }
 
-    /// Does the same as [`Context::act`] for what only version 2 can do with claims.
+    /// Like [`Context::act`], for the claim operations that need protocol version 2.
     pub(crate) async fn act_anew(
         &self,
         name: Name,

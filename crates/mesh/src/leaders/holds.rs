@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::lock;
 
-/// Changes within this time are told together.
+/// Changes within this time are reported together.
 const COALESCE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(crate) struct Holds {
 }
 
 impl Holds {
-    /// Notes that `agent` has a lease for `ttl` from now, or without one that it has ended.
+    /// Records that `agent` has a lease for `ttl` from now; `None` means that the lease has ended.
     pub(super) fn note(&self, agent: &str, name: &str, number: u64, ttl: Option<Duration>) {
         if agent.is_empty() {
             return;

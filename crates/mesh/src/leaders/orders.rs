@@ -1,5 +1,5 @@
-//! Orders and questions of protocol versions 2 and 3: how they are checked, and how a member sends
-//! them. `queue_service.rs` answers them.
+//! The client side of the task requests and queries of protocol versions 2 and 3: validates and
+//! sends them. `queue_service.rs` answers them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,7 +35,7 @@ const DONE_FOR: RangeInclusive<Duration> =
 const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
 /// For how long a refusal of version 3 is cached.
 const RECHECK: Duration = Duration::from_secs(1);
-/// The pause after the question of an idle worker got no answer.
+/// The pause after the long poll of an idle worker has failed.
 const RETRY: Duration = Duration::from_millis(200);
 
 type Checked = Result<(), ClaimError>;
@@ -49,7 +49,7 @@ pub(crate) fn check_queue(name: &str) -> Checked {
     require(is_name(name), "the name of a queue has 1 to 64 letters, digits, - _ and .")
 }
 
-/// An id is shown to language models and put into variables, so it cannot be a sentence.
+/// Ids are shown to language models and put into environment variables, so they allow no free text.
 pub(crate) fn check_id(id: &str) -> Checked {
     let may_follow = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
     let begins_well = id.starts_with(|first: char| first.is_ascii_alphanumeric());
@@ -85,7 +85,7 @@ pub(crate) fn check_delay(delay: Duration) -> Checked {
     require(delay <= MAX_DELAY, "a task can be delayed for up to 365 days")
 }
 
-/// Checks an order. Its sender does so, and the leader does it again.
+/// Validates a request. Its sender does so, and the leader does it again.
 pub(super) fn check(order: &Order) -> Checked {
     let Order { name, holder, verb } = order;
     let action = match verb {
@@ -133,7 +133,7 @@ pub(super) fn check(order: &Order) -> Checked {
     }
 }
 
-/// What a node keeps for its own orders.
+/// The client state of a node's task requests.
 #[derive(Default)]
 pub(super) struct Orders {
     /// By scope: the highest version in which the leaders have lately understood a request.
@@ -142,7 +142,7 @@ pub(super) struct Orders {
     refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
     /// The id of the workers in this process, once one has asked.
     worker_id: OnceLock<u64>,
-    /// Of the workers that wait for the same thing, one at a time asks the leader.
+    /// Workers that wait for the same condition share a lock, so that only one long poll is open.
     turns: Mutex<BTreeMap<(Name, bool), Weak<Turn>>>,
 }
 
@@ -151,8 +151,8 @@ impl Context {
         *self.orders.worker_id.get_or_init(|| self.random().max(1))
     }
 
-    /// Fails if a voter for `region` does not read `needed`, or with `of_all` if another member
-    /// keeps the mesh below it.
+    /// Fails if a voter for `region` lacks protocol version `needed`. With `of_all`, it also fails
+    /// if another member keeps the mesh below that version.
     async fn require_version(&self, region: &str, needed: u8, of_all: bool) -> Checked {
         let voters = self.deciding(region).map(|known| known.voters).unwrap_or_default();
         let outdated = self.handle.read(move |view| {
@@ -242,7 +242,7 @@ impl Context {
         Ok(answer)
     }
 
-    /// Has the leader carry out `order`.
+    /// Has the leader apply a request.
     pub(crate) async fn order(&self, order: Order) -> Result<Outcome, ClaimError> {
         check(&order)?;
         let Order { name, holder, verb } = &order;
@@ -321,7 +321,7 @@ impl Context {
         self.look_or(name, new, Look::Tasks(state, after)).await
     }
 
-    /// Returns when it may be worth asking for a task again.
+    /// Long-polls the leader, and returns when a task may be ready.
     pub(crate) async fn until_work(&self, name: &Name, until_empty: bool) {
         let turn = {
             let mut turns = lock(&self.orders.turns);

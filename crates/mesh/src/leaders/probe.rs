@@ -1,7 +1,7 @@
 //! Finds out whether claims work at this node: from its last claims, and by asking the leader.
 //!
-//! A question needs no disk. So after a failure, the leader also gets a command without effect,
-//! which has to pass through its log.
+//! A query does not touch the leader's disk. So after a failure, the probe also sends a no-op
+//! command, which has to pass through the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +15,22 @@ use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
 const NOBODYS: &str = "health";
-/// The protocol version from which a leader tells how much room is left.
+/// The protocol version from which a leader reports the claim quota.
 const TELLS_ROOM: u8 = 2;
-/// For this long, a claim that failed counts more than a probe that the same leader answers. An
-/// overloaded leader answers some requests, and the problem should not come and go with these.
+/// For this long, a failed claim outweighs a probe that the same leader answers. An overloaded
+/// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
 
 /// The epoch of a group and its term.
 type Reign = Option<(u16, u64)>;
 
-/// What became of a request to the leader.
+/// The result of a probe or a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     Works,
     /// No leader with a majority answered.
     Silent,
-    /// The leader answered a question, but not a command.
+    /// The leader answered a query, but did not commit a command.
     NotStored,
 }
 
@@ -41,9 +41,9 @@ pub(crate) struct Known {
     pub(crate) last: Option<(Verdict, Instant)>,
     /// When a claim was last refused because there are no leaders.
     pub(crate) wanted_leaders: Option<Instant>,
-    /// The claims of this node, and the number from which it gets no more.
+    /// The number of claims of this node, and its limit.
     pub(crate) room: Option<(u32, u32)>,
-    /// Whether the last claim was refused for lack of room.
+    /// Whether the last claim was refused because of the quota.
     pub(crate) is_full: bool,
     /// When the last claim ended and who led then, if it failed.
     claim_failed: Option<(Instant, Reign)>,
@@ -86,7 +86,7 @@ impl Context {
             Err(ClaimError::Version(_)) => {}
             Err(_) => {
                 known.claim_failed = Some((now, self.reign(region)));
-                // Otherwise a probe has told the cause better.
+                // An earlier failed probe names the cause more precisely, so keep it.
                 if !known.fails() {
                     known.last = Some((Verdict::Silent, now));
                 }
@@ -110,8 +110,8 @@ impl Leaders {
         *self.context.probes.0[scope as usize].borrow()
     }
 
-    /// Begins to ask each leader at which claims fail, and each one that `may_ask` allows and that
-    /// was not asked within `fresh`.
+    /// Starts a probe of each leader at which claims fail, and of each one that `may_ask` allows
+    /// and that was not probed within `fresh`.
     pub(crate) fn probe(&self, fresh: Duration, may_ask: impl Fn(&NodeId) -> bool) {
         for (scope, leader) in self.led_scopes() {
             let begins = self.context.probes.0[scope as usize].send_if_modified(|known| {
@@ -153,7 +153,7 @@ impl Context {
         };
         known.send_modify(|known| {
             let now = Instant::now();
-            // A claim that has ended meanwhile is better evidence than a question.
+            // A claim that has ended meanwhile is better evidence than a probe.
             let is_newest = known.last.is_none_or(|(_, at)| at <= begun);
             let has_just_failed = known.claim_failed.is_some_and(|(at, reign)| {
                 now < at + FAILURE_COUNTS && reign == self.reign(region)
