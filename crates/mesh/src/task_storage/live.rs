@@ -60,7 +60,7 @@ impl LiveLogs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds to one stream. Returns whether the attempt is new, or `None` if there is no room.
+    /// Appends to one stream. Returns whether the attempt is new, or `None` if there are too many.
     pub(crate) fn write(
         &self,
         key: &AttemptKey,

@@ -1,6 +1,6 @@
-//! What a node stores for tasks outside the log of the leaders (ADR 0085): the output of running
-//! attempts in memory, and long bodies, results and logs on disk. This module is the garbage
-//! collector for the latter: a content goes when no task refers to it any more.
+//! What a node stores for tasks outside the Raft log (ADR 0085): the output of running attempts in
+//! memory, and long bodies, results and logs on disk. This module is the garbage collector for the
+//! latter: it deletes a blob when no task refers to it any more.
 
 pub(crate) mod live;
 
@@ -17,10 +17,10 @@ use crate::protocol::tasks::fingerprint;
 use crate::protocol::{Name, typed};
 
 const COLLECT_EVERY: Duration = Duration::from_secs(5);
-/// The most contents in one question to the leader.
+/// The most blobs in one query to the leader.
 const PAGE: usize = 2_048;
 
-/// Runs until the node stops. A node without such contents asks nothing.
+/// Runs until the node stops. A node without such blobs sends no queries.
 pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> {
     let store = blobs.store.clone()?;
     loop {
@@ -34,7 +34,7 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> 
     }
 }
 
-/// Removes the unused contents now. Without an answer of the leaders, all stay.
+/// Deletes the unused blobs now. If the leaders do not answer, all are kept.
 pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
     for scope in Scope::ALL {
         collect(blobs, leaders, scope).await;
