@@ -18,8 +18,8 @@ fn added(id: String, novelty: Novelty) -> Added {
     Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
 }
 
-/// Splits tasks into the parts that are added together or not at all. A long body counts as if it
-/// were inline, so that its second copy does not wait long for its task.
+/// Splits tasks into chunks, each of which is added atomically. A long body counts as if it were
+/// inline, which keeps the time between its replication and the commit of its task short.
 fn split(tasks: Part) -> Vec<Part> {
     let (mut parts, mut bytes): (Vec<Part>, _) = (Vec::new(), 0);
     for task in tasks {

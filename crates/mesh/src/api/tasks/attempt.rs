@@ -1,4 +1,4 @@
-//! The side of a worker: it waits for a task, keeps its lease, and ends its attempt.
+//! The worker's side of a queue: waits for a task, renews its lease, and ends the attempt.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub enum Next {
     Paused(Pause, Counts),
 }
 
-/// Gives back the task of a holder when it is dropped, unless the nonce was taken out.
+/// Releases the task that was taken with `nonce` when it is dropped. `None` disarms it.
 #[derive(Debug)]
 struct Pledge {
     queue: Queue,
@@ -173,7 +173,8 @@ impl Queue {
         let TakeOptions { wait, until_empty, ttl, .. } = options;
         let end = Instant::now() + wait.min(FOR_EVER);
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
-        // The leader holds this question. It stays open while the worker shows that it is there.
+        // The long poll stays open across the periodic requests with which the worker shows that it
+        // is alive.
         let mut work = Box::pin(until_work());
         loop {
             let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
@@ -193,7 +194,7 @@ impl Queue {
                 return Ok(Next::Paused(pause, counts));
             }
             if counts.ready > 0 {
-                // They are for other workers, as long as those are there.
+                // These tasks are reserved for other workers, as long as those are present.
                 work.set(until_work());
                 sleep(wait.min(RESERVED_CHECK)).await;
             } else if !wait.is_zero() && timeout(wait, &mut work).await.is_ok() {
@@ -297,7 +298,7 @@ impl Attempt {
         };
         tokio::select! {
             () = renewing => {}
-            // This attempt has to count.
+            // An attempt that reaches its limit counts, so it must not be released.
             () = sleep_until(self.ends) => self.pledge.nonce = None,
         }
     }

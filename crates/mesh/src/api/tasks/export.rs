@@ -1,5 +1,5 @@
-//! A node of protocol version 2 that joins a mesh of version 3 cannot read the contents of tasks.
-//! So their holders also put them as files, under the same names.
+//! A node of protocol version 2 that joins a mesh of version 3 cannot read the blobs of tasks. So
+//! the nodes that hold them also publish them as files, under the same names.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,12 +14,13 @@ use crate::blobs::catalogue;
 use crate::dropped::Dropped;
 use crate::start::Running;
 
-/// No new contents are made while such a node is a member, so this only finds retried tasks.
+/// No new blobs are made while such a node is a member, so later rounds only find retried tasks.
 const EXPORT_EVERY: Duration = Duration::from_secs(60);
 /// The most results of one queue, because a node holds only 10,000 files.
 const MAX_RESULTS: usize = 1_000;
 
-/// Runs until the node stops, and does not keep it running. `rounds` changes while it has contents.
+/// Runs until the node stops, and does not keep it running. `rounds` ticks while the node holds
+/// blobs of tasks.
 pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) -> Option<()> {
     let mut next = Instant::now();
     loop {

@@ -20,7 +20,7 @@ use crate::protocol::{ClaimError, Name, RequestError, typed};
 use crate::start::Running;
 use crate::storage::blob_store::FileError;
 
-/// How often the node checks whether an attempt has ended without a word from its worker.
+/// How often the node checks whether an attempt has ended without a report from its worker.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// For so many checks the output of such an attempt stays in memory, because more may follow.
 const IDLE_CHECKS: u32 = 12;
@@ -245,7 +245,7 @@ impl Queue {
             if let Some(stored) = stored {
                 *tail = stored;
             } else {
-                // Without room or without a disk, the task keeps the last lines.
+                // If the blob cannot be stored, the task keeps the last bytes inline.
                 bytes.drain(..excess);
                 *start = start.saturating_add(excess as u64);
             }

@@ -1,5 +1,5 @@
-//! Counts what is done with tasks, and keeps the span of an attempt from its first request to its
-//! last one.
+//! Telemetry of tasks: counts the operations, and keeps the span of an attempt open from its first
+//! request to its last one.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Bodies, results and logs that are too long for the log of the leaders. The node stores them, and
-//! they go with their task. While a member lacks protocol version 3, they are files that expire.
+//! Bodies, results and logs that are too long for the Raft log. The node stores them as blobs,
+//! which are deleted with their task. While a member lacks protocol version 3, they are files that
+//! expire.
 
 use std::time::Duration;
 
@@ -169,8 +170,8 @@ impl Queue {
         own.map(|name| name.content(self.mesh.scope)).collect()
     }
 
-    /// Sends the `request` that gives `uploads` to tasks. Before that, this checks that they are
-    /// still here, and renews their second copies.
+    /// Sends the `request` that attaches `uploads` to tasks. Before that, this checks that they are
+    /// still stored here, and renews their replicas.
     pub(super) async fn with_uploads<T>(
         &self,
         uploads: &[Content],

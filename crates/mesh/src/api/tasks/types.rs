@@ -1,4 +1,4 @@
-//! What is put into a queue, and what comes out of it.
+//! The public types of queues: new tasks, stored tasks, attempts, workers and errors.
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ pub struct Added {
 pub struct TaskInfo {
     /// Its id.
     pub id: String,
-    /// Its place in its queue, from 1.
+    /// Its sequence number in its queue, from 1.
     pub number: u64,
     /// Its state.
     pub state: TaskState,
@@ -201,7 +201,7 @@ impl From<WorkerRow> for WorkerInfo {
     }
 }
 
-/// A leader must not put text of its own before a language model.
+/// Language models read these names, so a leader must not be able to inject free text.
 fn checked_name(name: String) -> String {
     if is_name(&name) { name } else { String::new() }
 }
