@@ -1,5 +1,5 @@
-//! What the fuzz targets check of everything that postcard encodes, of the datagrams of relays, and
-//! of the answers of proxies. It is here because these types are private.
+//! Entry points of the fuzz targets: everything that postcard encodes, the datagrams of relays, and
+//! the answers of proxies. They are here because these types are private.
 
 #[cfg(test)]
 mod task_vectors;

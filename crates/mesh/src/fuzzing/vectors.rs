@@ -1,5 +1,5 @@
-//! Holds everything that postcard encodes against the bytes in `vectors.txt`. Postcard writes no
-//! names, so moving a field or a variant, here or in openraft, would change them unnoticed.
+//! Compares everything that postcard encodes with the bytes in `vectors.txt`. Postcard writes no
+//! names, so moving a field or a variant, here or in openraft, would change the bytes unnoticed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
