@@ -18,7 +18,7 @@ use crate::agents::Agents;
 use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::node_task::NodeHandle;
-use crate::protocol::tasks::Look;
+use crate::protocol::tasks::TaskQuery;
 use crate::protocol::{Answer, PAGE, Query, Request};
 use crate::task_storage::live::LiveLogs;
 use crate::{discovery, life, survey};
@@ -43,7 +43,7 @@ impl Class {
         match request {
             Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
             Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
-            Request::Leader(_, Query::Look(_, Look::Wait { .. })) => Class::Waiting,
+            Request::Leader(_, Query::TaskQuery(_, TaskQuery::Wait { .. })) => Class::Waiting,
             _ => Class::Other,
         }
     }
@@ -53,7 +53,7 @@ impl Class {
 fn permits_for(request: &Request) -> u32 {
     match request {
         Request::Leader(_, Query::Claims(all)) => all.len().clamp(1, PAGE + 1) as u32,
-        Request::Leader(_, Query::Orders(all)) => all.len().clamp(1, PAGE + 1) as u32,
+        Request::Leader(_, Query::TaskRequests(all)) => all.len().clamp(1, PAGE + 1) as u32,
         _ => 1,
     }
 }
@@ -120,13 +120,13 @@ impl Dispatcher {
             Request::HasLeader(region) => {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
             }
-            Request::Unled => leaders.is_unled().await?.then_some(Answer::Yes),
+            Request::KnowsNoGroup => leaders.knows_no_group().await?.then_some(Answer::Yes),
             Request::LiveLog(queue, fence, offsets) => {
                 (queue.region.is_empty() || queue.region == from.region).then_some(())?;
                 Some(Answer::LiveLog(live_logs.read(&(queue, fence), offsets)?.into()))
             }
             // The node task answers these itself.
-            Request::Post(_) => None,
+            Request::Inbox(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
             _ if !from.may_lead => None,
             Request::Join(group) => leaders.on_join(group).await,

@@ -11,7 +11,7 @@ use crate::leaders::orders::MAX_PATHS;
 use crate::leaders::{Claim, ClaimChanges};
 #[cfg(doc)]
 use crate::lease::Deadline;
-use crate::protocol::tasks::Verb;
+use crate::protocol::tasks::TaskOp;
 use crate::protocol::{Action, ClaimError, ClaimInfo, Holder, Name};
 
 /// # Claims
@@ -72,7 +72,7 @@ impl Mesh {
         time: Duration,
     ) -> Result<(), ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(nonce));
-        self.inner.leaders.context.act_anew(name, holder, Verb::DoneFor(time)).await.map(drop)
+        self.inner.leaders.context.act_anew(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
     /// Frees a claim that is done, whoever did it. Returns false if it was free.
@@ -81,7 +81,7 @@ impl Mesh {
     /// [`ClaimError::Taken`] if somebody holds it.
     pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(0));
-        match self.inner.leaders.context.act_anew(name, holder, Verb::Reopen).await {
+        match self.inner.leaders.context.act_anew(name, holder, TaskOp::Reopen).await {
             Err(ClaimError::Lost) => Ok(false),
             result => result.map(|_| true),
         }
@@ -123,9 +123,9 @@ impl Mesh {
         if paths.len() > MAX_PATHS {
             return Err(ClaimError::Invalid("a reservation has 1 to 64 paths"));
         }
-        let verb = Verb::Paths(names.into_iter().collect(), action);
+        let op = TaskOp::Paths(names.into_iter().collect(), action);
         let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
-        self.inner.leaders.context.act_anew(name, holder, verb).await
+        self.inner.leaders.context.act_anew(name, holder, op).await
     }
 
     /// The claims under `prefix` that are held or done, sorted by name.

@@ -19,10 +19,10 @@ use crate::leaders::table::Table;
 use crate::protocol::survey::{Arrival, Report};
 use crate::protocol::{
     Action, Agent, AgentState, Announcement, Answer, Batch, Command, Filter, GroupId, Holder,
-    Import, Lease, Name, NodeKey, Outcome, Parting, Query, Request, Rpc, Seat, SeatState, Types,
-    encode,
+    Import, Lease, Name, NodeKey, Outcome, Query, Request, Rpc, Seat, SeatState, StopOutcome,
+    Types, encode,
 };
-use crate::protocol::{ForPost, Inbound, Question, Standing, Unanswerable};
+use crate::protocol::{Inbound, InboxRequest, Question, Standing, Unanswerable};
 
 pub(super) type Samples = Vec<(&'static str, Vec<u8>)>;
 
@@ -108,8 +108,8 @@ fn agents() -> Vec<Agent> {
 fn requests() -> Samples {
     let query = |query| encode(&Request::Leader("eu".into(), query));
     let post = |request| {
-        let bytes = encode(&Request::Post(request));
-        assert!(matches!(Inbound::decode(&bytes), Inbound::Post(Some(_))));
+        let bytes = encode(&Request::Inbox(request));
+        assert!(matches!(Inbound::decode(&bytes), Inbound::Inbox(Some(_))));
         bytes
     };
     let (from_agent, to_agent) = ("adam".into(), "eve".into());
@@ -137,7 +137,7 @@ fn requests() -> Samples {
         ("list", query(Query::List(name("a"), Some(name("ab"))))),
         ("changes", query(Query::Changes(name("a"), Some((group(), 11))))),
         ("silent", query(Query::Silent)),
-        ("room", query(Query::Room(name(""), [2; 32]))),
+        ("room", query(Query::Quota(name(""), [2; 32]))),
         ("join", encode(&Request::Join(group()))),
         ("heartbeat", rpc(Rpc::Heartbeat { vote: vote(), has_quorum: false })),
         ("pre_vote", rpc(Rpc::PreVote(Some(log_id(9))))),
@@ -153,12 +153,12 @@ fn requests() -> Samples {
         ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
         ("campaign", rpc(Rpc::Campaign(vote()))),
         ("holdings", encode(&Request::Holdings)),
-        ("question", post(ForPost::Question(question))),
-        ("traces", post(ForPost::Traces(vec![((2, 300), context)]))),
-        ("withdraw", post(ForPost::Withdraw(300))),
+        ("question", post(InboxRequest::Question(question))),
+        ("traces", post(InboxRequest::Traces(vec![((2, 300), context)]))),
+        ("withdraw", post(InboxRequest::Withdraw(300))),
         ("seen_at", encode(&Request::SeenAt)),
-        ("unled", encode(&Request::Unled)),
-        ("standing", post(ForPost::Standing("eve".into()))),
+        ("unled", encode(&Request::KnowsNoGroup)),
+        ("standing", post(InboxRequest::Standing("eve".into()))),
     ]
 }
 
@@ -189,7 +189,7 @@ fn answers() -> Samples {
         ("leases", Answer::Leases(leases())),
         ("changes", Answer::Changes(Some(leases()), (group(), 11))),
         ("silent", Answer::Silent(vec![[2; 32]])),
-        ("room", Answer::Room(3, 300)),
+        ("room", Answer::Quota(3, 300)),
         ("joined", Answer::Joined(8)),
         ("heartbeat", Answer::Heartbeat { vote: vote(), applied: Some(log_id(9)) }),
         ("vote", Answer::Vote(voted)),
@@ -206,9 +206,9 @@ fn answers() -> Samples {
         ("seat_disk", seat(SeatState::Disk, None)),
         ("seat_copy", seat(SeatState::Copy, None)),
         ("seat_lost", seat(SeatState::Lost, None)),
-        ("released", Answer::Parting(Parting::Released)),
-        ("no_spare", Answer::Parting(Parting::NoSpare)),
-        ("no_successor", Answer::Parting(Parting::NoSuccessor)),
+        ("released", Answer::StopOutcome(StopOutcome::Released)),
+        ("no_spare", Answer::StopOutcome(StopOutcome::NoSpare)),
+        ("no_successor", Answer::StopOutcome(StopOutcome::NoSuccessor)),
         ("holdings", Answer::Holdings([([1; 32], 5), ([2; 32], 6)])),
     ];
     all.into_iter().chain(answers_of_post()).map(|(name, answer)| (name, encode(&answer))).collect()

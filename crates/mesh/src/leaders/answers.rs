@@ -10,7 +10,7 @@ use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock, orders};
 use crate::dropped::Dropped;
-use crate::protocol::tasks::Order;
+use crate::protocol::tasks::TaskRequest;
 use crate::protocol::{
     Action, Answer, Command, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId,
 };
@@ -32,14 +32,14 @@ impl Leaders {
             });
             return Some(Answer::Outcomes(voter.propose_all(commands.collect()).await));
         }
-        if let Query::Orders(all) = query {
-            let is_allowed = |order: &Order| {
-                order.holder.node == from.node.0
-                    && orders::check(order).is_ok()
-                    && self.allows_name(from, region, &order.name)
+        if let Query::TaskRequests(all) = query {
+            let is_allowed = |request: &TaskRequest| {
+                request.holder.node == from.node.0
+                    && orders::check(request).is_ok()
+                    && self.allows_name(from, region, &request.name)
             };
-            let all = all.into_iter().map(|order| Some(order).filter(is_allowed)).collect();
-            return Some(voter.on_orders(all).await);
+            let all = all.into_iter().map(|request| Some(request).filter(is_allowed)).collect();
+            return Some(voter.on_task_requests(all).await);
         }
         if !self.allows(from, region, &query) {
             return None;
@@ -87,9 +87,9 @@ impl Leaders {
             Query::Claim(name, holder, action) => {
                 self.allows_action(from, region, (name, holder, *action))
             }
-            Query::Claims(_) | Query::Orders(_) => false,
-            Query::Look(name, _) => self.allows_name(from, region, name),
-            Query::List(name, _) | Query::Changes(name, _) | Query::Room(name, _) => {
+            Query::Claims(_) | Query::TaskRequests(_) => false,
+            Query::TaskQuery(name, _) => self.allows_name(from, region, name),
+            Query::List(name, _) | Query::Changes(name, _) | Query::Quota(name, _) => {
                 self.allows_name(from, region, name)
             }
         }

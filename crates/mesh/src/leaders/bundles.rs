@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::members::reads_version_2;
 use crate::node_task::NodeHandle;
-use crate::protocol::tasks::{Order, Verb};
+use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed};
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
@@ -31,7 +31,7 @@ type Leader = (NodeKey, String);
 /// An operation that can be batched.
 pub(super) enum Wish {
     Claim(Name, Holder, Action),
-    Order(Order),
+    TaskRequest(TaskRequest),
 }
 
 impl Wish {
@@ -40,10 +40,13 @@ impl Wish {
             Wish::Claim(name, holder, _) => {
                 FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len()
             }
-            Wish::Order(
-                order @ Order { verb: Verb::Take(_) | Verb::TakeAs(_) | Verb::Paths(..), .. },
-            ) => order.weight().max(ANSWERED_BYTES),
-            Wish::Order(order) => order.weight(),
+            Wish::TaskRequest(
+                request @ TaskRequest {
+                    op: TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Paths(..),
+                    ..
+                },
+            ) => request.weight().max(ANSWERED_BYTES),
+            Wish::TaskRequest(request) => request.weight(),
         }
     }
 }
@@ -87,8 +90,8 @@ async fn send_all(
         taken.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PAGE - 1));
         let mut by_leader: BTreeMap<(Leader, bool), Vec<Waiting>> = BTreeMap::new();
         for (leader, waiting) in taken.drain(..).filter(|(_, queued)| !queued.reply.is_closed()) {
-            let is_order = matches!(waiting.wish, Wish::Order(_));
-            by_leader.entry((leader, is_order)).or_default().push(waiting);
+            let is_task_request = matches!(waiting.wish, Wish::TaskRequest(_));
+            by_leader.entry((leader, is_task_request)).or_default().push(waiting);
         }
         let mut sent = JoinSet::new();
         for ((leader, _), all) in by_leader {
@@ -136,14 +139,14 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, pat
     for Waiting { wish, reply } in all {
         match wish {
             Wish::Claim(name, holder, action) => claims.push((name, holder, action)),
-            Wish::Order(order) => orders.push(order),
+            Wish::TaskRequest(request) => orders.push(request),
         }
         replies.push(reply);
     }
     let query = match <[_; 1]>::try_from(claims) {
         Ok([(name, holder, action)]) => Query::Claim(name, holder, action),
         Err(claims) if orders.is_empty() => Query::Claims(claims),
-        Err(_) => Query::Orders(orders),
+        Err(_) => Query::TaskRequests(orders),
     };
     let request = typed::batch(query).for_group(region);
     let given_up = async {

@@ -36,33 +36,33 @@ pub struct ClaimsCheck {
 }
 
 /// A voter as this node sees it. The state is `None` if it does not answer.
-struct Seen {
+struct VoterView {
     name: String,
     is_self: bool,
     state: Option<SeatState>,
 }
 
-impl Seen {
+impl VoterView {
     fn this_node(state: SeatState) -> Self {
-        Seen { name: "this node".into(), is_self: true, state: Some(state) }
+        VoterView { name: "this node".into(), is_self: true, state: Some(state) }
     }
 }
 
 /// Why a group with these `voters` does not work. `recover` words the advice to recover it at one
 /// of them.
 fn obstacle(
-    voters: &[Seen],
+    voters: &[VoterView],
     own_disk: Option<Obstacle>,
-    recover: impl Fn(&Seen) -> String,
+    recover: impl Fn(&VoterView) -> String,
 ) -> Obstacle {
     use SeatState::{Copy, Disk, Lost, Votes};
     let new = |kind, cause: String, remedy: String| Obstacle { kind, cause, remedy };
     let with = |state| voters.iter().filter(|voter| voter.state == state).collect::<Vec<_>>();
-    let names = |all: &[&Seen]| all.iter().map(|v| &v.name[..]).collect::<Vec<_>>().join(", ");
+    let names = |all: &[&VoterView]| all.iter().map(|v| &v.name[..]).collect::<Vec<_>>().join(", ");
     let [votes, disk, copy, lost] = [Votes, Disk, Copy, Lost].map(|state| with(Some(state)));
     let absent = with(None);
     let missing = (voters.len() / 2 + 1).saturating_sub(votes.len());
-    let here = Seen::this_node(Lost);
+    let here = VoterView::this_node(Lost);
     // A log that still votes is the most recent.
     let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
     if voters.is_empty() {
@@ -146,18 +146,18 @@ impl Leaders {
         let known = self.context.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
         let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {
-            true => Seen::this_node(self.seat_state(scope, id)),
+            true => VoterView::this_node(self.seat_state(scope, id)),
             false => {
                 let state = self.context.state_of(view, id, node);
-                Seen { name: label(view.node, node), is_self: false, state }
+                VoterView { name: label(view.node, node), is_self: false, state }
             }
         };
         let mut voters: Vec<_> = known.iter().flat_map(|known| &known.voters).map(see).collect();
         if known.is_none() && matches!(self.trouble(scope), Some(Trouble::Copy)) {
-            voters.push(Seen::this_node(SeatState::Copy));
+            voters.push(VoterView::this_node(SeatState::Copy));
         }
         voters.sort_by(|a, b| (!a.is_self, &a.name).cmp(&(!b.is_self, &b.name)));
-        let recover = |at: &Seen| {
+        let recover = |at: &VoterView| {
             let scope = if scope == Scope::Region { " --scope region" } else { "" };
             let key = match (self.context.node.genesis.admission_key, at.is_self) {
                 (Some(_), true) if view.trust().operator.is_none() => {

@@ -19,7 +19,7 @@ use super::table::Table;
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
-use crate::protocol::tasks::{Order, Verb};
+use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
     Query, Request, Typed, typed,
@@ -104,7 +104,7 @@ impl Context {
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
         let wish = match query {
             Query::Claim(name, holder, action) => Wish::Claim(name, holder, action),
-            Query::Orders(mut all) if all.len() == 1 => Wish::Order(all.pop()?),
+            Query::TaskRequests(mut all) if all.len() == 1 => Wish::TaskRequest(all.pop()?),
             query => {
                 let request = Request::Leader(group, query);
                 return self.handle.ask_untyped(node, request, self.settings.failover).await.ok();
@@ -169,9 +169,9 @@ impl Context {
         &self,
         name: Name,
         holder: Holder,
-        verb: Verb,
+        op: TaskOp,
     ) -> Result<Option<u64>, ClaimError> {
-        fence_in(self.order(Order { name, holder, verb }).await?)
+        fence_in(self.request(TaskRequest { name, holder, op }).await?)
     }
 
     /// The claims of `region` under `prefix`, read page by page. Some may have just expired.
@@ -360,7 +360,7 @@ impl Claim {
     pub async fn done_for(mut self, time: Duration) -> Result<(), ClaimError> {
         loop {
             let (name, holder) = (self.name.clone(), self.holder.clone());
-            match self.context.act_anew(name, holder, Verb::DoneFor(time)).await {
+            match self.context.act_anew(name, holder, TaskOp::DoneFor(time)).await {
                 Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
                 result => {
                     self.may_be_held &= result.is_err();

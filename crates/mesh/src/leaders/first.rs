@@ -24,7 +24,7 @@ const QUIET_ROUNDS: u32 = 30;
 impl Leaders {
     /// True if this node knows of no Raft group, past or present. Returns `None` while it cannot
     /// tell, because it has not recovered its own records yet.
-    pub(crate) async fn is_unled(&self) -> Option<bool> {
+    pub(crate) async fn knows_no_group(&self) -> Option<bool> {
         let phase = self.context.handle.phase().await;
         self.context.read_announcements().await;
         let has_log = |scope| self.voter(scope).is_some() || self.trouble(scope).is_some();
@@ -44,13 +44,13 @@ impl Leaders {
         let mut rounds = 0_u32;
         loop {
             sleep(ASK_EVERY).await;
-            match self.is_unled().await {
+            match self.knows_no_group().await {
                 Some(false) => return None,
                 Some(true) => {}
                 None => continue,
             }
-            let missing = self.not_unled(&first.others).await;
-            if missing.is_empty() && self.is_unled().await == Some(true) {
+            let missing = self.unconfirmed(&first.others).await;
+            if missing.is_empty() && self.knows_no_group().await == Some(true) {
                 break;
             }
             rounds = rounds.saturating_add(1);
@@ -70,7 +70,7 @@ impl Leaders {
     }
 
     /// Those of `nodes` that know of a group, or do not answer.
-    async fn not_unled(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+    async fn unconfirmed(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let asked = JoinSet::from_iter(nodes.iter().map(|&node| {
             let (handle, limit) = (self.context.handle.clone(), self.context.settings.failover);
             async move {

@@ -20,7 +20,7 @@ use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
 use crate::node_task::NodeView;
-use crate::protocol::{Answer, Command, NodeKey, Parting, RequestError, Rpc, VoterId, typed};
+use crate::protocol::{Answer, Command, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
 
 /// The longest time for which a stop waits for the leaders.
 const LONGEST: Duration = Duration::from_secs(10);
@@ -138,9 +138,9 @@ impl Leaders {
                     () = replaced => continue,
                 };
                 match answer {
-                    Ok(Parting::Released) => return Ok(()),
-                    Ok(Parting::NoSpare) => Err(WhyKept::NoSpare)?,
-                    Ok(Parting::NoSuccessor) => Err(WhyKept::NoSuccessor)?,
+                    Ok(StopOutcome::Released) => return Ok(()),
+                    Ok(StopOutcome::NoSpare) => Err(WhyKept::NoSpare)?,
+                    Ok(StopOutcome::NoSuccessor) => Err(WhyKept::NoSuccessor)?,
                     Err(error) if error.is_transient() => sleep(RETRY).await,
                     Err(RequestError::Stopped) => return Err(None),
                     Err(_) => Err(WhyKept::OutdatedLeader)?,
@@ -177,12 +177,12 @@ impl Leaders {
 impl Voter {
     /// Answers a node that is about to stop, if this voter leads.
     pub(super) async fn on_stop(&self, node: NodeKey, for_good: bool) -> Option<Answer> {
-        let (reply, parting) = oneshot::channel();
+        let (reply, outcome) = oneshot::channel();
         if !self.is_current() {
             return None;
         }
         self.stops.try_send(Stop { node, for_good, reply }).ok()?;
-        timeout(CHANGE, parting).await.ok()?.ok().map(Answer::Parting)
+        timeout(CHANGE, outcome).await.ok()?.ok().map(Answer::StopOutcome)
     }
 
     /// Stops leading, and waits until another voter leads, preferably not one of `absent`.

@@ -482,7 +482,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_snapshot_returns_whole_and_replaces_the_entries_and_parts_before_it() {
-        use crate::protocol::tasks::{Draft, Order, Verb};
+        use crate::protocol::tasks::{TaskOp, TaskRequest, TaskSpec};
         use crate::protocol::{Batch, Holder, Name};
         let folder = TempDir::new().unwrap();
         let mut log = Log::create(Some(folder.path()), group(), 7, Table::default()).await.unwrap();
@@ -490,7 +490,7 @@ mod tests {
         let name = Name { region: String::new(), text: "q".into() };
         for index in 1..=600_u64 {
             let (body, limit) = (vec![1; 4_000].into(), std::time::Duration::MAX);
-            let draft = Draft {
+            let spec = TaskSpec {
                 id: index.to_string(),
                 body,
                 after: vec![],
@@ -499,8 +499,9 @@ mod tests {
                 trace: None,
             };
             let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
-            let order = Order { name: name.clone(), holder, verb: Verb::Add(vec![draft]) };
-            let batch = Batch { after: 0, elapsed: limit, commands: vec![Command::Order(order)] };
+            let request = TaskRequest { name: name.clone(), holder, op: TaskOp::Add(vec![spec]) };
+            let batch =
+                Batch { after: 0, elapsed: limit, commands: vec![Command::TaskRequest(request)] };
             let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 7), index);
             log.apply([Entry { log_id, payload: EntryPayload::Normal(batch) }]).await.unwrap();
             if index % 300 == 0 {

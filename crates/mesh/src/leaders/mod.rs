@@ -135,7 +135,7 @@ pub(crate) struct Context {
     clock: WallClock,
     handle: NodeHandle,
     bundles: bundles::Bundles,
-    orders: orders::Orders,
+    orders: orders::TaskClient,
     pub(crate) holds: holds::Holds,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
@@ -178,7 +178,7 @@ impl Context {
             settings,
             clock,
             bundles: bundles::Bundles::start(handle.clone(), settings.failover),
-            orders: orders::Orders::default(),
+            orders: orders::TaskClient::default(),
             holds: holds::Holds::default(),
             handle,
             groups,

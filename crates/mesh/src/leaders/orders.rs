@@ -17,10 +17,10 @@ use super::{Context, claims, lock};
 use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
-use crate::protocol::attempts::{MAX_INLINE_LOG, MAX_OTHERS, Taking};
+use crate::protocol::attempts::{MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
 use crate::protocol::tasks::{
-    Draft, Look, MAX_INLINE, Order, PART_BYTES, Payload, Seen, Task, TaskAction, TaskOutcome,
-    TaskState, Verb,
+    MAX_INLINE, PART_BYTES, Payload, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
+    TaskRequest, TaskSpec, TaskState,
 };
 use crate::protocol::{Action, Answer, ClaimError, Name, Outcome, Query, Typed, typed};
 
@@ -71,7 +71,7 @@ fn check_payload(payload: &Payload) -> Checked {
 }
 
 /// Checks all of a new task except the length of its body.
-pub(crate) fn check_draft(Draft { id, after, max_attempts, limit, .. }: &Draft) -> Checked {
+pub(crate) fn check_spec(TaskSpec { id, after, max_attempts, limit, .. }: &TaskSpec) -> Checked {
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(LIMITS.contains(limit), "the limit of an attempt is from one second to seven days")?;
     require(
@@ -86,47 +86,47 @@ pub(crate) fn check_delay(delay: Duration) -> Checked {
 }
 
 /// Validates a request. Its sender does so, and the leader does it again.
-pub(super) fn check(order: &Order) -> Checked {
-    let Order { name, holder, verb } = order;
-    let action = match verb {
-        Verb::Take(ttl)
-        | Verb::TakeAs(Taking { ttl, .. })
-        | Verb::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
-        Verb::Paths(_, action) => *action,
+pub(super) fn check(request: &TaskRequest) -> Checked {
+    let TaskRequest { name, holder, op } = request;
+    let action = match op {
+        TaskOp::Take(ttl)
+        | TaskOp::TakeAs(TakeRequest { ttl, .. })
+        | TaskOp::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
+        TaskOp::Paths(_, action) => *action,
         _ => Action::Release,
     };
-    match verb {
-        Verb::Paths(paths, _) => {
+    match op {
+        TaskOp::Paths(paths, _) => {
             require(action != Action::Done, "a path is released, and never done")?;
             require((1..=MAX_PATHS).contains(&paths.len()), "a reservation has 1 to 64 paths")?;
             let fits = |path: &String| path.len() <= MAX_PATH && path.starts_with(&name.text);
             require(paths.iter().all(fits), "a path has up to 440 bytes")?;
         }
-        Verb::DoneFor(time) => {
+        TaskOp::DoneFor(time) => {
             require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;
         }
-        Verb::Reopen => {}
+        TaskOp::Reopen => {}
         _ => check_queue(&name.text)?,
     }
     claims::check(name, holder, action)?;
-    match verb {
-        Verb::Add(drafts) => {
-            require(order.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
-            drafts.iter().try_for_each(|draft| check_draft(draft).and(check_payload(&draft.body)))
+    match op {
+        TaskOp::Add(specs) => {
+            require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
+            specs.iter().try_for_each(|spec| check_spec(spec).and(check_payload(&spec.body)))
         }
-        Verb::Act(id, TaskAction::Finish(_, result)) => check_id(id).and(check_payload(result)),
-        Verb::Act(id, TaskAction::Fail(_, error)) => {
+        TaskOp::Act(id, TaskAction::Finish(_, result)) => check_id(id).and(check_payload(result)),
+        TaskOp::Act(id, TaskAction::Fail(_, error)) => {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
         }
-        Verb::Act(id, _) => check_id(id),
-        Verb::Submit(tasks) => {
-            require(order.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
-            tasks.iter().try_for_each(|(draft, schedule)| {
-                check_draft(draft).and(check_payload(&draft.body)).and(check_delay(schedule.delay))
+        TaskOp::Act(id, _) => check_id(id),
+        TaskOp::Submit(tasks) => {
+            require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
+            tasks.iter().try_for_each(|(spec, schedule)| {
+                check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
             })
         }
-        Verb::TakeAs(taking) => require(taking.others.len() <= MAX_OTHERS, "too many workers"),
-        Verb::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
+        TaskOp::TakeAs(take) => require(take.others.len() <= MAX_OTHERS, "too many workers"),
+        TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
             check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
         }),
         _ => Ok(()),
@@ -135,7 +135,7 @@ pub(super) fn check(order: &Order) -> Checked {
 
 /// The client state of a node's task requests.
 #[derive(Default)]
-pub(super) struct Orders {
+pub(super) struct TaskClient {
     /// By scope: the highest version in which the leaders have lately understood a request.
     understood: [AtomicU8; 2],
     /// By scope: why version 3 was last refused, and until when this is not checked again.
@@ -231,11 +231,11 @@ impl Context {
         admit(bytes).await;
         let answer = self.ask_untyped(region, query).await?;
         match &answer {
-            Answer::Seen(Seen::Tasks(tasks)) => {
+            Answer::TaskReply(TaskReply::Tasks(tasks)) => {
                 admit(tasks.iter().map(Task::weight).sum()).await;
             }
             Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
-                admit(task.draft.weight()).await;
+                admit(task.spec.weight()).await;
             }
             _ => {}
         }
@@ -243,68 +243,72 @@ impl Context {
     }
 
     /// Has the leader apply a request.
-    pub(crate) async fn order(&self, order: Order) -> Result<Outcome, ClaimError> {
-        check(&order)?;
-        let Order { name, holder, verb } = &order;
-        let Typed { body: query, read_reply } = typed::order(order.clone());
+    pub(crate) async fn request(&self, request: TaskRequest) -> Result<Outcome, ClaimError> {
+        check(&request)?;
+        let TaskRequest { name, holder, op } = &request;
+        let Typed { body: query, read_reply } = typed::task_request(request.clone());
         let answer =
-            self.ask_in_version((&name.region, verb.version()), query, order.weight()).await;
+            self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
         self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
         let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
         let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
-        match (verb, &outcome) {
+        match (op, &outcome) {
             (
-                Verb::Take(ttl) | Verb::TakeAs(Taking { ttl, .. }),
+                TaskOp::Take(ttl) | TaskOp::TakeAs(TakeRequest { ttl, .. }),
                 Outcome::Task(TaskOutcome::Taken(task)),
             ) => {
                 note(&name.text, task.fence, Some(*ttl));
             }
-            (Verb::Act(_, TaskAction::Renew(fence, ttl)), _) => {
+            (TaskOp::Act(_, TaskAction::Renew(fence, ttl)), _) => {
                 note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
             }
-            (Verb::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
-            | (Verb::Act(_, TaskAction::Release(fence)), _)
-            | (Verb::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
-            (Verb::Paths(paths, action), _) => {
+            (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
+            | (TaskOp::Act(_, TaskAction::Release(fence)), _)
+            | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
+            (TaskOp::Paths(paths, action), _) => {
                 let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));
                 let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
                 paths.iter().filter(|_| is_known).for_each(|path| note(path, holder.nonce, ttl));
             }
-            (Verb::DoneFor(_), _) => note(&name.text, holder.nonce, None),
+            (TaskOp::DoneFor(_), _) => note(&name.text, holder.nonce, None),
             _ => {}
         }
         Ok(outcome)
     }
 
     /// Reads from the queue `name` at the leader.
-    pub(crate) async fn look<R>(&self, name: &Name, look: Typed<R, Look>) -> Result<R, ClaimError> {
-        let answer = self.look_untyped(name, look.body, None).await?;
-        (look.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    pub(crate) async fn task_query<R>(
+        &self,
+        name: &Name,
+        task_query: Typed<R, TaskQuery>,
+    ) -> Result<R, ClaimError> {
+        let answer = self.task_query_untyped(name, task_query.body, None).await?;
+        (task_query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
     /// Asks `old` instead of `new` while the leaders lack version 3.
-    pub(crate) async fn look_or<R>(
+    pub(crate) async fn task_query_or<R>(
         &self,
         name: &Name,
-        new: Typed<R, Look>,
-        old: Look,
+        new: Typed<R, TaskQuery>,
+        old: TaskQuery,
     ) -> Result<R, ClaimError> {
-        let answer = self.look_untyped(name, new.body, Some(old)).await?;
+        let answer = self.task_query_untyped(name, new.body, Some(old)).await?;
         (new.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
-    async fn look_untyped(
+    async fn task_query_untyped(
         &self,
         name: &Name,
-        mut look: Look,
-        mut fallback: Option<Look>,
+        mut task_query: TaskQuery,
+        mut fallback: Option<TaskQuery>,
     ) -> Result<Answer, ClaimError> {
         loop {
-            let (version, bytes) = (look.version(), look.weight());
-            let query = Query::Look(name.clone(), look);
+            let (version, bytes) = (task_query.version(), task_query.weight());
+            let query = Query::TaskQuery(name.clone(), task_query);
             let answer = self.ask_in_version((&name.region, version), query, bytes).await;
             match (answer, fallback.take()) {
-                (Err(ClaimError::Version(_)), Some(old)) => look = old,
+                (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
                 (answer, _) => return answer,
             }
         }
@@ -317,8 +321,8 @@ impl Context {
         (state, after): (Option<TaskState>, u64),
         with_history: bool,
     ) -> Result<Vec<Task>, ClaimError> {
-        let new = typed::tasks(Look::TasksInFull(state, after, with_history));
-        self.look_or(name, new, Look::Tasks(state, after)).await
+        let new = typed::tasks(TaskQuery::TasksInFull(state, after, with_history));
+        self.task_query_or(name, new, TaskQuery::Tasks(state, after)).await
     }
 
     /// Long-polls the leader, and returns when a task may be ready.
@@ -336,7 +340,7 @@ impl Context {
         let leader = || self.deciding(&name.region).map(|known| (known.group.region, known.leader));
         while let Some((region, node)) = leader() {
             let before = Some((region.clone(), node));
-            let query = typed::counts(Look::Wait { until_empty });
+            let query = typed::counts(TaskQuery::Wait { until_empty });
             let request = query.for_queue(name.clone()).for_group(region);
             let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
             let answer = tokio::select! {

@@ -13,7 +13,7 @@ use super::members::{is_outdated, reads_version};
 use super::table::Table;
 use super::voter::Voter;
 use super::workers::{Report, Workers};
-use crate::protocol::tasks::{Look, Order, Seen, TaskOutcome, Verb};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
 /// How long a leader holds the long poll of an idle worker.
@@ -50,19 +50,19 @@ impl Voter {
     }
 
     /// Applies the requests. `None` stands for one that was refused.
-    pub(super) async fn on_orders(&self, mut all: Vec<Option<Order>>) -> Answer {
+    pub(super) async fn on_task_requests(&self, mut all: Vec<Option<TaskRequest>>) -> Answer {
         if !self.has_quorum() {
             return Answer::Outcomes(vec![None; all.len()]);
         }
         let (version, is_current) = (self.usable_version().await, self.is_current());
         let (known, wall_clock) = {
             let (state, workers) = (self.log.state(), &mut lock(&self.workers));
-            let decide = |order: &mut Option<Order>| {
-                let outcome = match order.as_mut()? {
-                    order if order.verb.version() > version => Outcome::Outdated,
-                    order => answer_without_commit(&state.table, workers, order, is_current)?,
+            let decide = |request: &mut Option<TaskRequest>| {
+                let outcome = match request.as_mut()? {
+                    request if request.op.version() > version => Outcome::Outdated,
+                    request => answer_without_commit(&state.table, workers, request, is_current)?,
                 };
-                *order = None;
+                *request = None;
                 Some(outcome)
             };
             let known: Vec<_> = all.iter_mut().map(decide).collect();
@@ -77,14 +77,14 @@ impl Voter {
         };
         let reports: Vec<_> = all
             .iter()
-            .map(|order| match order {
-                Some(Order { name, verb: Verb::Act(id, action), .. }) => {
+            .map(|request| match request {
+                Some(TaskRequest { name, op: TaskOp::Act(id, action), .. }) => {
                     Report::of(action).map(|report| (name.clone(), id.clone(), report))
                 }
                 _ => None,
             })
             .collect();
-        let commands = all.into_iter().map(|order| order.map(Command::Order));
+        let commands = all.into_iter().map(|request| request.map(Command::TaskRequest));
         let mut outcomes =
             self.propose_all([wall_clock].into_iter().chain(commands).collect()).await;
         outcomes.remove(0);
@@ -99,8 +99,12 @@ impl Voter {
         )
     }
 
-    pub(super) async fn on_look(&self, name: &Name, look: &Look) -> Option<Answer> {
-        if look.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
+    pub(super) async fn on_task_query(
+        &self,
+        name: &Name,
+        task_query: &TaskQuery,
+    ) -> Option<Answer> {
+        if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
         let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
@@ -114,23 +118,23 @@ impl Voter {
                     return None;
                 }
                 let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
-                match look {
-                    Look::Workers => Seen::Workers(lock(&self.workers).list(
+                match task_query {
+                    TaskQuery::Workers => TaskReply::Workers(lock(&self.workers).list(
                         &state.table.tasks,
                         name,
                         Instant::now(),
                     )),
-                    _ => state.table.look(name, look, elapsed),
+                    _ => state.table.task_query(name, task_query, elapsed),
                 }
             };
-            let goes_on = match (look, &seen) {
-                (Look::Wait { until_empty }, Seen::Counts(counts)) => {
+            let goes_on = match (task_query, &seen) {
+                (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
                     counts.ready == 0 && !(*until_empty && counts.is_empty())
                 }
                 _ => false,
             };
             if !goes_on || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
-                return Some(Answer::Seen(seen));
+                return Some(Answer::TaskReply(seen));
             }
         }
     }
@@ -141,15 +145,13 @@ impl Voter {
 fn answer_without_commit(
     table: &Table,
     workers: &mut Workers,
-    order: &mut Order,
+    request: &mut TaskRequest,
     is_current: bool,
 ) -> Option<Outcome> {
-    let Order { name, holder, verb } = order;
-    let pause = match verb {
-        Verb::TakeAs(taking) => {
-            workers.on_take(&table.tasks, (name, holder), taking, Instant::now())
-        }
-        Verb::GiveBack => {
+    let TaskRequest { name, holder, op } = request;
+    let pause = match op {
+        TaskOp::TakeAs(take) => workers.on_take(&table.tasks, (name, holder), take, Instant::now()),
+        TaskOp::GiveBack => {
             workers.on_give_back(name, holder, Instant::now());
             None
         }
@@ -160,6 +162,6 @@ fn answer_without_commit(
     }
     Some(Outcome::Task(match pause {
         Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
-        None => TaskOutcome::Empty(table.tasks.has_nothing_for(order)?),
+        None => TaskOutcome::Empty(table.tasks.has_nothing_for(request)?),
     }))
 }

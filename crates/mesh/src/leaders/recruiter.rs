@@ -22,7 +22,7 @@ use super::voter::{Voter, has_entry};
 use crate::dropped::Dropped;
 use crate::node_task::NodeView;
 use crate::node_task::budget::Class;
-use crate::protocol::{Command, GroupId, NodeKey, Parting, RequestError, Rpc, VoterId, typed};
+use crate::protocol::{Command, GroupId, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
 
 /// A voter that was silent for this long is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ const FIVE_FROM: usize = 15;
 pub(super) struct Stop {
     pub(super) node: NodeKey,
     pub(super) for_good: bool,
-    pub(super) reply: oneshot::Sender<Parting>,
+    pub(super) reply: oneshot::Sender<StopOutcome>,
 }
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
@@ -57,10 +57,10 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
             Some(stop) = stops.recv() => stop,
             goes_on = routine => if goes_on.is_some() { continue } else { return },
         };
-        if let Ok(Some(parting)) = timeout(CHANGE, recruiter.let_go(stop.node, stop.for_good)).await
+        if let Ok(Some(outcome)) = timeout(CHANGE, recruiter.let_go(stop.node, stop.for_good)).await
         {
             // The node may have stopped waiting.
-            let _ = stop.reply.send(parting);
+            let _ = stop.reply.send(outcome);
         }
     }
 }
@@ -120,7 +120,7 @@ impl Recruiter {
     }
 
     /// Reconfigures the group so that it works without `node`.
-    async fn let_go(&mut self, node: NodeKey, for_good: bool) -> Option<Parting> {
+    async fn let_go(&mut self, node: NodeKey, for_good: bool) -> Option<StopOutcome> {
         self.settle().await?;
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
@@ -146,9 +146,9 @@ impl Recruiter {
             self.until_majority_without(&absent).await;
         }
         Some(match (is_seated(&self.voter), goes_on) {
-            (false, _) => Parting::Released,
-            (true, true) => Parting::NoSpare,
-            (true, false) => Parting::NoSuccessor,
+            (false, _) => StopOutcome::Released,
+            (true, true) => StopOutcome::NoSpare,
+            (true, false) => StopOutcome::NoSuccessor,
         })
     }
 

@@ -38,7 +38,7 @@ impl Context {
     async fn tasks(&self, region: &str) -> Result<Vec<Part>, ClaimError> {
         let (mut parts, mut name) = (Vec::new(), Name { region: region.into(), text: "".into() });
         loop {
-            let queues = match self.look(&name, typed::queues()).await {
+            let queues = match self.task_query(&name, typed::queues()).await {
                 Ok(queues) if !queues.is_empty() => queues,
                 Ok(_) | Err(ClaimError::Version(_)) => return Ok(parts),
                 Err(error) => return Err(error),

@@ -79,7 +79,7 @@ impl Table {
                 self.is_open = import.is_last;
             }
             Command::Upgrade => self.is_version_2 = true,
-            Command::Order(order) => return self.order(order),
+            Command::TaskRequest(request) => return self.request(request),
             Command::Tasks(part) if !self.is_open => {
                 self.is_version_2 = true;
                 self.tasks.import(part, self.clock);

@@ -430,8 +430,8 @@ impl Voter {
         if let Query::Claim(name, holder, action) = query {
             return self.propose(Command::Claim(name, holder, action)).await;
         }
-        if let Query::Look(name, look) = &query {
-            return self.on_look(name, look).await.unwrap_or(Answer::No);
+        if let Query::TaskQuery(name, task_query) = &query {
+            return self.on_task_query(name, task_query).await.unwrap_or(Answer::No);
         }
         if !self.is_current() {
             return Answer::No;
@@ -449,9 +449,9 @@ impl Voter {
                 let (page, next) = from.and_then(|(_, from)| table.changes(&prefix, from)).unzip();
                 Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
             }
-            Query::Room(name, node) if table.decides(&name.region) => {
+            Query::Quota(name, node) if table.decides(&name.region) => {
                 let (used, limit) = table.room_of(&node);
-                Answer::Room(used as u32, limit as u32)
+                Answer::Quota(used as u32, limit as u32)
             }
             Query::Silent => {
                 let silent = self.seats().into_iter().filter(|(id, _)| !self.answers(*id));

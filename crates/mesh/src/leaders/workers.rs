@@ -9,7 +9,7 @@ use knhk_mesh_core::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::tasks::{Queue, Tasks};
-use crate::protocol::attempts::{MAX_OTHERS, Pause, Taking, WorkerKey, WorkerRow, worker_key};
+use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
 use crate::protocol::tasks::{PART_BYTES, TaskAction};
 use crate::protocol::{Holder, Name, NodeKey};
 
@@ -129,17 +129,17 @@ impl Workers {
         &mut self,
         tasks: &Tasks,
         (name, holder): (&Name, &Holder),
-        taking: &mut Taking,
+        take: &mut TakeRequest,
         now: Instant,
     ) -> Option<Pause> {
-        let (key, queue) = (worker_key(holder, taking.worker), tasks.queue(name));
-        let leaves = taking.until_empty && tasks.counts(name).is_empty();
+        let (key, queue) = (worker_key(holder, take.worker), tasks.queue(name));
+        let leaves = take.until_empty && tasks.counts(name).is_empty();
         self.expire(tasks, now);
         if let Some(worker) = self.register(name, key, holder, now) {
-            let until = (now + taking.wait.min(REFRESH) + GRACE).max(worker.present_until);
+            let until = (now + take.wait.min(REFRESH) + GRACE).max(worker.present_until);
             worker.present_until = if leaves { now } else { until };
         }
-        (taking.others, taking.is_failing) = (Vec::new(), false);
+        (take.others, take.is_failing) = (Vec::new(), false);
         let view = View { workers: self.queues.get(name)?, queue, now };
         let is_repeated = queue.is_some_and(|queue| queue.is_holder(holder));
         let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
@@ -147,13 +147,13 @@ impl Workers {
             let has_healthy = view.has_healthy();
             let has_only_failed =
                 |worker: &Worker| worker.streak.is_some() && !worker.has_succeeded;
-            taking.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
+            take.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
             let others = view.present().filter(|(other, worker)| {
                 *other != key
-                    && !(taking.is_failing && has_only_failed(worker))
+                    && !(take.is_failing && has_only_failed(worker))
                     && view.pause(*other, || has_healthy).is_none()
             });
-            taking.others = others.map(|(other, _)| other).take(MAX_OTHERS).collect();
+            take.others = others.map(|(other, _)| other).take(MAX_OTHERS).collect();
         }
         pause
     }
@@ -278,7 +278,7 @@ impl Workers {
                 let last = task.details.history.last();
                 let key = last.map_or_else(|| worker_key(holder, 0), |last| last.worker);
                 let row = rows.entry((name, key)).or_insert_with(|| row(name, key, holder));
-                row.tasks.push(task.draft.id.clone());
+                row.tasks.push(task.spec.id.clone());
             }
         }
         let mut bytes = 0;

@@ -36,7 +36,7 @@ use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
 use crate::protocol::files::is_reserved;
-use crate::protocol::{ForPost, Inbound};
+use crate::protocol::{Inbound, InboxRequest};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
 
@@ -307,8 +307,10 @@ impl Sink for Effects {
             return;
         }
         match Inbound::decode(&call.body) {
-            Inbound::Post(Some(ForPost::Traces(all))) => self.mail_traces.receive(from.node, all),
-            Inbound::Post(request) => self.questions.receive((from.node, call.id), request),
+            Inbound::Inbox(Some(InboxRequest::Traces(all))) => {
+                self.mail_traces.receive(from.node, all)
+            }
+            Inbound::Inbox(request) => self.questions.receive((from.node, call.id), request),
             Inbound::Other => self.requests.dispatch(from, call),
         }
     }

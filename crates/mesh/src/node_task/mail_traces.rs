@@ -12,7 +12,7 @@ use knhk_mesh_core::node::Node;
 
 use super::TaskContext;
 use super::spans::{MAX_CONTEXTS, Step};
-use crate::protocol::{ForPost, Request, TraceContext, encode};
+use crate::protocol::{InboxRequest, Request, TraceContext, encode};
 
 /// A [`MailId`] as it is serialised in a request.
 type Id = (u64, u64);
@@ -76,7 +76,7 @@ impl MailTraces {
         if all.is_empty() {
             return None;
         }
-        let body = encode(&Request::Post(ForPost::Traces(all)));
+        let body = encode(&Request::Inbox(InboxRequest::Traces(all)));
         self.uncharged.push(body.len());
         Some(Message::Call(Call { id: 0, is_answer: false, body: body.into() }))
     }

@@ -28,7 +28,7 @@ use super::TaskContext;
 use super::budget::Class;
 use super::inboxes::{Asker, DirectMessage, Ending, ReplyError};
 use super::spans::Step;
-use crate::protocol::{Answer, ForPost, Question, Request, Unanswerable, encode};
+use crate::protocol::{Answer, InboxRequest, Question, Request, Unanswerable, encode};
 
 /// The longest wait for an answer: as long as a message waits for its receiver.
 pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -48,7 +48,7 @@ pub(crate) type Answered = Result<Bytes, Unanswerable>;
 #[derive(Default)]
 pub(crate) struct Questions {
     /// The requests that arrived in this turn of the node task.
-    arrived: VecDeque<(Asker, Option<ForPost>)>,
+    arrived: VecDeque<(Asker, Option<InboxRequest>)>,
     silent: BTreeSet<NodeId>,
     watch_at: Option<Instant>,
     /// The last stored message of which the readers were told.
@@ -58,7 +58,7 @@ pub(crate) struct Questions {
 
 impl Questions {
     /// Queues a request until the end of this turn; `None` stands for one that is unknown.
-    pub(super) fn receive(&mut self, asker: Asker, request: Option<ForPost>) {
+    pub(super) fn receive(&mut self, asker: Asker, request: Option<InboxRequest>) {
         self.arrived.push_back((asker, request));
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(crate) fn question(question: Question) -> Self {
-        Outgoing::new(encode(&Request::Post(ForPost::Question(question))))
+        Outgoing::new(encode(&Request::Inbox(InboxRequest::Question(question))))
     }
 
     pub(crate) fn answer(payload: Vec<u8>) -> Self {
@@ -222,7 +222,7 @@ impl TaskContext<'_> {
         };
         for asker in withdrawn {
             if self.effects.requests.remove_question(asker).is_some() {
-                self.tell(asker, false, encode(&Request::Post(ForPost::Withdraw(asker.1))));
+                self.tell(asker, false, encode(&Request::Inbox(InboxRequest::Withdraw(asker.1))));
             }
         }
         failed.into_iter().for_each(|(asker, why)| self.refuse(asker, why));
@@ -237,18 +237,18 @@ impl TaskContext<'_> {
         questions.next_due = check_at.into_iter().chain(questions.watch_at).min();
     }
 
-    fn serve_request(&mut self, asker: Asker, request: Option<ForPost>) {
+    fn serve_request(&mut self, asker: Asker, request: Option<InboxRequest>) {
         let from = asker.0;
         match request {
-            Some(ForPost::Question(question)) if is_valid(&question) => {
+            Some(InboxRequest::Question(question)) if is_valid(&question) => {
                 if let Err(why) = self.take_question(asker, question) {
                     self.refuse(asker, why);
                 }
             }
-            Some(ForPost::Withdraw(id)) => {
+            Some(InboxRequest::Withdraw(id)) => {
                 self.effects.inboxes.lock().end_of(from, id..=id, Ending::Late);
             }
-            Some(ForPost::Standing(agent)) => {
+            Some(InboxRequest::Standing(agent)) => {
                 let standing = self.effects.inboxes.lock().standing(&agent);
                 self.tell(asker, true, encode(&Answer::Standing(standing)));
             }
@@ -327,7 +327,7 @@ impl TaskContext<'_> {
                 let _ = waiting.send(Err(Unanswerable::LinkLost));
             }
             if self.is_linked(&node) {
-                self.tell(asker, false, encode(&Request::Post(ForPost::Withdraw(asker.1))));
+                self.tell(asker, false, encode(&Request::Inbox(InboxRequest::Withdraw(asker.1))));
             }
         }
         let askers = self.effects.inboxes.lock().end_of(node, 0..=u64::MAX, Ending::LinkLost);

@@ -12,7 +12,7 @@ use super::{Holder, NodeKey};
 pub const MAX_LOG: usize = 64 << 10;
 /// The longest end of a stream that the task itself holds. A longer one is stored like a result.
 pub(crate) const MAX_INLINE_LOG: usize = 1_024;
-/// The most other workers that a [`Taking`] names.
+/// The most other workers that a [`TakeRequest`] names.
 pub(crate) const MAX_OTHERS: usize = 32;
 /// An upper bound of the encoded length of an [`AttemptRecord`], without its strings.
 const RECORD_BYTES: usize = 96;
@@ -199,7 +199,7 @@ pub(crate) enum Novelty {
 
 /// A worker's request for a task.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Taking {
+pub(crate) struct TakeRequest {
     pub(crate) ttl: Duration,
     /// The id of the worker's process; 0 if it has not told one.
     pub(crate) worker: u64,

@@ -8,7 +8,7 @@ use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::tasks::{Look, Order, Part, Task, TaskOutcome};
+use super::tasks::{Part, Task, TaskOutcome, TaskQuery, TaskRequest};
 use super::{GroupId, NodeKey, VoterId};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -29,13 +29,13 @@ pub(crate) enum Query {
     /// The voters that do not answer.
     Silent,
     /// The claim quota of a node in the scope of a name. Since version 2.
-    Room(Name, NodeKey),
+    Quota(Name, NodeKey),
     /// Several of [`Query::Claim`], which are applied in order. Since version 2.
     Claims(Vec<(Name, Holder, Action)>),
     /// Task requests, which are applied in order. Since version 2.
-    Orders(Vec<Order>),
+    TaskRequests(Vec<TaskRequest>),
     /// Reads a queue. From version 2 on.
-    Look(Name, Look),
+    TaskQuery(Name, TaskQuery),
 }
 
 /// A position in the stream of claim changes: the group, and the number of changes so far.
@@ -152,7 +152,7 @@ pub(crate) enum Command {
     /// Only marks the table as one of version 2. Voters of version 1 cannot read this command and
     /// those that follow.
     Upgrade,
-    Order(Order),
+    TaskRequest(TaskRequest),
     /// A chunk of the initial tasks of a new group.
     Tasks(Part),
     /// Forgets the tasks of a region, whose own group has them now.
@@ -167,7 +167,7 @@ impl Command {
     pub(crate) fn weight(&self) -> usize {
         match self {
             Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
-            Command::Order(order) => order.weight(),
+            Command::TaskRequest(request) => request.weight(),
             Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
             _ => 64,
         }

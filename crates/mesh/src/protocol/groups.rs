@@ -77,7 +77,7 @@ pub(crate) enum SeatState {
 
 /// The leader's answer to a voter that is about to stop.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Parting {
+pub(crate) enum StopOutcome {
     Released,
     /// It keeps the seat, and the others are a majority.
     NoSpare,

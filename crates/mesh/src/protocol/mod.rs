@@ -9,7 +9,7 @@ mod agents;
 pub(crate) mod attempts;
 mod claims;
 mod groups;
-mod post;
+mod inbox;
 pub(crate) mod survey;
 pub(crate) mod tasks;
 mod trace;
@@ -24,14 +24,14 @@ pub(crate) use claims::{
 };
 pub use groups::Group;
 pub(crate) use groups::{
-    Announcement, GroupId, NodeKey, Parting, Rpc, Seat, SeatState, Types, VoterId,
+    Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Types, VoterId,
 };
+pub use inbox::Unanswerable;
+pub(crate) use inbox::{InboxRequest, Question, Standing};
 pub(crate) use knhk_mesh_base::protocol::files;
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
 use openraft::{LogId, Vote};
-pub use post::Unanswerable;
-pub(crate) use post::{ForPost, Question, Standing};
 use serde::{Deserialize, Serialize};
 pub use trace::{NotATraceparent, TraceContext};
 pub(crate) use typed::{RequestError, Typed};
@@ -76,12 +76,12 @@ pub(crate) enum Request {
     /// From a member that leaves to any other: which of the sender's records the receiver holds.
     Holdings,
     /// From any member to any other, about the receiver's agents. The node task answers it.
-    Post(ForPost),
+    Inbox(InboxRequest),
     /// From any member to any other: the sender's address as the receiver sees it.
     SeenAt,
     /// From the node that may start the first Raft group to any other: whether the receiver knows
     /// of no group, past or present.
-    Unled,
+    KnowsNoGroup,
     /// From any member to the node of a worker: the output of the attempt with this fence in this
     /// queue, from these positions on. Since version 3.
     LiveLog(Name, u64, [u64; 2]),
@@ -89,20 +89,20 @@ pub(crate) enum Request {
 
 /// A request that has arrived, decoded as far as is needed to route it.
 pub(crate) enum Inbound {
-    /// A [`Request::Post`], which the node task serves itself; `None` if it is malformed or of a
+    /// A [`Request::Inbox`], which the node task serves itself; `None` if it is malformed or of a
     /// later version.
-    Post(Option<ForPost>),
+    Inbox(Option<InboxRequest>),
     /// Any other one. `dispatch.rs` decodes it, so that a long one does not hold up the node task.
     Other,
 }
 
 impl Inbound {
-    /// The index of [`Request::Post`], with which postcard begins its bytes.
-    const POST: u8 = 10;
+    /// The index of [`Request::Inbox`], with which postcard begins its bytes.
+    const INBOX: u8 = 10;
 
     pub(crate) fn decode(request: &[u8]) -> Self {
         match request.split_first() {
-            Some((&Self::POST, rest)) => Inbound::Post(
+            Some((&Self::INBOX, rest)) => Inbound::Inbox(
                 postcard::from_bytes(rest).or_debug("the request of a peer is unknown"),
             ),
             _ => Inbound::Other,
@@ -133,9 +133,9 @@ pub(crate) enum Answer {
     Totals(Vec<u8>),
     Survey(Report),
     /// The number of claims of a node, and its limit.
-    Room(u32, u32),
+    Quota(u32, u32),
     Seat(Seat),
-    Parting(Parting),
+    StopOutcome(StopOutcome),
     Holdings(Holdings),
     /// What an agent has answered to a question, or why none will.
     Reply(Result<Vec<u8>, Unanswerable>),
@@ -143,6 +143,6 @@ pub(crate) enum Answer {
     SeenAt(SocketAddr),
     /// One for each action of a [`Query::Claims`]; `None` stands for [`Answer::No`].
     Outcomes(Vec<Option<Outcome>>),
-    Seen(tasks::Seen),
+    TaskReply(tasks::TaskReply),
     LiveLog(Box<attempts::Logs>),
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{
-    Details, Fingerprint, Logs, Novelty, Pause, Schedule, Taking, WorkerRow, weight_of_logs,
+    Details, Fingerprint, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow, weight_of_logs,
 };
 use super::files::StoredName;
 use super::{Action, Holder, Name, TraceContext};
@@ -63,7 +63,7 @@ impl TaskState {
 #[non_exhaustive]
 pub enum Payload {
     /// The bytes themselves.
-    Bytes(#[serde(with = "whole")] Vec<u8>),
+    Bytes(#[serde(with = "byte_string")] Vec<u8>),
     /// A name under which the bytes can be read as a file, in the scope of the queue.
     File(String),
 }
@@ -114,7 +114,7 @@ impl<T: Into<Vec<u8>>> From<T> for Payload {
 }
 
 /// Encodes a byte vector with one copy. By default, serde visits each byte.
-mod whole {
+mod byte_string {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
@@ -128,7 +128,7 @@ mod whole {
 
 /// The immutable part of a task, as it was added.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Draft {
+pub(crate) struct TaskSpec {
     pub(crate) id: String,
     pub(crate) body: Payload,
     /// The ids of earlier tasks of the same queue, so there can be no cycle.
@@ -139,7 +139,7 @@ pub(crate) struct Draft {
     pub(crate) trace: Option<Box<TraceContext>>,
 }
 
-impl Draft {
+impl TaskSpec {
     pub(crate) fn weight(&self) -> usize {
         let after: usize = self.after.iter().map(|id| id.len() + 2).sum();
         let trace = if self.trace.is_some() { size_of::<TraceContext>() } else { 0 };
@@ -153,7 +153,7 @@ impl Draft {
 pub(crate) struct Task {
     /// Its sequence number in its queue.
     pub(crate) number: u64,
-    pub(crate) draft: Draft,
+    pub(crate) spec: TaskSpec,
     pub(crate) state: TaskState,
     pub(crate) attempts: u32,
     /// Who made the last attempt, and under which fence.
@@ -181,14 +181,14 @@ impl Task {
         let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
         let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
         let texts = agent + self.error.len() + details;
-        FIXED_BYTES + self.draft.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+        FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
     }
 
     /// The contents that nodes store for its body, its result and its logs.
     pub(crate) fn stored(&self) -> impl Iterator<Item = StoredName> {
         let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
         let logs = logs.flatten().map(|(_, tail)| tail);
-        logs.chain([&self.draft.body]).chain(&self.result).filter_map(Payload::stored)
+        logs.chain([&self.spec.body]).chain(&self.result).filter_map(Payload::stored)
     }
 }
 
@@ -197,20 +197,20 @@ pub(crate) type Part = (Name, Vec<Task>);
 
 /// A request to change the table. `name` is that of a queue, a claim or a project.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct TaskRequest {
     pub(crate) name: Name,
     pub(crate) holder: Holder,
-    pub(crate) verb: Verb,
+    pub(crate) op: TaskOp,
 }
 
-/// The operation of a [`Order`]. Each is idempotent.
+/// The operation of a [`TaskRequest`]. Each is idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Verb {
+pub(crate) enum TaskOp {
     /// Adds all tasks whose ids are new, or none.
-    Add(Vec<Draft>),
+    Add(Vec<TaskSpec>),
     /// Gets the next task for this time, or the one that the holder has.
     Take(Duration),
-    /// Undoes the [`Verb::Take`] of a holder that may not have learned its outcome. The outcome
+    /// Undoes the [`TaskOp::Take`] of a holder that may not have learned its outcome. The outcome
     /// has the fence of the attempt, if there was one.
     GiveBack,
     /// Acts on the task with this id.
@@ -223,19 +223,19 @@ pub(crate) enum Verb {
     DoneFor(Duration),
     /// Frees a claim that is done.
     Reopen,
-    /// Like [`Verb::Add`], but adds nothing if a known id has another body, and a dependency may be
+    /// Like [`TaskOp::Add`], but adds nothing if a known id has another body, and a dependency may be
     /// a batch. Since version 3, like all that follow.
-    Submit(Vec<(Draft, Schedule)>),
-    /// Like [`Verb::Take`], with the rules for fair attempts.
-    TakeAs(Taking),
+    Submit(Vec<(TaskSpec, Schedule)>),
+    /// Like [`TaskOp::Take`], with the rules for fair attempts.
+    TakeAs(TakeRequest),
     /// Keeps the output of the attempt with this fence at the task with this id.
     Log(String, u64, Box<Logs>),
 }
 
-impl Verb {
+impl TaskOp {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
-        if matches!(self, Verb::Submit(_) | Verb::TakeAs(_) | Verb::Log(..)) { 3 } else { 2 }
+        if matches!(self, TaskOp::Submit(_) | TaskOp::TakeAs(_) | TaskOp::Log(..)) { 3 } else { 2 }
     }
 }
 
@@ -257,19 +257,19 @@ pub enum TaskAction {
     Cancel,
 }
 
-impl Order {
+impl TaskRequest {
     /// An upper bound of its encoded length in bytes.
     pub(crate) fn weight(&self) -> usize {
-        let Order { name, holder, verb } = self;
-        let own = match verb {
-            Verb::Add(drafts) => drafts.iter().map(Draft::weight).sum(),
-            Verb::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
-            Verb::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
-            Verb::Act(id, _) => id.len(),
-            Verb::Submit(tasks) => tasks.iter().map(|(draft, _)| draft.weight() + 16).sum(),
-            Verb::TakeAs(taking) => 32 + 10 * taking.others.len(),
-            Verb::Log(id, _, logs) => id.len() + weight_of_logs(logs),
-            Verb::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
+        let TaskRequest { name, holder, op } = self;
+        let own = match op {
+            TaskOp::Add(specs) => specs.iter().map(TaskSpec::weight).sum(),
+            TaskOp::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
+            TaskOp::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
+            TaskOp::Act(id, _) => id.len(),
+            TaskOp::Submit(tasks) => tasks.iter().map(|(spec, _)| spec.weight() + 16).sum(),
+            TaskOp::TakeAs(take) => 32 + 10 * take.others.len(),
+            TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
+            TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };
         FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
@@ -292,7 +292,7 @@ pub(crate) enum TaskOutcome {
     State(TaskState),
     /// This dependency has to be done first.
     Blocked(String),
-    /// The outcome of a [`Verb::Submit`]. Since version 3, like the next one.
+    /// The outcome of a [`TaskOp::Submit`]. Since version 3, like the next one.
     Submitted(Vec<Novelty>),
     /// The worker gets no task for now.
     Paused(Pause, Counts),
@@ -337,7 +337,7 @@ impl Counts {
 
 /// A read-only query about a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Look {
+pub(crate) enum TaskQuery {
     Counts,
     /// A long poll for the counts. It returns when a task is ready, with `until_empty` also when
     /// the queue is empty, and after ten seconds at the latest.
@@ -353,7 +353,7 @@ pub(crate) enum Look {
     Sample,
     /// The counts, and the number of forgotten tasks. Since version 3, like all that follow.
     AllCounts,
-    /// Like [`Look::Tasks`] with the details, and with the history if that is wanted.
+    /// Like [`TaskQuery::Tasks`] with the details, and with the history if that is wanted.
     TasksInFull(Option<TaskState>, u64, bool),
     TaskInFull(String),
     /// How these ids and bodies compare with the tasks of the queue.
@@ -364,10 +364,10 @@ pub(crate) enum Look {
     InUse(Vec<Fingerprint>),
 }
 
-impl Look {
+impl TaskQuery {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
-        use Look::{Counts, Queues, Sample, Task, Tasks, Wait};
+        use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
         if matches!(self, Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample) {
             2
         } else {
@@ -378,16 +378,16 @@ impl Look {
     /// An estimate of its encoded length in bytes; 0 if it is always short.
     pub(crate) fn weight(&self) -> usize {
         match self {
-            Look::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
-            Look::InUse(contents) => size_of_val(&contents[..]),
+            TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
+            TaskQuery::InUse(contents) => size_of_val(&contents[..]),
             _ => 0,
         }
     }
 }
 
-/// The reply to a [`Look`].
+/// The reply to a [`TaskQuery`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Seen {
+pub(crate) enum TaskReply {
     Counts(Counts),
     Queues(Vec<(String, Counts)>),
     Tasks(Vec<Task>),

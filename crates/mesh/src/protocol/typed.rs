@@ -12,10 +12,10 @@ use openraft::{LogId, Vote};
 
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::survey::Report;
-use super::tasks::{Counts, Look, Order, Seen, Task};
+use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
-    Action, Agent, Answer, Filter, ForPost, GroupId, Holder, Holdings, Lease, Name, NodeKey,
-    Outcome, Parting, Position, Query, Request, Rpc, Seat, Standing, Types, VoterId,
+    Action, Agent, Answer, Filter, GroupId, Holder, Holdings, InboxRequest, Lease, Name, NodeKey,
+    Outcome, Position, Query, Request, Rpc, Seat, Standing, StopOutcome, Types, VoterId,
 };
 
 /// Why a request to a node has no reply.
@@ -45,7 +45,7 @@ impl RequestError {
 pub(crate) type ReadReply<R> = fn(Answer) -> Option<R>;
 
 /// A request with a reply of type `R`. `B` is [`Request`], or a part of one: a [`Query`] or a
-/// [`Look`] for a leader, or an [`Rpc`] for a voter.
+/// [`TaskQuery`] for a leader, or an [`Rpc`] for a voter.
 ///
 /// It holds a function instead of implementing a trait, so that the code that sends requests is
 /// compiled once.
@@ -61,10 +61,10 @@ impl<R> Typed<R, Query> {
     }
 }
 
-impl<R> Typed<R, Look> {
+impl<R> Typed<R, TaskQuery> {
     /// Addresses the query to the queue `name`.
     pub(crate) fn for_queue(self, name: Name) -> Typed<R, Query> {
-        Typed { body: Query::Look(name, self.body), read_reply: self.read_reply }
+        Typed { body: Query::TaskQuery(name, self.body), read_reply: self.read_reply }
     }
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn agents(filter: Filter, after: String) -> Typed<Vec<Agent>> {
 }
 
 pub(crate) fn standing(agent: String) -> Typed<Option<Standing>> {
-    typed!(Request::Post(ForPost::Standing(agent)), Answer::Standing(standing) => standing)
+    typed!(Request::Inbox(InboxRequest::Standing(agent)), Answer::Standing(standing) => standing)
 }
 
 pub(crate) fn totals() -> Typed<Vec<u8>> {
@@ -133,11 +133,11 @@ pub(crate) fn has_leader(region: String) -> Typed<()> {
 }
 
 pub(crate) fn knows_no_group() -> Typed<()> {
-    typed!(Request::Unled, Answer::Yes => ())
+    typed!(Request::KnowsNoGroup, Answer::Yes => ())
 }
 
-pub(crate) fn stop(region: String, for_good: bool) -> Typed<Parting> {
-    typed!(Request::Stop { region, for_good }, Answer::Parting(parting) => parting)
+pub(crate) fn stop(region: String, for_good: bool) -> Typed<StopOutcome> {
+    typed!(Request::Stop { region, for_good }, Answer::StopOutcome(outcome) => outcome)
 }
 
 // Calls between voters.
@@ -177,8 +177,8 @@ pub(crate) fn claim(name: Name, holder: Holder, action: Action) -> Typed<Outcome
     typed!(Query::Claim(name, holder, action), Answer::Outcome(outcome) => outcome)
 }
 
-pub(crate) fn order(order: Order) -> Typed<Outcome, Query> {
-    typed!(Query::Orders(vec![order]), Answer::Outcome(outcome) => outcome)
+pub(crate) fn task_request(request: TaskRequest) -> Typed<Outcome, Query> {
+    typed!(Query::TaskRequests(vec![request]), Answer::Outcome(outcome) => outcome)
 }
 
 /// One or several claims or task requests. The reply has `None` for each one that was refused.
@@ -203,37 +203,37 @@ pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {
 
 /// The reply has the number of claims of `node`, and its limit.
 pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<(u32, u32), Query> {
-    typed!(Query::Room(name, node), Answer::Room(used, limit) => (used, limit))
+    typed!(Query::Quota(name, node), Answer::Quota(used, limit) => (used, limit))
 }
 
 // Queries about a queue.
 
 /// `query` is one of those that are answered with counts.
-pub(crate) fn counts(query: Look) -> Typed<Counts, Look> {
+pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
     typed!(
         query,
-        Answer::Seen(Seen::Counts(counts)) => counts,
-        Answer::Seen(Seen::AllCounts(counts, forgotten)) => Counts { forgotten, ..counts },
+        Answer::TaskReply(TaskReply::Counts(counts)) => counts,
+        Answer::TaskReply(TaskReply::AllCounts(counts, forgotten)) => Counts { forgotten, ..counts },
     )
 }
 
 /// `query` is one of those that are answered with tasks.
-pub(crate) fn tasks(query: Look) -> Typed<Vec<Task>, Look> {
-    typed!(query, Answer::Seen(Seen::Tasks(tasks)) => tasks)
+pub(crate) fn tasks(query: TaskQuery) -> Typed<Vec<Task>, TaskQuery> {
+    typed!(query, Answer::TaskReply(TaskReply::Tasks(tasks)) => tasks)
 }
 
-pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, Look> {
-    typed!(Look::Queues, Answer::Seen(Seen::Queues(page)) => page)
+pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, TaskQuery> {
+    typed!(TaskQuery::Queues, Answer::TaskReply(TaskReply::Queues(page)) => page)
 }
 
-pub(crate) fn workers() -> Typed<Vec<WorkerRow>, Look> {
-    typed!(Look::Workers, Answer::Seen(Seen::Workers(rows)) => rows)
+pub(crate) fn workers() -> Typed<Vec<WorkerRow>, TaskQuery> {
+    typed!(TaskQuery::Workers, Answer::TaskReply(TaskReply::Workers(rows)) => rows)
 }
 
-pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, Look> {
-    typed!(Look::Compare(tasks), Answer::Seen(Seen::Compared(novelties)) => novelties)
+pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, TaskQuery> {
+    typed!(TaskQuery::Compare(tasks), Answer::TaskReply(TaskReply::Compared(novelties)) => novelties)
 }
 
-pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), Look> {
-    typed!(Look::InUse(contents), Answer::Seen(Seen::InUse(answers, digest)) => (answers, digest))
+pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {
+    typed!(TaskQuery::InUse(contents), Answer::TaskReply(TaskReply::InUse(answers, digest)) => (answers, digest))
 }

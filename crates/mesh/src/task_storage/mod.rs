@@ -49,7 +49,7 @@ async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
     let ask = async |contents: &[Content]| {
         let question =
             typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
-        let reply = leaders.look(&region, question).await.ok();
+        let reply = leaders.task_query(&region, question).await.ok();
         reply.filter(|(answers, _)| answers.len() == contents.len())
     };
     let (_, digest) = ask(&[]).await?;

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use super::{Added, NewTask, Purpose, Queue, TaskError};
-use crate::leaders::orders::{check_delay, check_draft, check_queue};
+use crate::leaders::orders::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule};
-use crate::protocol::tasks::{Draft, MAX_INLINE, PART_BYTES, Payload, TaskOutcome, Verb};
+use crate::protocol::tasks::{MAX_INLINE, PART_BYTES, Payload, TaskOp, TaskOutcome, TaskSpec};
 use crate::protocol::{ClaimError, Outcome, typed};
 
 /// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
 const ADDED_AT_ONCE: usize = 256;
 
-type Part = Vec<(Draft, Schedule)>;
+type Part = Vec<(TaskSpec, Schedule)>;
 
 fn added(id: String, novelty: Novelty) -> Added {
     Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
@@ -67,22 +67,22 @@ impl Queue {
         let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
         let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
         let (is_list, has_ids) = (tasks.len() > 1, tasks.iter().any(|task| task.id.is_some()));
-        let mut drafts = self.drafts(tasks)?;
-        drafts.iter_mut().for_each(|(draft, _)| draft.trace = span.context.map(Box::new));
+        let mut specs = self.specs(tasks)?;
+        specs.iter_mut().for_each(|(spec, _)| spec.trace = span.context.map(Box::new));
         let refuse = |all: &[Added]| match all.iter().find(|added| added.differs && is_list) {
             Some(first) => Err(TaskError::OtherBody(first.id.clone())),
             None => Ok(()),
         };
-        let parts = split(drafts);
+        let parts = split(specs);
         if has_ids && parts.len() > 1 {
-            refuse(&self.compare_drafts(&parts.iter().flatten().collect::<Vec<_>>()).await?)?;
+            refuse(&self.compare_specs(&parts.iter().flatten().collect::<Vec<_>>()).await?)?;
         }
         let mut all = Vec::new();
         for mut part in parts {
-            for (draft, _) in &mut part {
-                self.shorten(&mut draft.body, Purpose::Body).await?;
+            for (spec, _) in &mut part {
+                self.shorten(&mut spec.body, Purpose::Body).await?;
             }
-            let uploads = self.uploads(part.iter().map(|(draft, _)| &draft.body));
+            let uploads = self.uploads(part.iter().map(|(spec, _)| &spec.body));
             let added = self.with_uploads(&uploads, self.submit(part, (has_ids, is_list))).await?;
             refuse(&added)?;
             self.count(Deed::TaskAdded, added.iter().filter(|added| added.is_new).count());
@@ -97,18 +97,18 @@ impl Queue {
     /// # Errors
     /// Fails if a task is not valid, or if no leader with a majority answers in time.
     pub async fn compare(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
-        self.compare_drafts(&Vec::from_iter(&self.drafts(tasks)?)).await
+        self.compare_specs(&Vec::from_iter(&self.specs(tasks)?)).await
     }
 
-    fn drafts(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
-        let draft = |NewTask { body, id, after, attempts, limit, priority, delay }| {
+    fn specs(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
+        let spec = |NewTask { body, id, after, attempts, limit, priority, delay }| {
             let id =
                 id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
-            let draft = Draft { id, body, after, max_attempts: attempts, limit, trace: None };
-            check_draft(&draft).and(check_delay(delay))?;
-            Ok((draft, Schedule { priority, delay }))
+            let spec = TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None };
+            check_spec(&spec).and(check_delay(delay))?;
+            Ok((spec, Schedule { priority, delay }))
         };
-        tasks.into_iter().map(draft).collect()
+        tasks.into_iter().map(spec).collect()
     }
 
     async fn submit(
@@ -116,9 +116,9 @@ impl Queue {
         part: Part,
         (has_ids, is_list): (bool, bool),
     ) -> Result<Vec<Added>, TaskError> {
-        let ids: Vec<_> = part.iter().map(|(draft, _)| draft.id.clone()).collect();
+        let ids: Vec<_> = part.iter().map(|(spec, _)| spec.id.clone()).collect();
         let needs_version_3 = part.iter().any(|(_, schedule)| *schedule != Schedule::default());
-        let outdated = match self.order(0, Verb::Submit(part.clone())).await {
+        let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
                 return Ok(ids
                     .into_iter()
@@ -132,12 +132,12 @@ impl Queue {
         };
         // Leaders of version 2 do not compare bodies.
         if has_ids && self.counts().await?.total() > 0 {
-            let compared = self.compare_drafts(&Vec::from_iter(&part)).await?;
+            let compared = self.compare_specs(&Vec::from_iter(&part)).await?;
             if compared.iter().any(|task| task.differs) || (!is_list && !compared[0].is_new) {
                 return Ok(compared);
             }
         }
-        match self.order(0, Verb::Add(part.into_iter().map(|(draft, _)| draft).collect())).await {
+        match self.request(0, TaskOp::Add(part.into_iter().map(|(spec, _)| spec).collect())).await {
             Ok(Outcome::Task(TaskOutcome::Added(are_new))) => {
                 let added = |(id, is_new)| Added { id, is_new, differs: false };
                 Ok(ids.into_iter().zip(are_new).map(added).collect())
@@ -150,14 +150,15 @@ impl Queue {
         }
     }
 
-    async fn compare_drafts(&self, tasks: &[&(Draft, Schedule)]) -> Result<Vec<Added>, TaskError> {
+    async fn compare_specs(
+        &self,
+        tasks: &[&(TaskSpec, Schedule)],
+    ) -> Result<Vec<Added>, TaskError> {
         let (mut all, mut earlier) = (Vec::new(), BTreeMap::new());
         for page in tasks.chunks(ADDED_AT_ONCE) {
-            let page: Vec<_> = page
-                .iter()
-                .map(|(draft, _)| (draft.id.clone(), draft.body.fingerprint()))
-                .collect();
-            let novelties = match self.look(typed::compare(page.clone())).await {
+            let page: Vec<_> =
+                page.iter().map(|(spec, _)| (spec.id.clone(), spec.body.fingerprint())).collect();
+            let novelties = match self.task_query(typed::compare(page.clone())).await {
                 Ok(novelties) if novelties.len() == page.len() => novelties,
                 Ok(_) => return Err(ClaimError::Unavailable.into()),
                 Err(ClaimError::Version(_)) => self.compare_one_by_one(&page).await?,

@@ -8,8 +8,8 @@ use super::{
     BACKOFF, Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo,
 };
 use crate::leaders::workers::REFRESH;
-use crate::protocol::attempts::Taking;
-use crate::protocol::tasks::{TaskOutcome, Verb};
+use crate::protocol::attempts::TakeRequest;
+use crate::protocol::tasks::{TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
 
 /// How long others wait for the task of a worker that has died.
@@ -72,9 +72,9 @@ impl Drop for Pledge {
             return;
         };
         let context = self.queue.mesh.inner.leaders.context.clone();
-        let order = self.queue.order_for(nonce, Verb::GiveBack);
+        let request = self.queue.request_for(nonce, TaskOp::GiveBack);
         // If this fails, the attempt expires.
-        runtime.spawn(async move { context.order(order).await });
+        runtime.spawn(async move { context.request(request).await });
     }
 }
 
@@ -209,11 +209,11 @@ impl Queue {
 
     async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, wait, until_empty } = options;
-        let taking = Taking { ttl, worker, wait, until_empty, ..Taking::default() };
+        let take = TakeRequest { ttl, worker, wait, until_empty, ..TakeRequest::default() };
         let mut pledge = Pledge { queue: self.clone(), nonce: Some(nonce) };
-        let outcome = match self.order(nonce, Verb::TakeAs(taking)).await {
+        let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
             Err(TaskError::Leaders(ClaimError::Version(_))) => {
-                self.order(nonce, Verb::Take(ttl)).await
+                self.request(nonce, TaskOp::Take(ttl)).await
             }
             outcome => outcome,
         };
@@ -226,7 +226,7 @@ impl Queue {
     /// # Errors
     /// After an error, the task is free when its lease ends.
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
-        if let Outcome::Granted(fence) = self.order(nonce, Verb::GiveBack).await? {
+        if let Outcome::Granted(fence) = self.request(nonce, TaskOp::GiveBack).await? {
             self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
         }
         Ok(())

@@ -15,7 +15,7 @@ use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::orders::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
-use crate::protocol::tasks::Verb;
+use crate::protocol::tasks::TaskOp;
 use crate::protocol::{ClaimError, Name, RequestError, typed};
 use crate::start::Running;
 use crate::storage::blob_store::FileError;
@@ -251,8 +251,8 @@ impl Queue {
             }
         }
         let uploads = self.uploads(tails.iter().map(|(_, tail)| tail));
-        let order = self.order(0, Verb::Log(id.into(), fence, tails.into()));
-        match self.with_uploads(&uploads, order).await {
+        let request = self.request(0, TaskOp::Log(id.into(), fence, tails.into()));
+        match self.with_uploads(&uploads, request).await {
             Err(error) if error.is_transient() => Err(error),
             _ => Ok(()),
         }

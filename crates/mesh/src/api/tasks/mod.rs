@@ -44,7 +44,7 @@ use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::orders::{MAX_ERROR, check_id, check_queue};
 pub use crate::protocol::attempts::{AttemptEnd, MAX_LOG, Pause};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
-use crate::protocol::tasks::{Look, Order, Task, TaskOutcome, Verb};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, Name, Outcome, PAGE, Typed, typed};
 
 /// The pauses between the retries of a request, or between the polls for something that is not
@@ -69,7 +69,7 @@ impl Mesh {
         let mut all: Vec<(String, Counts)> = Vec::new();
         loop {
             let after = self.name_of_claim(all.last().map_or("", |last| &last.0));
-            let mut page = self.inner.leaders.context.look(&after, typed::queues()).await?;
+            let mut page = self.inner.leaders.context.task_query(&after, typed::queues()).await?;
             page.retain(|(name, _)| is_name(name) && *name > after.text);
             let is_last = page.len() < PAGE;
             all.extend(page);
@@ -88,7 +88,7 @@ impl Mesh {
     }
 
     async fn workers_of(&self, queue: &Name) -> Result<Vec<WorkerInfo>, TaskError> {
-        let rows = self.inner.leaders.context.look(queue, typed::workers()).await?;
+        let rows = self.inner.leaders.context.task_query(queue, typed::workers()).await?;
         Ok(rows.into_iter().map(WorkerInfo::from).collect())
     }
 }
@@ -126,8 +126,8 @@ impl Queue {
             self.shorten(result, Purpose::Result).await?;
         }
         let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
-        let order = self.order(0, Verb::Act(id.into(), action));
-        let result = self.with_uploads(&uploads, order).await.map(drop);
+        let request = self.request(0, TaskOp::Act(id.into(), action));
+        let result = self.with_uploads(&uploads, request).await.map(drop);
         if let Some(attempt) =
             with_output.filter(|_| matches!(result, Ok(()) | Err(TaskError::Lost)))
         {
@@ -147,7 +147,9 @@ impl Queue {
     /// Fails if no leader with a majority answers in time.
     pub async fn clear(&self) -> Result<u64, TaskError> {
         let mut all = 0;
-        while let Outcome::Task(TaskOutcome::Removed(count)) = self.order(0, Verb::Clear).await? {
+        while let Outcome::Task(TaskOutcome::Removed(count)) =
+            self.request(0, TaskOp::Clear).await?
+        {
             all += count;
             if count < FORGOTTEN_AT_ONCE as u64 {
                 return Ok(all);
@@ -161,7 +163,7 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        Ok(self.look_or(typed::counts(Look::AllCounts), Look::Counts).await?)
+        Ok(self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?)
     }
 
     /// The workers that wait for a task of the queue or hold one.
@@ -179,8 +181,8 @@ impl Queue {
     /// [`TaskError::Unknown`] if it was never added, or has been forgotten.
     pub async fn get(&self, id: &str) -> Result<TaskInfo, TaskError> {
         check_id(id)?;
-        let query = typed::tasks(Look::TaskInFull(id.into()));
-        let found = self.look_or(query, Look::Task(id.into())).await?.pop();
+        let query = typed::tasks(TaskQuery::TaskInFull(id.into()));
+        let found = self.task_query_or(query, TaskQuery::Task(id.into())).await?.pop();
         found.map(TaskInfo::from).ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
@@ -231,29 +233,33 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
-        Ok(infos(self.look(typed::tasks(Look::Sample)).await?))
+        Ok(infos(self.task_query(typed::tasks(TaskQuery::Sample)).await?))
     }
 
     async fn pause_before_retry(&self, backoff: &mut Backoff) {
         self.mesh.inner.leaders.context.pause_before_retry(backoff.next_delay()).await;
     }
 
-    async fn look_or<R>(&self, new: Typed<R, Look>, old: Look) -> Result<R, ClaimError> {
+    async fn task_query_or<R>(
+        &self,
+        new: Typed<R, TaskQuery>,
+        old: TaskQuery,
+    ) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
-        self.mesh.inner.leaders.context.look_or(&self.name, new, old).await
+        self.mesh.inner.leaders.context.task_query_or(&self.name, new, old).await
     }
 
-    async fn look<R>(&self, look: Typed<R, Look>) -> Result<R, ClaimError> {
+    async fn task_query<R>(&self, task_query: Typed<R, TaskQuery>) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
-        self.mesh.inner.leaders.context.look(&self.name, look).await
+        self.mesh.inner.leaders.context.task_query(&self.name, task_query).await
     }
 
-    fn order_for(&self, nonce: u64, verb: Verb) -> Order {
-        Order { name: self.name.clone(), holder: self.mesh.holder(nonce), verb }
+    fn request_for(&self, nonce: u64, op: TaskOp) -> TaskRequest {
+        TaskRequest { name: self.name.clone(), holder: self.mesh.holder(nonce), op }
     }
 
-    async fn order(&self, nonce: u64, verb: Verb) -> Result<Outcome, TaskError> {
-        match self.mesh.inner.leaders.context.order(self.order_for(nonce, verb)).await? {
+    async fn request(&self, nonce: u64, op: TaskOp) -> Result<Outcome, TaskError> {
+        match self.mesh.inner.leaders.context.request(self.request_for(nonce, op)).await? {
             Outcome::Lost => Err(TaskError::Lost),
             Outcome::Full => Err(TaskError::Full),
             Outcome::Task(TaskOutcome::Unknown(id)) => Err(TaskError::Unknown(id)),

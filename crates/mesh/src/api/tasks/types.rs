@@ -208,25 +208,25 @@ fn checked_name(name: String) -> String {
 
 impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
-        let Task { number, draft, state, attempts, holder, fence, due, result, error, .. } = task;
+        let Task { number, spec, state, attempts, holder, fence, due, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, .. } = task.details;
         let agent = holder.as_ref().map(|holder| checked_name(holder.agent.clone()));
         TaskInfo {
-            id: if check_id(&draft.id).is_ok() { draft.id } else { String::new() },
+            id: if check_id(&spec.id).is_ok() { spec.id } else { String::new() },
             number,
             state,
-            body: draft.body,
-            after: [draft.after, after_batches].concat(),
+            body: spec.body,
+            after: [spec.after, after_batches].concat(),
             attempts,
-            max_attempts: draft.max_attempts,
-            limit: draft.limit,
+            max_attempts: spec.max_attempts,
+            limit: spec.limit,
             node: holder.map(|holder| NodeId(holder.node)),
             agent: agent.unwrap_or_default(),
             fence,
             left: due,
             result,
             error: Some(error).filter(|error| !error.is_empty()),
-            trace: draft.trace.map(|context| *context),
+            trace: spec.trace.map(|context| *context),
             priority,
             added: author.as_ref().map(|_| WallMs(added_ms)),
             author: author.map(|(node, agent)| (NodeId(node), checked_name(agent))),

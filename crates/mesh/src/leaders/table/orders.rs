@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{MAX_CLAIMS, Table};
 use crate::leaders::tasks::{Shared, Version3};
-use crate::protocol::tasks::{Counts, Look, Order, Part, Seen, Task, Verb};
+use crate::protocol::tasks::{Counts, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
 
 /// A cheap copy of a table, which can be encoded without holding the table's lock.
@@ -95,32 +95,34 @@ impl Table {
         Outcome::Applied
     }
 
-    pub(super) fn order(&mut self, order: Order) -> Outcome {
-        if !self.decides(&order.name.region) {
+    pub(super) fn request(&mut self, request: TaskRequest) -> Outcome {
+        if !self.decides(&request.name.region) {
             return Outcome::Elsewhere;
         }
         self.is_version_2 = true;
         let lease =
-            |table: &Table| table.leases.get(&order.name).map(|lease| lease.seen_at(table.clock));
-        match &order.verb {
-            Verb::Paths(names, action) => {
-                let name = |text: &String| Name { text: text.clone(), ..order.name.clone() };
-                self.paths(&names.iter().map(name).collect::<Vec<_>>(), &order.holder, *action)
+            |table: &Table| table.leases.get(&request.name).map(|lease| lease.seen_at(table.clock));
+        match &request.op {
+            TaskOp::Paths(names, action) => {
+                let name = |text: &String| Name { text: text.clone(), ..request.name.clone() };
+                self.paths(&names.iter().map(name).collect::<Vec<_>>(), &request.holder, *action)
             }
-            Verb::DoneFor(time) => match lease(self).filter(|lease| lease.holder == order.holder) {
-                Some(held) if held.state == ClaimState::Held => self.mark_done(held, *time),
-                Some(_) => Outcome::Applied,
-                None => Outcome::Lost,
-            },
-            Verb::Reopen => match lease(self) {
+            TaskOp::DoneFor(time) => {
+                match lease(self).filter(|lease| lease.holder == request.holder) {
+                    Some(held) if held.state == ClaimState::Held => self.mark_done(held, *time),
+                    Some(_) => Outcome::Applied,
+                    None => Outcome::Lost,
+                }
+            }
+            TaskOp::Reopen => match lease(self) {
                 Some(held) if held.state == ClaimState::Held => Outcome::Taken(Box::new(held)),
                 Some(_) => {
-                    self.end(&order.name, ClaimState::Released);
+                    self.end(&request.name, ClaimState::Released);
                     Outcome::Applied
                 }
                 None => Outcome::Lost,
             },
-            _ => self.tasks.execute(order, self.clock, &mut self.last_fence),
+            _ => self.tasks.execute(request, self.clock, &mut self.last_fence),
         }
     }
 
@@ -163,8 +165,13 @@ impl Table {
     }
 
     /// Answers a query about tasks, `elapsed` after the last batch.
-    pub(crate) fn look(&self, name: &Name, look: &Look, elapsed: Duration) -> Seen {
-        self.tasks.look(name, look, self.clock.saturating_add(elapsed))
+    pub(crate) fn task_query(
+        &self,
+        name: &Name,
+        task_query: &TaskQuery,
+        elapsed: Duration,
+    ) -> TaskReply {
+        self.tasks.task_query(name, task_query, self.clock.saturating_add(elapsed))
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {

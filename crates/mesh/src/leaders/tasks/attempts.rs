@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::desk::Desk;
 use super::millis;
 use super::queue::Detail;
-use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, Taking, worker_key};
+use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskAction, TaskOutcome};
 use crate::protocol::{Holder, Outcome};
@@ -26,34 +26,34 @@ impl Desk<'_> {
     pub(super) fn take(
         &mut self,
         holder: Holder,
-        taking: &Taking,
+        take: &TakeRequest,
         detail: Detail,
         fence: &mut u64,
     ) -> Outcome {
         let own = self.queue.holders.get(&holder).copied();
-        let Some(number) = own.or_else(|| self.queue.select(&holder, taking)) else {
+        let Some(number) = own.or_else(|| self.queue.select(&holder, take)) else {
             return Outcome::Task(TaskOutcome::Empty(self.queue.counts()));
         };
         if own.is_none() {
             *fence = fence.saturating_add(1);
-            self.begin(number, holder, taking, *fence);
+            self.begin(number, holder, take, *fence);
         }
         let clock = self.clock;
         let mut outcome = Outcome::Lost;
         self.change(number, |task| {
-            extend(task, clock.saturating_add(taking.ttl));
+            extend(task, clock.saturating_add(take.ttl));
             let mut seen = detail.of(task, clock);
-            seen.draft.after.clear();
+            seen.spec.after.clear();
             seen.details.after_batches.clear();
             outcome = Outcome::Task(TaskOutcome::Taken(Box::new(seen)));
         });
         outcome
     }
 
-    fn begin(&mut self, number: u64, holder: Holder, taking: &Taking, fence: u64) {
+    fn begin(&mut self, number: u64, holder: Holder, take: &TakeRequest, fence: u64) {
         let (clock, unix_ms) = (self.clock, self.ledger.unix_ms(self.clock));
-        let worker = worker_key(&holder, taking.worker);
-        let beside = self.queue.held_by(worker).filter(|_| taking.worker != 0);
+        let worker = worker_key(&holder, take.worker);
+        let beside = self.queue.held_by(worker).filter(|_| take.worker != 0);
         let beside: Vec<_> = beside.take(2).map(|task| task.number).collect();
         // If there are more, all of them are marked already.
         if let [only] = beside[..] {
@@ -81,7 +81,7 @@ impl Desk<'_> {
                 trim_history(task);
             }
             (task.state, task.holder, task.fence) = (Held, Some(holder), fence);
-            task.ends = clock.saturating_add(task.draft.limit);
+            task.ends = clock.saturating_add(task.spec.limit);
         });
     }
 
@@ -193,11 +193,7 @@ impl Desk<'_> {
             (task.state, task.due, task.error) =
                 (Waiting, Some(clock.saturating_add(pause)), error);
         });
-        if self
-            .queue
-            .tasks
-            .get(&number)
-            .is_some_and(|task| task.attempts >= task.draft.max_attempts)
+        if self.queue.tasks.get(&number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
         {
             self.finish(number, |task| task.state = Failed);
         }
@@ -232,7 +228,7 @@ fn running(task: &mut Task) -> Option<&mut AttemptRecord> {
 
 /// Notes how long the running attempt has taken at `clock`.
 pub(super) fn set_duration(task: &mut Task, clock: Duration) {
-    let duration = task.draft.limit.saturating_sub(task.ends.saturating_sub(clock));
+    let duration = task.spec.limit.saturating_sub(task.ends.saturating_sub(clock));
     running(task).into_iter().for_each(|attempt| attempt.duration_ms = millis(duration));
 }
 

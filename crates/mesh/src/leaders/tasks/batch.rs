@@ -55,13 +55,12 @@ impl Queue {
     }
 
     pub(super) fn batch_of(&self, member: &Task) -> Option<&Batch> {
-        self.batches.get(batch_name(&member.draft.id)?)
+        self.batches.get(batch_name(&member.spec.id)?)
     }
 
     /// Enters the state of a member into the index of its batch, or takes it out.
     pub(super) fn index_in_batch(&mut self, member: &Task, is_in: bool) {
-        if let Some(batch) =
-            batch_name(&member.draft.id).and_then(|name| self.batches.get_mut(name))
+        if let Some(batch) = batch_name(&member.spec.id).and_then(|name| self.batches.get_mut(name))
         {
             batch.index(member, is_in);
         }

@@ -16,7 +16,7 @@ use super::queue::{Queue, turn_of};
 use super::{FORGOTTEN_AT_ONCE, Ledger, OPEN_BYTES, RETENTION};
 use crate::protocol::attempts::{Details, Novelty, Schedule};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Draft, Task, TaskOutcome, fingerprint};
+use crate::protocol::tasks::{Task, TaskOutcome, TaskSpec, fingerprint};
 use crate::protocol::{Holder, Name, Outcome};
 
 /// The memory that is charged for a task besides its strings: its fields and index entries.
@@ -32,13 +32,13 @@ pub(super) struct Desk<'a> {
     pub(super) clock: Duration,
 }
 
-fn room_for(draft: &Draft) -> usize {
-    BYTES_A_TASK + draft.weight() + BYTES_A_DEPENDENCY * draft.after.len()
+fn room_for(spec: &TaskSpec) -> usize {
+    BYTES_A_TASK + spec.weight() + BYTES_A_DEPENDENCY * spec.after.len()
 }
 
 fn room_of(task: &Task) -> usize {
     let result = task.result.as_ref().map_or(0, |result| result.weight());
-    room_for(&task.draft) + task.error.len() + result + task.details.weight()
+    room_for(&task.spec) + task.error.len() + result + task.details.weight()
 }
 
 pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
@@ -97,7 +97,7 @@ impl Desk<'_> {
         self.queue.add_to_batches(&task);
         // The pages of a backup are read one after the other, so they may disagree.
         if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state == Waiting) {
-            let obstacle = obstacle.draft.id.clone();
+            let obstacle = obstacle.spec.id.clone();
             block(&mut task, obstacle, self.clock);
         }
         let pairs =
@@ -105,13 +105,13 @@ impl Desk<'_> {
         let pairs = Vec::from_iter(pairs);
         self.queue.dependents.extend(pairs);
         self.index(&task, true);
-        self.queue.by_id.insert(task.draft.id.clone(), task.number);
+        self.queue.by_id.insert(task.spec.id.clone(), task.number);
         self.queue.tasks.insert(task.number, Arc::new(task));
     }
 
     pub(super) fn import(&mut self, task: Task) {
         let is_last = self.queue.tasks.keys().next_back().is_none_or(|last| *last < task.number);
-        if is_last && !self.queue.by_id.contains_key(&task.draft.id) {
+        if is_last && !self.queue.by_id.contains_key(&task.spec.id) {
             let due = task.due.map(|due| due.saturating_add(self.clock));
             self.insert(Task { due, ends: task.ends.saturating_add(self.clock), ..task });
         }
@@ -120,7 +120,7 @@ impl Desk<'_> {
     pub(super) fn remove(&mut self, number: u64) {
         let Some(task) = self.queue.tasks.remove(&number) else { return };
         self.index(&task, false);
-        self.queue.by_id.remove(&task.draft.id);
+        self.queue.by_id.remove(&task.spec.id);
         self.queue.remove_from_batches(&task);
         let earlier =
             self.queue.named_dependencies(&task).map(|dependency| (dependency.number, number));
@@ -135,7 +135,7 @@ impl Desk<'_> {
     pub(super) fn add(
         &mut self,
         by: &Holder,
-        mut tasks: Vec<(Draft, Schedule)>,
+        mut tasks: Vec<(TaskSpec, Schedule)>,
         version: u8,
     ) -> Outcome {
         let novelties = self.compare(&tasks, version);
@@ -153,24 +153,24 @@ impl Desk<'_> {
         if let Some(unknown) = self.unknown_dependency(&tasks, version) {
             return Outcome::Task(TaskOutcome::Unknown(unknown));
         }
-        let bytes: usize = tasks.iter().map(|(draft, _)| room_for(draft)).sum();
+        let bytes: usize = tasks.iter().map(|(spec, _)| room_for(spec)).sum();
         if bytes > 0 && self.ledger.open_bytes + self.queue.open_bytes + 2 * bytes > OPEN_BYTES {
             return Outcome::Full;
         }
-        for (draft, schedule) in tasks {
+        for (spec, schedule) in tasks {
             let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
-            let task = self.new_task(number, draft, schedule, by);
+            let task = self.new_task(number, spec, schedule, by);
             self.insert(task);
         }
         outcome
     }
 
     /// Compares each task with the queue and with those before it. Version 2 ignores the bodies.
-    fn compare(&self, tasks: &[(Draft, Schedule)], version: u8) -> Vec<Novelty> {
+    fn compare(&self, tasks: &[(TaskSpec, Schedule)], version: u8) -> Vec<Novelty> {
         let mut earlier = BTreeMap::new();
-        let novelties = tasks.iter().map(|(Draft { id, body, .. }, _)| {
-            let known = self.queue.find(id).map(|task| &task.draft.body);
+        let novelties = tasks.iter().map(|(TaskSpec { id, body, .. }, _)| {
+            let known = self.queue.find(id).map(|task| &task.spec.body);
             match known.or_else(|| earlier.get(id).copied()) {
                 None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
                 Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
@@ -182,10 +182,10 @@ impl Desk<'_> {
         novelties.collect()
     }
 
-    fn unknown_dependency(&self, tasks: &[(Draft, Schedule)], version: u8) -> Option<String> {
+    fn unknown_dependency(&self, tasks: &[(TaskSpec, Schedule)], version: u8) -> Option<String> {
         let (mut ids, mut batches) = (BTreeSet::new(), BTreeSet::new());
-        for (draft, _) in tasks {
-            for id in &draft.after {
+        for (spec, _) in tasks {
+            for id in &spec.after {
                 if ids.contains(id) || self.queue.by_id.contains_key(id) {
                     continue;
                 }
@@ -196,24 +196,24 @@ impl Desk<'_> {
                 }
                 batches.insert(&id[..]);
             }
-            ids.insert(&draft.id);
-            batches.extend(batch_name(&draft.id));
+            ids.insert(&spec.id);
+            batches.extend(batch_name(&spec.id));
         }
         None
     }
 
-    fn new_task(&self, number: u64, mut draft: Draft, schedule: Schedule, by: &Holder) -> Task {
+    fn new_task(&self, number: u64, mut spec: TaskSpec, schedule: Schedule, by: &Holder) -> Task {
         let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
         let mut details = Details::default();
         if let Some(added_ms) = self.ledger.unix_ms(self.clock) {
             let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
-            details.after_batches = draft.after.extract_if(.., is_batch).collect();
+            details.after_batches = spec.after.extract_if(.., is_batch).collect();
             details.author = Some((by.node, by.agent.clone()));
             (details.added_ms, details.priority) = (added_ms, schedule.priority);
         }
         Task {
             number,
-            draft,
+            spec,
             state: Waiting,
             attempts: 0,
             holder: None,
@@ -247,7 +247,7 @@ impl Desk<'_> {
             let waiting = self.queue.tasks.get(&number).filter(|task| task.state == Waiting);
             let Some(task) = waiting else { continue };
             if let Some(obstacle) =
-                self.queue.obstacle(task).map(|dependency| dependency.draft.id.clone())
+                self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone())
             {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
@@ -260,7 +260,7 @@ impl Desk<'_> {
     /// The id of the dependency that prevents a retry of this task.
     fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(&number)?;
-        let obstacle = self.queue.obstacle(task).map(|dependency| dependency.draft.id.clone());
+        let obstacle = self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone());
         let is_kept =
             |id: &String| self.queue.find(id).is_some_and(|dependency| dependency.number < number);
         obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))

@@ -18,8 +18,10 @@ use desk::Desk;
 use queue::Detail;
 pub(super) use queue::Queue;
 
-use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Taking};
-use crate::protocol::tasks::{Counts, Look, Order, PART_BYTES, Part, Seen, Task, Verb};
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, TakeRequest};
+use crate::protocol::tasks::{
+    Counts, PART_BYTES, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest,
+};
 use crate::protocol::{Name, Outcome, PAGE};
 
 /// How long a finished task is kept.
@@ -102,31 +104,39 @@ impl Tasks {
     }
 
     /// Applies a request to its queue. `fence` is the last one that the table has issued.
-    pub(super) fn execute(&mut self, order: Order, clock: Duration, fence: &mut u64) -> Outcome {
-        let Order { name, holder, verb } = order;
+    pub(super) fn execute(
+        &mut self,
+        request: TaskRequest,
+        clock: Duration,
+        fence: &mut u64,
+    ) -> Outcome {
+        let TaskRequest { name, holder, op } = request;
         let is_new =
-            matches!(verb, Verb::Add(_) | Verb::Submit(_)) && !self.queues.contains_key(&name);
+            matches!(op, TaskOp::Add(_) | TaskOp::Submit(_)) && !self.queues.contains_key(&name);
         if is_new && self.queues.len() >= MAX_QUEUES {
             return Outcome::Full;
         }
-        if verb.version() >= 3 {
+        if op.version() >= 3 {
             self.ledger.origin_ms.get_or_insert(0);
         }
-        let outcome = self.at(&name, clock, |desk| match verb {
-            Verb::Add(drafts) => {
-                let tasks = drafts.into_iter().map(|draft| (draft, Schedule::default()));
+        let outcome = self.at(&name, clock, |desk| match op {
+            TaskOp::Add(specs) => {
+                let tasks = specs.into_iter().map(|spec| (spec, Schedule::default()));
                 desk.add(&holder, tasks.collect(), 2)
             }
-            Verb::Submit(tasks) => desk.add(&holder, tasks, 3),
-            Verb::Take(ttl) => {
-                desk.take(holder, &Taking { ttl, ..Taking::default() }, Detail::Version2, fence)
-            }
-            Verb::TakeAs(taking) => desk.take(holder, &taking, Detail::NoHistory, fence),
-            Verb::Log(id, fence, logs) => desk.keep_logs(id, &holder, fence, logs),
-            Verb::GiveBack => desk.give_back(&holder),
-            Verb::Act(id, action) => desk.act(id, &holder, action),
-            Verb::Clear => desk.clear(),
-            Verb::Paths(..) | Verb::DoneFor(_) | Verb::Reopen => Outcome::Applied,
+            TaskOp::Submit(tasks) => desk.add(&holder, tasks, 3),
+            TaskOp::Take(ttl) => desk.take(
+                holder,
+                &TakeRequest { ttl, ..TakeRequest::default() },
+                Detail::Version2,
+                fence,
+            ),
+            TaskOp::TakeAs(take) => desk.take(holder, &take, Detail::NoHistory, fence),
+            TaskOp::Log(id, fence, logs) => desk.keep_logs(id, &holder, fence, logs),
+            TaskOp::GiveBack => desk.give_back(&holder),
+            TaskOp::Act(id, action) => desk.act(id, &holder, action),
+            TaskOp::Clear => desk.clear(),
+            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
         });
         let room = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
@@ -199,15 +209,15 @@ impl Tasks {
     }
 
     /// The counts of the queue, if the request is for a task and would get none.
-    pub(super) fn has_nothing_for(&self, order: &Order) -> Option<Counts> {
-        let taking = match &order.verb {
-            Verb::Take(_) => &Taking::default(),
-            Verb::TakeAs(taking) => taking,
+    pub(super) fn has_nothing_for(&self, request: &TaskRequest) -> Option<Counts> {
+        let take = match &request.op {
+            TaskOp::Take(_) => &TakeRequest::default(),
+            TaskOp::TakeAs(take) => take,
             _ => return None,
         };
-        let Some(queue) = self.queues.get(&order.name) else { return Some(Counts::default()) };
-        (!queue.holders.contains_key(&order.holder)
-            && queue.select(&order.holder, taking).is_none())
+        let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };
+        (!queue.holders.contains_key(&request.holder)
+            && queue.select(&request.holder, take).is_none())
         .then(|| queue.counts())
     }
 
@@ -220,48 +230,55 @@ impl Tasks {
         self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()))
     }
 
-    pub(super) fn look(&self, name: &Name, look: &Look, clock: Duration) -> Seen {
+    pub(super) fn task_query(
+        &self,
+        name: &Name,
+        task_query: &TaskQuery,
+        clock: Duration,
+    ) -> TaskReply {
         let queue = self.queues.get(name);
         let page =
             |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
         let one = |id, detail: Detail| Some(vec![detail.of(queue?.find(id)?, clock)]);
-        let tasks = match look {
-            Look::Counts | Look::Wait { .. } => return Seen::Counts(self.counts(name)),
-            Look::Queues => {
+        let tasks = match task_query {
+            TaskQuery::Counts | TaskQuery::Wait { .. } => {
+                return TaskReply::Counts(self.counts(name));
+            }
+            TaskQuery::Queues => {
                 let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
                 let page = later.take_while(|(other, _)| other.region == name.region).take(PAGE);
-                return Seen::Queues(
+                return TaskReply::Queues(
                     page.map(|(queue_name, of)| (queue_name.text.clone(), of.counts())).collect(),
                 );
             }
-            Look::AllCounts => {
-                return Seen::AllCounts(
+            TaskQuery::AllCounts => {
+                return TaskReply::AllCounts(
                     self.counts(name),
                     queue.map_or(0, |queue| queue.forgotten),
                 );
             }
-            Look::Compare(tasks) => {
+            TaskQuery::Compare(tasks) => {
                 let novelty = |(id, body): &(String, Fingerprint)| {
                     queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
                 };
-                return Seen::Compared(tasks.iter().map(novelty).collect());
+                return TaskReply::Compared(tasks.iter().map(novelty).collect());
             }
-            Look::InUse(contents) => {
+            TaskQuery::InUse(contents) => {
                 let Ledger { in_use, in_use_digest, .. } = &self.ledger;
                 let is_used =
                     |content: &Fingerprint| in_use.contains_key(&(*content, name.region.clone()));
-                return Seen::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
+                return TaskReply::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
             }
             // The leader knows the workers, and the table does not.
-            Look::Workers => return Seen::Workers(Vec::new()),
-            Look::Tasks(state, after) => page(*state, *after, Detail::Version2),
-            Look::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
-            Look::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
-            Look::Task(id) => one(id, Detail::Version2),
-            Look::TaskInFull(id) => one(id, Detail::All),
-            Look::Sample => queue.map(|queue| queue.sample(clock)),
+            TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
+            TaskQuery::Tasks(state, after) => page(*state, *after, Detail::Version2),
+            TaskQuery::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
+            TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
+            TaskQuery::Task(id) => one(id, Detail::Version2),
+            TaskQuery::TaskInFull(id) => one(id, Detail::All),
+            TaskQuery::Sample => queue.map(|queue| queue.sample(clock)),
         };
-        Seen::Tasks(tasks.unwrap_or_default())
+        TaskReply::Tasks(tasks.unwrap_or_default())
     }
 
     /// Clones only the `Arc`s of the tasks, so it is quick.

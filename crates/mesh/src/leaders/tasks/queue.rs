@@ -74,7 +74,7 @@ impl Queue {
     pub(super) fn novelty(&self, id: &str, body: impl FnOnce() -> Fingerprint) -> Novelty {
         match self.find(id) {
             None => Novelty::New,
-            Some(known) if known.draft.body.fingerprint() == body() => Novelty::SameBody,
+            Some(known) if known.spec.body.fingerprint() == body() => Novelty::SameBody,
             Some(_) => Novelty::OtherBody,
         }
     }
@@ -82,7 +82,7 @@ impl Queue {
     /// The dependencies that `of` names by id, as far as they are still kept. A later task that
     /// reuses the id of a forgotten one is not a dependency.
     pub(super) fn named_dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
-        of.draft
+        of.spec
             .after
             .iter()
             .filter_map(|id| self.find(id))
@@ -184,14 +184,14 @@ impl Queue {
 }
 
 fn preview(mut task: Task) -> Task {
-    for payload in task.result.iter_mut().chain([&mut task.draft.body]) {
+    for payload in task.result.iter_mut().chain([&mut task.spec.body]) {
         if let Payload::Bytes(bytes) = payload {
             let end = str::from_utf8(bytes).map_or(PREVIEW, end_of_preview);
             bytes.truncate(end);
         }
     }
     task.error.truncate(end_of_preview(&task.error));
-    task.draft.after.clear();
+    task.spec.after.clear();
     task
 }
 

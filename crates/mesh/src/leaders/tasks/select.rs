@@ -5,27 +5,27 @@
 
 use super::queue::Queue;
 use crate::protocol::Holder;
-use crate::protocol::attempts::{Taking, WorkerKey, worker_key};
+use crate::protocol::attempts::{TakeRequest, WorkerKey, worker_key};
 use crate::protocol::tasks::Task;
 
 /// The most ready tasks that one request passes over.
 const MAX_SKIPPED: usize = 1_024;
 
 impl Queue {
-    pub(super) fn select(&self, holder: &Holder, taking: &Taking) -> Option<u64> {
+    pub(super) fn select(&self, holder: &Holder, take: &TakeRequest) -> Option<u64> {
         if !self.has_retries() {
             return self.ready.first().map(|(_, number)| *number);
         }
-        let worker = worker_key(holder, taking.worker);
+        let worker = worker_key(holder, take.worker);
         // Without an id, several processes may look like one worker.
-        let held: Vec<_> = self.held_by(worker).filter(|_| taking.worker != 0).collect();
+        let held: Vec<_> = self.held_by(worker).filter(|_| take.worker != 0).collect();
         if held.iter().any(|task| task.details.runs_alone()) {
             return None;
         }
         let ready = self.ready.iter().filter_map(|(_, number)| self.tasks.get(number));
         let mut is_least_busy = None;
         for task in ready.take(MAX_SKIPPED) {
-            if avoids(task, worker, taking) {
+            if avoids(task, worker, take) {
                 continue;
             }
             if held.is_empty() || !task.details.runs_alone() {
@@ -33,7 +33,7 @@ impl Queue {
             }
             // One worker takes nothing until it is free for this task. The others go on.
             let is_busier = |other| (self.held_by(other).count(), other) > (held.len(), worker);
-            if *is_least_busy.get_or_insert_with(|| untried(task, taking).all(is_busier)) {
+            if *is_least_busy.get_or_insert_with(|| untried(task, take).all(is_busier)) {
                 return None;
             }
         }
@@ -42,15 +42,14 @@ impl Queue {
 }
 
 /// The other workers at which `task` has not failed.
-fn untried(task: &Task, taking: &Taking) -> impl Iterator<Item = WorkerKey> {
-    taking
-        .others
+fn untried(task: &Task, take: &TakeRequest) -> impl Iterator<Item = WorkerKey> {
+    take.others
         .iter()
         .copied()
         .filter(|other| task.details.failed_at().all(|worker| worker != *other))
 }
 
-fn avoids(task: &Task, worker: WorkerKey, taking: &Taking) -> bool {
-    task.details.failed_at().any(|failed| failed == worker || taking.is_failing)
-        && untried(task, taking).next().is_some()
+fn avoids(task: &Task, worker: WorkerKey, take: &TakeRequest) -> bool {
+    task.details.failed_at().any(|failed| failed == worker || take.is_failing)
+        && untried(task, take).next().is_some()
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::leaders::table::Table;
 use crate::protocol::tasks::TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Draft, TaskAction, TaskOutcome, TaskState};
+use crate::protocol::tasks::{TaskAction, TaskOutcome, TaskSpec, TaskState};
 use crate::protocol::{Batch, Command, Holder};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -19,16 +19,16 @@ fn name() -> Name {
     Name { region: String::new(), text: "q".into() }
 }
 
-fn draft(id: &str, after: &[&str]) -> Draft {
+fn spec(id: &str, after: &[&str]) -> TaskSpec {
     let after = after.iter().map(ToString::to_string).collect();
-    Draft { id: id.into(), body: id.into(), after, max_attempts: 3, limit: 3 * TTL, trace: None }
+    TaskSpec { id: id.into(), body: id.into(), after, max_attempts: 3, limit: 3 * TTL, trace: None }
 }
 
 impl Bench {
-    fn with(drafts: Vec<Draft>) -> Self {
+    fn with(specs: Vec<TaskSpec>) -> Self {
         let mut bench = Bench(Table::default());
         bench.0.is_open = true;
-        bench.order(0, Verb::Add(drafts));
+        bench.request(0, TaskOp::Add(specs));
         bench
     }
 
@@ -36,10 +36,10 @@ impl Bench {
         self.0.apply(Batch { after: self.0.batches, elapsed, commands })
     }
 
-    fn order(&mut self, nonce: u64, verb: Verb) -> Outcome {
+    fn request(&mut self, nonce: u64, op: TaskOp) -> Outcome {
         let holder = Holder { node: [1; 32], agent: String::new(), nonce };
-        let order = Command::Order(Order { name: name(), holder, verb });
-        self.apply(Duration::ZERO, vec![order]).remove(0)
+        let request = Command::TaskRequest(TaskRequest { name: name(), holder, op });
+        self.apply(Duration::ZERO, vec![request]).remove(0)
     }
 
     fn pass(&mut self, time: Duration) {
@@ -47,14 +47,14 @@ impl Bench {
     }
 
     fn take(&mut self, nonce: u64) -> Option<(String, u64)> {
-        match self.order(nonce, Verb::Take(TTL)) {
-            Outcome::Task(TaskOutcome::Taken(task)) => Some((task.draft.id, task.fence)),
+        match self.request(nonce, TaskOp::Take(TTL)) {
+            Outcome::Task(TaskOutcome::Taken(task)) => Some((task.spec.id, task.fence)),
             _ => None,
         }
     }
 
     fn act(&mut self, id: &str, action: TaskAction) -> Outcome {
-        self.order(0, Verb::Act(id.into(), action))
+        self.request(0, TaskOp::Act(id.into(), action))
     }
 
     fn task(&self, id: &str) -> &Task {
@@ -68,8 +68,8 @@ impl Bench {
 
 #[test]
 fn repetitions_change_nothing_and_the_result_of_an_old_attempt_is_refused() {
-    let mut bench = Bench::with(vec![draft("a", &[]), draft("b", &["a"])]);
-    let again = bench.order(0, Verb::Add(vec![draft("a", &["unknown"])]));
+    let mut bench = Bench::with(vec![spec("a", &[]), spec("b", &["a"])]);
+    let again = bench.request(0, TaskOp::Add(vec![spec("a", &["unknown"])]));
     assert_eq!(again, Outcome::Task(TaskOutcome::Added(vec![false])));
     let first = bench.take(1);
     assert_eq!((bench.take(1), bench.take(2)), (first, None));
@@ -88,7 +88,7 @@ fn repetitions_change_nothing_and_the_result_of_an_old_attempt_is_refused() {
 
 #[test]
 fn pauses_grow_and_a_failure_reaches_the_dependents_until_it_is_retried() {
-    let mut bench = Bench::with(vec![draft("a", &[]), draft("b", &["a"]), draft("c", &["b"])]);
+    let mut bench = Bench::with(vec![spec("a", &[]), spec("b", &["a"]), spec("c", &["b"])]);
     for (fence, pause_ms) in [(1, 1_000), (2, 2_000), (3, 4_000)] {
         assert_eq!(bench.take(fence), Some(("a".into(), fence)));
         bench.act("a", Fail(fence, format!("error {fence}")));
@@ -112,9 +112,9 @@ fn pauses_grow_and_a_failure_reaches_the_dependents_until_it_is_retried() {
 
 #[test]
 fn renewals_end_at_the_limit_and_a_released_attempt_does_not_count() {
-    let mut bench = Bench::with(vec![draft("a", &[])]);
+    let mut bench = Bench::with(vec![spec("a", &[])]);
     bench.take(1);
-    bench.order(1, Verb::GiveBack);
+    bench.request(1, TaskOp::GiveBack);
     bench.take(2);
     for _ in 0..6 {
         assert_eq!(bench.act("a", Renew(2, TTL)), Outcome::Applied);
@@ -126,12 +126,13 @@ fn renewals_end_at_the_limit_and_a_released_attempt_does_not_count() {
 
 #[test]
 fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
-    let long = |n: usize| Draft { body: vec![0; 4_096].into(), ..draft(&n.to_string(), &[]) };
+    let long = |n: usize| TaskSpec { body: vec![0; 4_096].into(), ..spec(&n.to_string(), &[]) };
     let mut bench = Bench::with(Vec::new());
-    let added = (0..).take_while(|n| bench.order(0, Verb::Add(vec![long(*n)])) != Outcome::Full);
+    let added =
+        (0..).take_while(|n| bench.request(0, TaskOp::Add(vec![long(*n)])) != Outcome::Full);
     let added = added.count() as u64;
     assert!(added > 15_000 && bench.0.tasks.counts(&name()).waiting == added);
-    assert_ne!(bench.order(0, Verb::Add(vec![long(0)])), Outcome::Full);
+    assert_ne!(bench.request(0, TaskOp::Add(vec![long(0)])), Outcome::Full);
     bench.act("1", Cancel);
     while let Some((id, fence)) = bench.take(1) {
         bench.act(&id, Finish(fence, vec![0; 1_000].into()));
@@ -142,7 +143,7 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
     );
     assert!(queues[&name()].find("0").is_none() && queues[&name()].find("15000").is_some());
     assert_eq!(bench.task("1").state, Cancelled, "results do not displace what went wrong");
-    let removed = bench.order(0, Verb::Clear);
+    let removed = bench.request(0, TaskOp::Clear);
     assert_eq!(removed, Outcome::Task(TaskOutcome::Removed(FORGOTTEN_AT_ONCE as u64)));
 }
 
@@ -158,15 +159,15 @@ proptest! {
             let task = bench.0.tasks.queues.get(&name()).and_then(|queue| queue.find(&id));
             let fence = task.map_or(0, |task| task.fence);
             match kind {
-                0 => drop(bench.order(0, Verb::Add(vec![draft(&id, &[])]))),
-                1 | 2 => drop(bench.order(0, Verb::Add(vec![draft(&id, &[&other, &third])]))),
+                0 => drop(bench.request(0, TaskOp::Add(vec![spec(&id, &[])]))),
+                1 | 2 => drop(bench.request(0, TaskOp::Add(vec![spec(&id, &[&other, &third])]))),
                 3 | 4 => drop(bench.take(a)),
                 5 => drop(bench.act(&id, Finish(fence, "r".into()))),
                 6 => drop(bench.act(&id, Fail(fence, "e".into()))),
                 7 => drop(bench.act(&id, Release(fence))),
                 8 => drop(bench.act(&id, Cancel)),
                 9 => drop(bench.act(&id, Retry)),
-                10 if a == 0 => drop(bench.order(0, Verb::Clear)),
+                10 if a == 0 => drop(bench.request(0, TaskOp::Clear)),
                 _ => bench.pass(if a == 0 { RETENTION / 2 } else { TTL / 2 }),
             }
             let copy = Table::decode(&bench.0.freeze().encode()).unwrap();

@@ -27,12 +27,12 @@ impl Leader {
         bench.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
         let mut leader =
             Leader { bench, workers: Workers::default(), now: Instant::now(), nonce: 0 };
-        ids.iter().for_each(|id| drop(leader.submit(draft(id, &[]), Schedule::default())));
+        ids.iter().for_each(|id| drop(leader.submit(spec(id, &[]), Schedule::default())));
         leader
     }
 
-    fn submit(&mut self, draft: Draft, schedule: Schedule) -> Outcome {
-        self.bench.order(0, Verb::Submit(vec![(draft, schedule)]))
+    fn submit(&mut self, spec: TaskSpec, schedule: Schedule) -> Outcome {
+        self.bench.request(0, TaskOp::Submit(vec![(spec, schedule)]))
     }
 
     fn pass(&mut self, time: Duration) {
@@ -42,11 +42,11 @@ impl Leader {
 
     fn ask(&mut self, worker: u64) -> Result<Option<String>, Pause> {
         self.nonce += 1;
-        let mut taking = Taking { ttl: TTL, worker, wait: TTL, ..Taking::default() };
+        let mut take = TakeRequest { ttl: TTL, worker, wait: TTL, ..TakeRequest::default() };
         let by = (&name(), &holder(self.nonce));
-        self.workers.on_take(&self.bench.0.tasks, by, &mut taking, self.now).map_or(Ok(()), Err)?;
-        Ok(match self.bench.order(self.nonce, Verb::TakeAs(taking)) {
-            Outcome::Task(TaskOutcome::Taken(task)) => Some(task.draft.id),
+        self.workers.on_take(&self.bench.0.tasks, by, &mut take, self.now).map_or(Ok(()), Err)?;
+        Ok(match self.bench.request(self.nonce, TaskOp::TakeAs(take)) {
+            Outcome::Task(TaskOutcome::Taken(task)) => Some(task.spec.id),
             _ => None,
         })
     }
@@ -82,7 +82,7 @@ impl Leader {
 fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
     let mut leader = Leader::with(&["old"]);
     for (id, priority, delay) in [("low", -1, 0), ("high", 1, 0), ("later", 2, 5)] {
-        leader.submit(draft(id, &[]), Schedule { priority, delay: delay * SECOND });
+        leader.submit(spec(id, &[]), Schedule { priority, delay: delay * SECOND });
     }
     assert_eq!([1; 4].map(|it| leader.take(it)), ["high", "old", "low", "-"]);
     leader.bench.act("later", Cancel);
@@ -95,10 +95,10 @@ fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
 #[test]
 fn a_list_with_another_body_under_a_known_id_adds_nothing() {
     let mut leader = Leader::with(&["a"]);
-    let other = Draft { body: "other".into(), ..draft("a", &[]) };
-    let list = [draft("b", &[]), draft("b", &[]), other].map(|it| (it, Schedule::default()));
+    let other = TaskSpec { body: "other".into(), ..spec("a", &[]) };
+    let list = [spec("b", &[]), spec("b", &[]), other].map(|it| (it, Schedule::default()));
     let novelties = vec![Novelty::New, Novelty::SameBody, Novelty::OtherBody];
-    let outcome = leader.bench.order(0, Verb::Submit(list.into()));
+    let outcome = leader.bench.request(0, TaskOp::Submit(list.into()));
     assert_eq!(outcome, Outcome::Task(TaskOutcome::Submitted(novelties)));
     assert_eq!(leader.bench.states(), [Waiting]);
 }
@@ -106,10 +106,10 @@ fn a_list_with_another_body_under_a_known_id_adds_nothing() {
 #[test]
 fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
     let mut leader = Leader::with(&["part-1", "part-2", "part-x", "part-2-1"]);
-    let unknown = leader.submit(draft("sum", &["par"]), Schedule::default());
+    let unknown = leader.submit(spec("sum", &["par"]), Schedule::default());
     assert_eq!(unknown, Outcome::Task(TaskOutcome::Unknown("par".into())));
-    leader.submit(draft("sum", &["part"]), Schedule { priority: 9, delay: Duration::ZERO });
-    leader.submit(draft("part-3", &[]), Schedule::default());
+    leader.submit(spec("sum", &["part"]), Schedule { priority: 9, delay: Duration::ZERO });
+    leader.submit(spec("part-3", &[]), Schedule::default());
     for id in ["part-1", "part-2"] {
         leader.bench.act(id, Cancel);
     }
@@ -146,7 +146,7 @@ fn a_task_avoids_the_worker_where_it_failed_only_while_another_one_is_there() {
 fn only_the_task_that_kills_its_worker_loses_attempts() {
     let mut leader = Leader::with(&["poison", "a"]);
     assert_eq!([1; 2].map(|it| leader.take(it)), ["poison", "a"]);
-    leader.submit(draft("b", &[]), Schedule::default());
+    leader.submit(spec("b", &[]), Schedule::default());
     for worker in 2..=4 {
         leader.pass(TTL);
         leader.pass(TTL);
@@ -252,11 +252,13 @@ fn a_history_is_bounded_and_readers_of_version_2_get_none() {
     let details = &leader.bench.task("a").details;
     assert!(details.history.len() > 100 && details.weight() <= 24 << 10);
     assert_eq!(details.history.last().map(|it| (it.fence, it.error.len())), Some((400, 1_000)));
-    for look in [Look::Task("a".into()), Look::Tasks(None, 0)] {
-        let Seen::Tasks(tasks) = leader.bench.0.look(&name(), &look, TTL) else { panic!() };
+    for task_query in [TaskQuery::Task("a".into()), TaskQuery::Tasks(None, 0)] {
+        let TaskReply::Tasks(tasks) = leader.bench.0.task_query(&name(), &task_query, TTL) else {
+            panic!()
+        };
         assert!(!tasks[0].details.needs_version_3());
     }
-    let Outcome::Task(TaskOutcome::Taken(task)) = leader.bench.order(0, Verb::Take(TTL)) else {
+    let Outcome::Task(TaskOutcome::Taken(task)) = leader.bench.request(0, TaskOp::Take(TTL)) else {
         panic!()
     };
     assert!(!task.details.needs_version_3());
@@ -270,14 +272,16 @@ fn stored(n: u8) -> Payload {
 fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted() {
     let mut leader = Leader::with(&[]);
     for id in ["a", "b"] {
-        leader.submit(Draft { body: stored(1), ..draft(id, &[]) }, Schedule::default());
+        leader.submit(TaskSpec { body: stored(1), ..spec(id, &[]) }, Schedule::default());
     }
     leader.take(1);
-    leader.bench.order(0, Verb::Log("a".into(), 1, [(0, stored(2)), (0, "".into())].into()));
+    leader.bench.request(0, TaskOp::Log("a".into(), 1, [(0, stored(2)), (0, "".into())].into()));
     leader.end("a", |fence| Finish(fence, stored(3)));
     let in_use = |leader: &Leader| {
-        let look = Look::InUse([1, 2, 3, 4].map(|n| fingerprint(&[n; 32])).into());
-        let Seen::InUse(are_in_use, digest) = leader.bench.0.look(&name(), &look, TTL) else {
+        let task_query = TaskQuery::InUse([1, 2, 3, 4].map(|n| fingerprint(&[n; 32])).into());
+        let TaskReply::InUse(are_in_use, digest) =
+            leader.bench.0.task_query(&name(), &task_query, TTL)
+        else {
             panic!()
         };
         (are_in_use, digest)
@@ -287,7 +291,10 @@ fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted(
     let after = in_use(&leader);
     assert_eq!([before.0, after.0], [[true, true, true, false], [true, false, false, false]]);
     assert_ne!(before.1, after.1);
-    assert!(matches!(leader.bench.0.look(&name(), &Look::AllCounts, TTL), Seen::AllCounts(_, 1)));
+    assert!(matches!(
+        leader.bench.0.task_query(&name(), &TaskQuery::AllCounts, TTL),
+        TaskReply::AllCounts(_, 1)
+    ));
 }
 
 proptest! {
@@ -307,9 +314,9 @@ proptest! {
             let fence = task.map_or(0, |task| task.fence);
             let logs = [(0, stored(b)), (0, stored(a))].into();
             match kind {
-                0 => drop(leader.submit(Draft { body: stored(b), ..draft(&id, &[]) }, schedule)),
-                1 => drop(leader.submit(draft(&id, &[&id_of(b)]), schedule)),
-                2 | 3 => drop(leader.submit(draft(&id, &[&batch]), schedule)),
+                0 => drop(leader.submit(TaskSpec { body: stored(b), ..spec(&id, &[]) }, schedule)),
+                1 => drop(leader.submit(spec(&id, &[&id_of(b)]), schedule)),
+                2 | 3 => drop(leader.submit(spec(&id, &[&batch]), schedule)),
                 4..=6 => drop(leader.ask((a % 3).into())),
                 7 | 8 => drop(leader.bench.act(&id, Finish(fence, stored(b)))),
                 9 if b < 3 => drop(leader.bench.act(&id, Fail(fence, "e".into()))),
@@ -317,8 +324,8 @@ proptest! {
                 10 => drop(leader.bench.act(&id, Release(fence))),
                 11 => drop(leader.bench.act(&id, Cancel)),
                 12 => drop(leader.bench.act(&id, Retry)),
-                13 => drop(leader.bench.order(0, Verb::Log(id, fence, logs))),
-                14 if a == 0 => drop(leader.bench.order(0, Verb::Clear)),
+                13 => drop(leader.bench.request(0, TaskOp::Log(id, fence, logs))),
+                14 if a == 0 => drop(leader.bench.request(0, TaskOp::Clear)),
                 _ => leader.pass(if a == 0 { RETENTION / 2 } else { TTL / 2 }),
             }
             let table = &leader.bench.0;

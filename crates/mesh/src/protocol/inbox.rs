@@ -6,7 +6,7 @@ use super::{AgentState, TraceContext};
 
 /// A request that concerns the inboxes of a node.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ForPost {
+pub(crate) enum InboxRequest {
     Question(Question),
     /// Cancels the question with this request id. This has no answer.
     Withdraw(u64),
