@@ -7,7 +7,7 @@ use std::time::Duration;
 use knhk_mesh_core::config::is_name;
 
 use super::Mesh;
-use crate::leaders::orders::MAX_PATHS;
+use crate::leaders::task_client::MAX_PATHS;
 use crate::leaders::{Claim, ClaimChanges};
 #[cfg(doc)]
 use crate::lease::Deadline;
@@ -72,7 +72,7 @@ impl Mesh {
         time: Duration,
     ) -> Result<(), ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(nonce));
-        self.inner.leaders.context.act_anew(name, holder, TaskOp::DoneFor(time)).await.map(drop)
+        self.inner.leaders.context.act_v2(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
     /// Frees a claim that is done, whoever did it. Returns false if it was free.
@@ -81,7 +81,7 @@ impl Mesh {
     /// [`ClaimError::Taken`] if somebody holds it.
     pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(0));
-        match self.inner.leaders.context.act_anew(name, holder, TaskOp::Reopen).await {
+        match self.inner.leaders.context.act_v2(name, holder, TaskOp::Reopen).await {
             Err(ClaimError::Lost) => Ok(false),
             result => result.map(|_| true),
         }
@@ -125,7 +125,7 @@ impl Mesh {
         }
         let op = TaskOp::Paths(names.into_iter().collect(), action);
         let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
-        self.inner.leaders.context.act_anew(name, holder, op).await
+        self.inner.leaders.context.act_v2(name, holder, op).await
     }
 
     /// The claims under `prefix` that are held or done, sorted by name.

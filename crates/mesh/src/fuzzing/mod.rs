@@ -94,7 +94,7 @@ fn exercise(mut table: Table) {
     let all = Name { region: String::new(), text: String::new() };
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
-    let commands = table.bequeath(None, 1);
+    let commands = table.export_commands(None, 1);
     Table::default().apply(Batch { after: 0, elapsed: Duration::ZERO, commands });
     table.apply(Batch { after: table.batches, elapsed: Duration::MAX, commands: Vec::new() });
     assert_eq!(table.next_expiry(), None);

@@ -16,7 +16,7 @@ use crate::protocol::{
 const TTL: Duration = Duration::from_secs(30);
 
 /// They leave a task in each state.
-fn orders() -> Vec<TaskRequest> {
+fn requests() -> Vec<TaskRequest> {
     let spec = |id: &str, after: &[&str]| TaskSpec {
         id: id.into(),
         body: Payload::Bytes(vec![1]),
@@ -74,9 +74,9 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         TaskOp::Log("a-1".into(), 1, logs.clone()),
         TaskOp::Act("a-1".into(), TaskAction::Fail(1, "why".into())),
     ];
-    let orders =
+    let requests =
         verbs.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
-    let commands = [&[Command::WallClock(1_800_000_000_000)], &orders[..]].concat();
+    let commands = [&[Command::WallClock(1_800_000_000_000)], &requests[..]].concat();
     let mut table = Table::default();
     table.is_open = true;
     let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
@@ -124,7 +124,7 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
 pub(super) fn all() -> [(&'static str, Samples); 4] {
     let mut table = Table::default();
     table.is_open = true;
-    let commands: Vec<_> = orders().into_iter().map(Command::TaskRequest).collect();
+    let commands: Vec<_> = requests().into_iter().map(Command::TaskRequest).collect();
     let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
     let part = table.tasks_of("eu").remove(0);
     let others = [
@@ -141,7 +141,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         encode(&Answer::TaskReply(table.task_query(&name(at), &task_query, Duration::ZERO)))
     };
     let requests = vec![
-        ("orders", query(Query::TaskRequests(orders().split_off(15)))),
+        ("orders", query(Query::TaskRequests(requests().split_off(15)))),
         ("look_counts", task_query(TaskQuery::Counts)),
         ("look_wait", task_query(TaskQuery::Wait { until_empty: true })),
         ("look_queues", task_query(TaskQuery::Queues)),

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::members::{is_gone, label, reaches, reads_version_2};
-use super::repair::Trouble;
+use super::repair::LogFault;
 use super::{Context, Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -19,7 +19,7 @@ use crate::node_task::NodeView;
 use crate::protocol::{Announcement, NodeKey, Seat, SeatState, VoterId, typed};
 
 /// The most voters of a group, during a change of all five. An announcement could name more.
-const MOST_VOTERS: usize = 10;
+const MAX_VOTERS: usize = 10;
 
 /// The state of claims at one node: [`Mesh::check_claims`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -153,7 +153,7 @@ impl Leaders {
             }
         };
         let mut voters: Vec<_> = known.iter().flat_map(|known| &known.voters).map(see).collect();
-        if known.is_none() && matches!(self.trouble(scope), Some(Trouble::Copy)) {
+        if known.is_none() && matches!(self.log_fault(scope), Some(LogFault::Copy)) {
             voters.push(VoterView::this_node(SeatState::Copy));
         }
         voters.sort_by(|a, b| (!a.is_self, &a.name).cmp(&(!b.is_self, &b.name)));
@@ -173,16 +173,16 @@ impl Leaders {
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.
     pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
-        let Trouble::Disk(_, why) = self.trouble(scope)? else { return None };
+        let LogFault::Disk(_, why) = self.log_fault(scope)? else { return None };
         let cause = format!("this node cannot write the log of claims to its disk ({why})");
         Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
     }
 
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
-        match (self.trouble(scope), self.voter(scope)) {
-            (Some(Trouble::Disk(..)), _) => SeatState::Disk,
+        match (self.log_fault(scope), self.voter(scope)) {
+            (Some(LogFault::Disk(..)), _) => SeatState::Disk,
             (_, Some(voter)) if voter.log.owner.id == id => SeatState::Votes,
-            (Some(Trouble::Copy), _) => SeatState::Copy,
+            (Some(LogFault::Copy), _) => SeatState::Copy,
             // Its backup has the claims, so the others must not advise to recover without them.
             _ if self.is_restored() => SeatState::Copy,
             _ => SeatState::Lost,
@@ -194,7 +194,7 @@ impl Leaders {
         let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
         Seat {
             state: self.seat_state(scope, id),
-            is_handing_over: Instant::now() < lock(&self.context.moments).hands_over_until,
+            is_handing_over: Instant::now() < lock(&self.context.deadlines).hands_over_until,
             announced: self.context.announced(region),
         }
     }
@@ -233,7 +233,7 @@ impl Context {
             for known in Scope::ALL.iter().filter_map(|s| self.announced(self.region_of(*s))) {
                 // A leader that hands over may have given up its seat already.
                 let leader = (known.term.1, known.leader);
-                let of_group = known.voters.into_iter().take(MOST_VOTERS).chain([leader]);
+                let of_group = known.voters.into_iter().take(MAX_VOTERS).chain([leader]);
                 voters.extend(of_group.map(|(id, node)| (id, (known.group.region.clone(), node))));
             }
             lock(&self.seats).retain(|id, _| voters.contains_key(id));
@@ -261,7 +261,7 @@ impl Context {
         let answer = self.handle.ask(node, typed::seat(region, id), failover / 2).await;
         let Seat { state, is_handing_over, announced } = answer.ok()?;
         if is_handing_over {
-            lock(&self.moments).patient_until = Instant::now() + failover;
+            lock(&self.deadlines).requests_wait_until = Instant::now() + failover;
         }
         announced.into_iter().for_each(|announced| self.learn(announced));
         Some(state)

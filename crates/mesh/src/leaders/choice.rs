@@ -51,12 +51,12 @@ impl Candidate {
     }
 }
 
-/// The voters that a group of at most `most` should have; `None` if no choice has a working
+/// The voters that a group of at most `max` should have; `None` if no choice has a working
 /// majority.
-pub(super) fn plan(all: &[Candidate], most: usize, wanted: Level) -> Option<Vec<&Candidate>> {
+pub(super) fn plan(all: &[Candidate], max: usize, wanted: Level) -> Option<Vec<&Candidate>> {
     // Quiet voters keep their seats only while the majority does not depend on them.
     [State::Quiet, State::Unknown].into_iter().find_map(|worst| {
-        let chosen = plan_with(all, worst, most, wanted)?;
+        let chosen = plan_with(all, worst, max, wanted)?;
         let awake = chosen.iter().filter(|candidate| candidate.is_awake()).count();
         (2 * awake > chosen.len()).then_some(chosen)
     })
@@ -66,7 +66,7 @@ pub(super) fn plan(all: &[Candidate], most: usize, wanted: Level) -> Option<Vec<
 fn plan_with(
     all: &[Candidate],
     worst: State,
-    most: usize,
+    max: usize,
     wanted: Level,
 ) -> Option<Vec<&Candidate>> {
     let voters: Vec<_> = all.iter().filter(|candidate| candidate.seat.is_some()).collect();
@@ -77,9 +77,9 @@ fn plan_with(
         || (!lasting.is_empty() && lasting.iter().all(|voter| voter.is_always_on));
     let may_vote = |candidate: &&Candidate| candidate.is_always_on || !only_always_on;
     let mut pool: Vec<_> = all.iter().filter(may_vote).filter(|c| c.state <= worst).collect();
-    let chosen = choose(&pool, most, wanted);
+    let chosen = choose(&pool, max, wanted);
     let first = *chosen.first()?;
-    if chosen.len() > 1 || most == 1 || voters.len() == 1 {
+    if chosen.len() > 1 || max == 1 || voters.len() == 1 {
         return Some(chosen);
     }
     let absent = lasting.iter().copied().filter(may_vote).filter(|voter| voter.state > worst);
@@ -94,12 +94,12 @@ fn plan_with(
     (first.is_always_on || first.is_founder || lasting.len() < voters.len()).then_some(chosen)
 }
 
-/// Chooses an odd number of voters, `most` if possible: first those that need no relay, then those
+/// Chooses an odd number of voters, `max` if possible: first those that need no relay, then those
 /// of the level `wanted`, and from as many regions and zones as possible. A single one is the
 /// founder if possible. Among equally good ones, those that vote stay.
-fn choose<'a>(pool: &[&'a Candidate], most: usize, wanted: Level) -> Vec<&'a Candidate> {
+fn choose<'a>(pool: &[&'a Candidate], max: usize, wanted: Level) -> Vec<&'a Candidate> {
     let mut chosen: Vec<&Candidate> = Vec::new();
-    let count = most.min(pool.len()).saturating_sub(1) / 2 * 2 + 1;
+    let count = max.min(pool.len()).saturating_sub(1) / 2 * 2 + 1;
     for _ in 0..count {
         let others = pool.iter().filter(|other| chosen.iter().all(|c| c.node != other.node));
         let best = others.copied().min_by_key(|other| {
@@ -123,7 +123,7 @@ mod tests {
     /// Each candidate is a region and a zone. A star marks a voter, C a coordinator, F the founder
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
     /// empty if nothing can change. P and M mark members that are partly or mostly relayed.
-    fn chosen(candidates: &str, most: usize) -> Vec<u8> {
+    fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
         let all = candidates.split(' ').zip(0..).map(|(text, number)| Candidate {
@@ -142,7 +142,7 @@ mod tests {
             state: states.iter().find(|(mark, _)| text.contains(*mark)).map_or(Here, |s| s.1),
         });
         let all = Vec::from_iter(all);
-        let chosen = plan(&all, most, Level::Coordinator).unwrap_or_default();
+        let chosen = plan(&all, max, Level::Coordinator).unwrap_or_default();
         chosen.iter().map(|chosen| chosen.node[0]).collect()
     }
 

@@ -14,7 +14,7 @@ use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::bundles::Wish;
+use super::batcher::Op;
 use super::table::Table;
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;
@@ -29,7 +29,7 @@ const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_s
 /// The longest pause before a request to the leader is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// How often a watcher asks a leader on another node for changes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// How long a node tries to free a claim that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
 
@@ -95,22 +95,22 @@ impl Context {
         tokio::select! {
             biased;
             answer = asked => answer,
-            () = self.until_out_of_patience() => {
+            () = self.until_timeout() => {
                 Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable))
             }
         }
     }
 
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
-        let wish = match query {
-            Query::Claim(name, holder, action) => Wish::Claim(name, holder, action),
-            Query::TaskRequests(mut all) if all.len() == 1 => Wish::TaskRequest(all.pop()?),
+        let op = match query {
+            Query::Claim(name, holder, action) => Op::Claim(name, holder, action),
+            Query::TaskRequests(mut all) if all.len() == 1 => Op::TaskRequest(all.pop()?),
             query => {
                 let request = Request::Leader(group, query);
                 return self.handle.ask_untyped(node, request, self.settings.failover).await.ok();
             }
         };
-        self.bundles.ask((node, group), wish).await.map(Answer::Outcome)
+        self.batcher.ask((node, group), op).await.map(Answer::Outcome)
     }
 
     /// Waits for `delay` after a transient error, or until a leader is announced.
@@ -121,11 +121,11 @@ impl Context {
 
     /// Returns when a request times out: after a little less than the failover time, or up to four
     /// times that during a leadership transfer.
-    async fn until_out_of_patience(&self) {
+    async fn until_timeout(&self) {
         let (began, failover) = (Instant::now(), self.settings.failover);
         loop {
-            let patient_until = lock(&self.moments).patient_until;
-            let end = patient_until.clamp(began + failover * 9 / 10, began + 4 * failover);
+            let requests_wait_until = lock(&self.deadlines).requests_wait_until;
+            let end = requests_wait_until.clamp(began + failover * 9 / 10, began + 4 * failover);
             if Instant::now() >= end {
                 return;
             }
@@ -165,7 +165,7 @@ impl Context {
     }
 
     /// Like [`Context::act`], for the claim operations that need protocol version 2.
-    pub(crate) async fn act_anew(
+    pub(crate) async fn act_v2(
         &self,
         name: Name,
         holder: Holder,
@@ -235,7 +235,7 @@ impl Leaders {
             if !is_full {
                 let is_due = |table: &Table| table.changed() != position.1 || to.is_closed();
                 if !self.until_own_table(&prefix.region, &is_due).await {
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_EVERY).await;
                 }
             }
         }
@@ -360,7 +360,7 @@ impl Claim {
     pub async fn done_for(mut self, time: Duration) -> Result<(), ClaimError> {
         loop {
             let (name, holder) = (self.name.clone(), self.holder.clone());
-            match self.context.act_anew(name, holder, TaskOp::DoneFor(time)).await {
+            match self.context.act_v2(name, holder, TaskOp::DoneFor(time)).await {
                 Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
                 result => {
                     self.may_be_held &= result.is_err();

@@ -9,7 +9,7 @@ use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 use super::duties::announcement;
 use super::log::Log;
 use super::members::label;
-use super::repair::Trouble;
+use super::repair::LogFault;
 use super::table::Table;
 use super::{Context, Leaders};
 #[cfg(doc)]
@@ -165,7 +165,7 @@ impl Leaders {
         let epoch = if table.is_open { epoch.max(table.epoch().saturating_add(1)) } else { epoch };
         let epoch = self.epoch_after_backup(epoch);
         let may_have_forgotten = self.is_restored() || self.is_of_fleet.load(Relaxed);
-        if may_have_forgotten || matches!(self.trouble(source), Some(Trouble::Copy)) {
+        if may_have_forgotten || matches!(self.log_fault(source), Some(LogFault::Copy)) {
             table.skip_fences(epoch, context.clock.now().0);
         }
         let region = context.region_of(scope).to_owned();
@@ -179,7 +179,7 @@ impl Leaders {
         // The operator says that no node with a disk will return.
         context.handle.end_recovery_if(|view| view.node.recovers_silently()).await;
         self.add_backup_to(&mut table).await?;
-        let parts = table.bequeath((scope == Scope::Region).then_some(&group.region), epoch);
+        let parts = table.export_commands((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;
         for part in parts {
             voter.found(part).await.ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))?;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   the node      refuses new seats, and tells the leader, which may be itself
-//!   the leader    gives the seat to a spare, or shrinks the group (recruiter.rs)
+//!   the leader    gives the seat to a spare, or shrinks the group (reconfigurer.rs)
 //!   a leader      that stops or has no seat left asks a majority to campaign at once
 //! ```
 
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::members::{is_linked, reaches, reads_version_2};
-use super::recruiter::{CHANGE, Stop};
+use super::reconfigurer::{CHANGE_TIMEOUT, Stop};
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use super::{Leaders, lock};
@@ -23,9 +23,9 @@ use crate::node_task::NodeView;
 use crate::protocol::{Answer, Command, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
 
 /// The longest time for which a stop waits for the leaders.
-const LONGEST: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that leaves for good waits longer, because it cannot hand over later.
-const LONGEST_FOR_GOOD: Duration = Duration::from_secs(20);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(25);
 
@@ -74,9 +74,9 @@ impl Leaders {
     /// it still has. If the node does not stop after all, it takes seats again a little later.
     pub(crate) async fn hand_over(&self, for_good: bool) -> Vec<KeptSeat> {
         let context = &self.context;
-        let usual = LONGEST.min(5 * context.settings.failover);
-        let limit = if for_good { LONGEST_FOR_GOOD } else { usual };
-        lock(&context.moments).stops_until = Instant::now() + limit + LONGEST;
+        let usual = STOP_TIMEOUT.min(5 * context.settings.failover);
+        let limit = if for_good { LEAVE_TIMEOUT } else { usual };
+        lock(&context.deadlines).stops_until = Instant::now() + limit + STOP_TIMEOUT;
         let of = async |scope| {
             let given_up = timeout(limit, self.give_up_seat(scope, for_good)).await;
             let why = given_up.unwrap_or(Err(Some(WhyKept::TimedOut))).err()?;
@@ -85,7 +85,7 @@ impl Leaders {
             Some(KeptSeat { region, why })
         };
         let (mesh, region) = tokio::join!(of(Scope::Mesh), of(Scope::Region));
-        lock(&context.moments).stops_until = Instant::now() + LONGEST;
+        lock(&context.deadlines).stops_until = Instant::now() + STOP_TIMEOUT;
         mesh.into_iter().chain(region).collect()
     }
 
@@ -111,9 +111,9 @@ impl Leaders {
     async fn give_up_seat(&self, scope: Scope, for_good: bool) -> Result<(), Option<WhyKept>> {
         let context = &self.context;
         let (region, began) = (context.region_of(scope), Instant::now());
-        let patience = 2 * context.settings.failover;
+        let time_limit = 2 * context.settings.failover;
         // A node that was just invited may get a seat at any moment.
-        let is_invited = self.voter(scope).is_some_and(|v| v.silence_of_leader() < patience);
+        let is_invited = self.voter(scope).is_some_and(|v| v.silence_of_leader() < time_limit);
         if !is_invited && !self.has_seat(scope) {
             return Ok(());
         }
@@ -134,7 +134,7 @@ impl Leaders {
                 };
                 let answer = tokio::select! {
                     biased;
-                    answer = context.handle.ask(before, request, LONGEST_FOR_GOOD) => answer,
+                    answer = context.handle.ask(before, request, LEAVE_TIMEOUT) => answer,
                     () = replaced => continue,
                 };
                 match answer {
@@ -149,7 +149,7 @@ impl Leaders {
         };
         let hopeless = async {
             let silence = || self.voter(scope).map_or(began.elapsed(), |v| v.silence_of_leader());
-            while silence() < patience && self.may_have_majority(scope).await? {
+            while silence() < time_limit && self.may_have_majority(scope).await? {
                 sleep(RETRY).await;
             }
             Some(WhyKept::NoMajority)
@@ -182,7 +182,7 @@ impl Voter {
             return None;
         }
         self.stops.try_send(Stop { node, for_good, reply }).ok()?;
-        timeout(CHANGE, outcome).await.ok()?.ok().map(Answer::StopOutcome)
+        timeout(CHANGE_TIMEOUT, outcome).await.ok()?.ok().map(Answer::StopOutcome)
     }
 
     /// Stops leading, and waits until another voter leads, preferably not one of `absent`.
@@ -195,30 +195,33 @@ impl Voter {
         let (vote, failover) = (self.leads()?, context.settings.failover);
         let seats = self.seats();
         let majority = seats.len() / 2 + 1;
-        let is_heir = |(id, _): &(VoterId, NodeKey)| *id != self.log.owner.id && self.answers(*id);
-        let mut heirs: Vec<_> = seats.into_iter().filter(is_heir).collect();
-        let heirs = context.handle.read(move |view| {
-            heirs.retain(|(_, node)| reads_version_2(view.node, *node));
-            heirs
+        let is_successor =
+            |(id, _): &(VoterId, NodeKey)| *id != self.log.owner.id && self.answers(*id);
+        let mut successors: Vec<_> = seats.into_iter().filter(is_successor).collect();
+        let successors = context.handle.read(move |view| {
+            successors.retain(|(_, node)| reads_version_2(view.node, *node));
+            successors
         });
-        let mut heirs = heirs.await?;
-        heirs.sort_by_key(|(_, node)| absent.contains(node));
+        let mut successors = successors.await?;
+        successors.sort_by_key(|(_, node)| absent.contains(node));
         // Voters of an older release elect a leader when the heartbeats end, as after a crash.
-        heirs.truncate(if heirs.len() < majority { 0 } else { majority });
-        heirs.sort_unstable();
+        successors.truncate(if successors.len() < majority { 0 } else { majority });
+        successors.sort_unstable();
         context.begin_hand_over();
         // After this entry, only the last of the successors can win.
         self.propose(Command::Tick).await;
         self.pause_leading(vote);
         let wait = self.raft.wait(Some(failover / 2));
         let last = || self.log.state().last_log_id();
-        let have_all = wait.metrics(|now| heirs.iter().all(|v| has_entry(now, v.0, last())), "");
+        let have_all =
+            wait.metrics(|now| successors.iter().all(|v| has_entry(now, v.0, last())), "");
         // A successor that lags only makes the election slower.
         let _ = have_all.await;
-        for (id, node) in heirs {
-            let (heir, campaign) = (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));
+        for (id, node) in successors {
+            let (successor, campaign) =
+                (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));
             // If it does not campaign, the election follows after the usual silence.
-            let _ = heir.ask(typed::yes_or_no(campaign), failover / 2).await;
+            let _ = successor.ask(typed::yes_or_no(campaign), failover / 2).await;
         }
         let mut groups = context.groups.subscribe();
         let region = &self.log.owner.group.region;

@@ -33,7 +33,7 @@ use crate::storage::database::{self, FORMAT, META, OneSync};
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
 /// The format version of these files. A file without one has this version too.
-const FORMAT_KNOWN: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 /// The entries by their index, and four other rows.
 pub(super) const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 pub(super) const OWNER: u64 = u64::MAX - 4;
@@ -41,7 +41,7 @@ const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
 pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
 /// An append request takes no further entry beyond this many bytes.
-pub(super) const BYTES_A_REQUEST: usize = 64 << 10;
+pub(super) const BYTES_PER_REQUEST: usize = 64 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
 pub(crate) type Meta = SnapshotMeta<VoterId, NodeKey>;
@@ -135,13 +135,13 @@ fn read_rows(database: &Database) -> Result<BTreeMap<u64, Vec<u8>>, redb::Error>
 }
 
 /// What the file of a voter holds.
-struct Kept {
+struct FileContents {
     owner: Owner,
     state: State,
 }
 
 /// Returns `None` if the file has no log yet.
-fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<Kept>> {
+fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<FileContents>> {
     let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
     let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
     let inherited = decode_table(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
@@ -159,10 +159,10 @@ fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Opt
     for (index, entry) in rows.range(first..OWNER) {
         state.entries.insert(*index, decode(entry)?);
     }
-    Ok(Some(Kept { owner: decode(owner)?, state }))
+    Ok(Some(FileContents { owner: decode(owner)?, state }))
 }
 
-fn read_file(database: &Database, path: &Path) -> Result<Option<Kept>, StoreError> {
+fn read_file(database: &Database, path: &Path) -> Result<Option<FileContents>, StoreError> {
     let rows = read_rows(database).map_err(|error| damaged(path, &error))?;
     decode_rows(database, &rows).map_err(|error| damaged(path, &error))
 }
@@ -170,7 +170,7 @@ fn read_file(database: &Database, path: &Path) -> Result<Option<Kept>, StoreErro
 /// Checks whether a node could start with the log of `scope` in `folder`. Changes nothing.
 pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
     let path = folder.join(FILES[scope as usize]);
-    database::look(&path, FORMAT_KNOWN, |copy| read_file(copy, &path)).map(drop)
+    database::look(&path, FORMAT_VERSION, |copy| read_file(copy, &path)).map(drop)
 }
 
 /// Writes the format version if it is missing. That happens in place, because a new file would
@@ -178,7 +178,7 @@ pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
 fn write_format(database: &Database) -> Result<(), redb::Error> {
     if database::format_of(database)?.is_none() {
         let transaction = database::begin_write(database)?;
-        transaction.open_table(META)?.insert(FORMAT, &FORMAT_KNOWN.to_le_bytes()[..])?;
+        transaction.open_table(META)?.insert(FORMAT, &FORMAT_VERSION.to_le_bytes()[..])?;
         transaction.commit()?;
     }
     Ok(())
@@ -188,14 +188,14 @@ fn write_format(database: &Database) -> Result<(), redb::Error> {
 async fn open_file(
     folder: &Path,
     scope: Scope,
-) -> Result<(OneSync, Option<Kept>, Option<SystemTime>), StoreError> {
+) -> Result<(OneSync, Option<FileContents>, Option<SystemTime>), StoreError> {
     let path = folder.join(FILES[scope as usize]);
     let name = path.clone();
     let open = move || {
         let unusable = |reason| database::unusable(&path, reason);
         database::create(&path)?;
         let (file, kept) =
-            database::open(&path, &path, FORMAT_KNOWN, |copy| read_file(copy, &path))?;
+            database::open(&path, &path, FORMAT_VERSION, |copy| read_file(copy, &path))?;
         write_format(&file).map_err(io::Error::other).map_err(unusable)?;
         let file = OneSync::new(file, &path).map_err(unusable)?;
         Ok((file, kept, path.metadata().map_err(unusable)?.created().ok()))
@@ -240,7 +240,7 @@ impl Log {
             return Ok(None);
         }
         let (database, kept, created) = open_file(folder, scope).await?;
-        let Some(Kept { owner, state }) = kept else { return Ok(None) };
+        let Some(FileContents { owner, state }) = kept else { return Ok(None) };
         let log = Log::new(owner, Some(database));
         *log.state() = state;
         let is_original = log.owner.created == created;
@@ -314,7 +314,7 @@ impl RaftLogReader<Types> for Log {
         for (_, entry) in self.state().entries.range(start..end) {
             entries.push(entry.clone());
             bytes += encode(entry).len();
-            if bytes >= BYTES_A_REQUEST {
+            if bytes >= BYTES_PER_REQUEST {
                 break;
             }
         }

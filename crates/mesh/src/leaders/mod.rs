@@ -9,34 +9,34 @@
 //! ```text
 //!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
 //!                          ▲                 │
-//!                          └──── gossip ◄─ duties: announce; recruiter: replace voters
+//!                          └──── gossip ◄─ duties: announce; reconfigurer: replace voters
 //! ```
 //!
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
-mod answers;
-mod bundles;
-mod census;
+mod backup;
+mod batcher;
+mod bootstrap;
 mod check;
 mod choice;
 mod claims;
 mod duties;
-mod first;
 mod groups;
 mod hand_over;
+mod handlers;
 mod holds;
-mod inquiry;
 pub(crate) mod log;
 mod members;
-pub(crate) mod orders;
 pub(crate) mod probe;
 mod queue_service;
-mod recruiter;
+mod queue_stats;
+mod reconfigurer;
+mod recovery_check;
 mod remote;
 mod repair;
-mod saved;
 mod snapshots;
 pub(crate) mod table;
+pub(crate) mod task_client;
 mod tasks;
 mod voter;
 mod waiting;
@@ -63,7 +63,7 @@ use crate::fs::StoreError;
 use crate::node_task::NodeHandle;
 use crate::protocol::{Announcement, GroupId, NodeKey};
 use log::Log;
-use repair::Trouble;
+use repair::LogFault;
 use table::Table;
 use voter::Voter;
 
@@ -134,14 +134,14 @@ pub(crate) struct Context {
     settings: LeaderSettings,
     clock: WallClock,
     handle: NodeHandle,
-    bundles: bundles::Bundles,
-    orders: orders::TaskClient,
+    batcher: batcher::Batcher,
+    task_client: task_client::TaskClient,
     pub(crate) holds: holds::Holds,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
     probes: probe::Probes,
-    moments: Mutex<Moments>,
+    deadlines: Mutex<HandOverDeadlines>,
     seats: Mutex<check::Seats>,
     /// Notified when a request gets no answer from a leader.
     leader_missed: Notify,
@@ -150,13 +150,13 @@ pub(crate) struct Context {
 }
 
 /// The deadlines of the states of a hand-over. A state holds until its deadline.
-struct Moments {
+struct HandOverDeadlines {
     /// The node is about to stop, so it takes no seat.
     stops_until: Instant,
     /// A voter of this node takes part in a hand-over.
     hands_over_until: Instant,
     /// Requests wait for the end of a hand-over instead of failing.
-    patient_until: Instant,
+    requests_wait_until: Instant,
 }
 
 impl Context {
@@ -171,20 +171,21 @@ impl Context {
         let rng = Mutex::new(Rng::new(random ^ knhk_mesh_core::rng::mix(clock.now().0)));
         let groups = watch::Sender::default();
         let now = Instant::now();
-        let moments = Moments { stops_until: now, hands_over_until: now, patient_until: now };
+        let deadlines =
+            HandOverDeadlines { stops_until: now, hands_over_until: now, requests_wait_until: now };
         Context {
             me: node.id().0,
             node: Arc::clone(node.settings()),
             settings,
             clock,
-            bundles: bundles::Bundles::start(handle.clone(), settings.failover),
-            orders: orders::TaskClient::default(),
+            batcher: batcher::Batcher::start(handle.clone(), settings.failover),
+            task_client: task_client::TaskClient::default(),
             holds: holds::Holds::default(),
             handle,
             groups,
             rng,
             probes: probe::Probes::default(),
-            moments: Mutex::new(moments),
+            deadlines: Mutex::new(deadlines),
             seats: Mutex::default(),
             leader_missed: Notify::new(),
             voter_failed: Notify::new(),
@@ -193,8 +194,8 @@ impl Context {
 
     fn begin_hand_over(&self) {
         let until = Instant::now() + 2 * self.settings.failover;
-        let mut moments = lock(&self.moments);
-        (moments.hands_over_until, moments.patient_until) = (until, until);
+        let mut deadlines = lock(&self.deadlines);
+        (deadlines.hands_over_until, deadlines.requests_wait_until) = (until, until);
     }
 
     pub(crate) fn random(&self) -> u64 {
@@ -280,7 +281,7 @@ pub(crate) struct Leaders {
     folder: Option<PathBuf>,
     /// By scope.
     voters: Mutex<[Option<Arc<Voter>>; 2]>,
-    troubles: Mutex<[Option<Trouble>; 2]>,
+    log_faults: Mutex<[Option<LogFault>; 2]>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     has_stopped: watch::Sender<bool>,
@@ -299,7 +300,7 @@ impl Leaders {
             context: Arc::new(context),
             folder,
             voters: Mutex::default(),
-            troubles: Mutex::default(),
+            log_faults: Mutex::default(),
             tasks: Default::default(),
             has_stopped: watch::Sender::new(false),
             is_of_fleet: false.into(),
@@ -310,7 +311,7 @@ impl Leaders {
             leaders.resume(log, is_original, &mut tasks).await;
         }
         if let Some(note) = restored {
-            tokio::spawn(Arc::clone(&leaders).return_from_backup(note));
+            tokio::spawn(Arc::clone(&leaders).finish_restore(note));
         }
         leaders
     }
@@ -354,10 +355,10 @@ impl Leaders {
             let scope = log.owner.group.scope();
             let (stop, stops) = mpsc::channel(MAX_STOPS);
             let (voter, proposed) = Voter::new(Arc::clone(&self.context), log, stop).await?;
-            tasks.spawn(Arc::clone(&voter).keep_time());
+            tasks.spawn(Arc::clone(&voter).run_timers());
             tasks.spawn(Arc::clone(&voter).write_batches(proposed));
             tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
-            tasks.spawn(recruiter::recruit(Arc::clone(&voter), stops));
+            tasks.spawn(reconfigurer::run(Arc::clone(&voter), stops));
             tasks.spawn(snapshots::take_when_due(Arc::clone(&voter)));
             tasks.spawn(repair::watch(Arc::clone(&voter)));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
@@ -385,7 +386,8 @@ impl Leaders {
             voter.hear_leader();
             return Ok(voter);
         }
-        if own.is_some() || matches!(self.trouble(scope), Some(Trouble::Disk(of, _)) if of == group)
+        if own.is_some()
+            || matches!(self.log_fault(scope), Some(LogFault::Disk(of, _)) if of == group)
         {
             // The group may need this log for its majority.
             return Err(io::Error::other("the log waits for its disk"));
@@ -393,7 +395,7 @@ impl Leaders {
         self.stop_voter(scope, &mut tasks).await;
         let log =
             Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
-        self.set_trouble(scope, None);
+        self.set_log_fault(scope, None);
         self.start_voter(log, &mut tasks).await
     }
 

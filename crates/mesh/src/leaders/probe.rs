@@ -14,15 +14,15 @@ use super::{Context, Leaders};
 use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
-const NOBODYS: &str = "health";
+const PROBE_NAME: &str = "health";
 /// The protocol version from which a leader reports the claim quota.
-const TELLS_ROOM: u8 = 2;
+const QUOTA_VERSION: u8 = 2;
 /// For this long, a failed claim outweighs a probe that the same leader answers. An overloaded
 /// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
 
 /// The epoch of a group and its term.
-type Reign = Option<(u16, u64)>;
+type EpochAndTerm = Option<(u16, u64)>;
 
 /// The result of a probe or a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Known {
     /// Whether the last claim was refused because of the quota.
     pub(crate) is_full: bool,
     /// When the last claim ended and who led then, if it failed.
-    claim_failed: Option<(Instant, Reign)>,
+    claim_failed: Option<(Instant, EpochAndTerm)>,
     /// When the last probe ended.
     probed: Option<Instant>,
     is_probing: bool,
@@ -69,7 +69,7 @@ impl Probes {
 }
 
 impl Context {
-    fn reign(&self, region: &str) -> Reign {
+    fn epoch_and_term(&self, region: &str) -> EpochAndTerm {
         self.deciding(region).map(|announced| (announced.group.epoch, announced.term.0))
     }
 
@@ -85,7 +85,7 @@ impl Context {
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
             Err(ClaimError::Version(_)) => {}
             Err(_) => {
-                known.claim_failed = Some((now, self.reign(region)));
+                known.claim_failed = Some((now, self.epoch_and_term(region)));
                 // An earlier failed probe names the cause more precisely, so keep it.
                 if !known.fails() {
                     known.last = Some((Verdict::Silent, now));
@@ -139,9 +139,10 @@ impl Context {
         let region = self.region_of(scope);
         let known = self.probes.of(region);
         let begun = Instant::now();
-        let name = Name { region: region.into(), text: NOBODYS.into() };
+        let name = Name { region: region.into(), text: PROBE_NAME.into() };
         let version = self.handle.protocol_of(leader);
-        let answer = match version.await.flatten().is_some_and(|protocol| protocol >= TELLS_ROOM) {
+        let answer = match version.await.flatten().is_some_and(|protocol| protocol >= QUOTA_VERSION)
+        {
             true => self.ask(region, typed::claim_quota(name.clone(), self.me)).await.map(Some),
             false => self.ask(region, typed::changes(name.clone(), None)).await.map(|_| None),
         };
@@ -155,8 +156,8 @@ impl Context {
             let now = Instant::now();
             // A claim that has ended meanwhile is better evidence than a probe.
             let is_newest = known.last.is_none_or(|(_, at)| at <= begun);
-            let has_just_failed = known.claim_failed.is_some_and(|(at, reign)| {
-                now < at + FAILURE_COUNTS && reign == self.reign(region)
+            let has_just_failed = known.claim_failed.is_some_and(|(at, epoch_and_term)| {
+                now < at + FAILURE_COUNTS && epoch_and_term == self.epoch_and_term(region)
             });
             let counts = match verdict {
                 Verdict::Works => (is_newest || has_failed) && !has_just_failed,

@@ -17,7 +17,7 @@ use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequ
 use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
 /// How long a leader holds the long poll of an idle worker.
-pub(super) const HOLD: Duration = Duration::from_secs(10);
+pub(super) const LONG_POLL: Duration = Duration::from_secs(10);
 /// The wall clock of the table is set again if it is off by more milliseconds.
 const MAX_DRIFT_MS: u64 = 250;
 
@@ -107,12 +107,12 @@ impl Voter {
         if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
-        let (mut changes, end) = (self.raft.metrics(), Instant::now() + HOLD);
+        let (mut changes, end) = (self.raft.metrics(), Instant::now() + LONG_POLL);
         loop {
             if !self.is_current() {
                 return None;
             }
-            let seen = {
+            let reply = {
                 let state = self.log.state();
                 if !state.table.decides(&name.region) {
                     return None;
@@ -127,14 +127,14 @@ impl Voter {
                     _ => state.table.task_query(name, task_query, elapsed),
                 }
             };
-            let goes_on = match (task_query, &seen) {
+            let goes_on = match (task_query, &reply) {
                 (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
                     counts.ready == 0 && !(*until_empty && counts.is_empty())
                 }
                 _ => false,
             };
             if !goes_on || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
-                return Some(Answer::TaskReply(seen));
+                return Some(Answer::TaskReply(reply));
             }
         }
     }
@@ -162,6 +162,6 @@ fn answer_without_commit(
     }
     Some(Outcome::Task(match pause {
         Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
-        None => TaskOutcome::Empty(table.tasks.has_nothing_for(request)?),
+        None => TaskOutcome::Empty(table.tasks.counts_if_no_task_for(request)?),
     }))
 }

@@ -19,11 +19,11 @@ use crate::protocol::GroupId;
 /// The time between two restarts. A voter that runs for this long counts as repaired.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 /// A full disk counts as usable again once it takes this many bytes.
-const ROOM: usize = 64 << 10;
+const PROBE_BYTES: usize = 64 << 10;
 
 /// Why a log of this node does not vote.
 #[derive(Clone)]
-pub(super) enum Trouble {
+pub(super) enum LogFault {
     /// It is a copy, which may lack votes and entries.
     Copy,
     /// The log of this group could not be written or opened, for this reason.
@@ -32,12 +32,12 @@ pub(super) enum Trouble {
     Missing(GroupId),
 }
 
-impl Trouble {
+impl LogFault {
     /// The group of the log, if the fault may be transient.
-    fn passing(self) -> Option<GroupId> {
+    fn transient(self) -> Option<GroupId> {
         match self {
-            Trouble::Copy => None,
-            Trouble::Disk(group, _) | Trouble::Missing(group) => Some(group),
+            LogFault::Copy => None,
+            LogFault::Disk(group, _) | LogFault::Missing(group) => Some(group),
         }
     }
 }
@@ -50,12 +50,12 @@ pub(super) async fn watch(voter: Arc<Voter>) {
 }
 
 impl Leaders {
-    pub(super) fn trouble(&self, scope: Scope) -> Option<Trouble> {
-        lock(&self.troubles)[scope as usize].clone()
+    pub(super) fn log_fault(&self, scope: Scope) -> Option<LogFault> {
+        lock(&self.log_faults)[scope as usize].clone()
     }
 
-    pub(super) fn set_trouble(&self, scope: Scope, trouble: Option<Trouble>) {
-        lock(&self.troubles)[scope as usize] = trouble;
+    pub(super) fn set_log_fault(&self, scope: Scope, log_fault: Option<LogFault>) {
+        lock(&self.log_faults)[scope as usize] = log_fault;
     }
 
     /// Starts the voter of a log that was found in the folder.
@@ -63,11 +63,11 @@ impl Leaders {
         let group = log.owner.group.clone();
         let scope = group.scope();
         if group.region != self.context.region_of(scope) {
-            self.set_trouble(scope, None);
+            self.set_log_fault(scope, None);
         } else if !is_original {
-            self.set_trouble(scope, Some(Trouble::Copy));
+            self.set_log_fault(scope, Some(LogFault::Copy));
         } else if let Err(why) = self.start_voter(log, tasks).await {
-            self.set_trouble(scope, Some(Trouble::Disk(group, why.to_string())));
+            self.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string())));
         }
     }
 
@@ -76,7 +76,8 @@ impl Leaders {
             for scope in Scope::ALL {
                 self.repair(scope).await;
             }
-            if Scope::ALL.iter().any(|s| self.trouble(*s).and_then(Trouble::passing).is_some()) {
+            if Scope::ALL.iter().any(|s| self.log_fault(*s).and_then(LogFault::transient).is_some())
+            {
                 sleep(TRY_EVERY).await;
             } else {
                 self.context.voter_failed.notified().await;
@@ -88,34 +89,34 @@ impl Leaders {
         let mut tasks = self.tasks[scope as usize].lock().await;
         if let Some(voter) = self.voter(scope) {
             if voter.runs() {
-                return self.set_trouble(scope, None);
+                return self.set_log_fault(scope, None);
             }
             let why = voter.log.state().last_error.clone();
             let why = why.unwrap_or_else(|| "its voter has stopped".into());
-            self.set_trouble(scope, Some(Trouble::Disk(voter.log.owner.group.clone(), why)));
+            self.set_log_fault(scope, Some(LogFault::Disk(voter.log.owner.group.clone(), why)));
             // The next attempt waits, so that a disk that always fails is not kept busy.
             return self.stop_voter(scope, &mut tasks).await;
         }
-        let Some(group) = self.trouble(scope).and_then(Trouble::passing) else { return };
-        let Some(folder) = &self.folder else { return self.set_trouble(scope, None) };
+        let Some(group) = self.log_fault(scope).and_then(LogFault::transient) else { return };
+        let Some(folder) = &self.folder else { return self.set_log_fault(scope, None) };
         match reopen(folder, scope).await {
             Ok(Some((log, is_original))) => self.resume(log, is_original, &mut tasks).await,
-            Ok(None) => self.set_trouble(scope, Some(Trouble::Missing(group))),
-            Err(why) => self.set_trouble(scope, Some(Trouble::Disk(group, why.to_string()))),
+            Ok(None) => self.set_log_fault(scope, Some(LogFault::Missing(group))),
+            Err(why) => self.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string()))),
         }
     }
 }
 
 async fn reopen(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
     let path = folder.join(log::FILES[scope as usize]);
-    spawn_blocking(move || if path.exists() { check_room(&path) } else { Ok(()) }).await??;
+    spawn_blocking(move || if path.exists() { check_free_space(&path) } else { Ok(()) }).await??;
     Log::open(folder, scope).await.map_err(io::Error::other)
 }
 
 /// Fails while the disk is full. The log itself would open then, and fail again a few claims later.
-fn check_room(beside: &Path) -> io::Result<()> {
+fn check_free_space(beside: &Path) -> io::Result<()> {
     let written = NewFile::create(beside).and_then(|(_new, mut file)| {
-        file.write_all(&vec![1; ROOM])?;
+        file.write_all(&vec![1; PROBE_BYTES])?;
         file.sync_data()
     });
     match written {

@@ -20,13 +20,13 @@ const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snap
 /// With its key, this fills a page of redb whose size is a power of two.
 const PART_BYTES: usize = (512 << 10) - 1_024;
 /// How many entries or parts one commit removes.
-const ENTRIES_A_COMMIT: usize = 500;
-const PARTS_A_COMMIT: usize = 16;
+const ENTRIES_PER_COMMIT: usize = 500;
+const PARTS_PER_COMMIT: usize = 16;
 /// A snapshot is due after this many entries or bytes, unless it would be larger than they are.
-const LEAST_ENTRIES: usize = 2_000;
-const LEAST_BYTES: usize = 16 << 20;
+const MIN_ENTRIES: usize = 2_000;
+const MIN_BYTES: usize = 16 << 20;
 /// The overhead that is charged for each entry.
-const BYTES_AN_ENTRY: usize = 512;
+const BYTES_PER_ENTRY: usize = 512;
 
 /// How much the log has grown since its last snapshot.
 #[derive(Default)]
@@ -41,8 +41,8 @@ impl State {
     pub(super) fn count_entry(&mut self, length: usize) -> bool {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
-        *bytes += length + BYTES_AN_ENTRY;
-        (*entries >= LEAST_ENTRIES || *bytes >= LEAST_BYTES) && *bytes >= self.snapshot.1.len()
+        *bytes += length + BYTES_PER_ENTRY;
+        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.1.len()
     }
 
     /// The time in which a new voter gets the snapshot and the entries, at 1 MiB a second.
@@ -78,12 +78,13 @@ pub(super) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Resul
 fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<bool, redb::Error> {
     let (mut rows, mut parts) = (transaction.open_table(ROWS)?, transaction.open_table(PARTS)?);
     let mut entries = Vec::new();
-    for row in rows.range(..index.map_or(0, |last| last + 1))?.take(ENTRIES_A_COMMIT) {
+    for row in rows.range(..index.map_or(0, |last| last + 1))?.take(ENTRIES_PER_COMMIT) {
         entries.push(row?.0.value());
     }
     let mut others = Vec::new();
     let (before, behind) = index.map_or((0, 0), |index| (index, index + 1));
-    for part in parts.range(..(before, 0))?.chain(parts.range((behind, 0)..)?).take(PARTS_A_COMMIT)
+    for part in
+        parts.range(..(before, 0))?.chain(parts.range((behind, 0)..)?).take(PARTS_PER_COMMIT)
     {
         others.push(part?.0.value());
     }
@@ -93,7 +94,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
     for part in &others {
         parts.remove(part)?;
     }
-    Ok(entries.len() == ENTRIES_A_COMMIT || others.len() == PARTS_A_COMMIT)
+    Ok(entries.len() == ENTRIES_PER_COMMIT || others.len() == PARTS_PER_COMMIT)
 }
 
 impl Log {

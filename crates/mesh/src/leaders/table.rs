@@ -4,7 +4,7 @@
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
 //! batch before it, so this clock is never faster than real time, whoever leads.
 
-mod orders;
+mod version_2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -124,7 +124,7 @@ impl Table {
     }
 
     fn grant(&mut self, name: Name, holder: Holder, ttl: Duration) -> Outcome {
-        if !self.has_room(&holder.node, 1) {
+        if !self.has_quota(&holder.node, 1) {
             return Outcome::Full;
         }
         self.last_fence = self.last_fence.saturating_add(1);
@@ -137,14 +137,15 @@ impl Table {
 
     /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
     /// this is the pair that is closer to its limit.
-    pub(crate) fn room_of(&self, node: &NodeKey) -> (usize, usize) {
-        let room = |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
+    pub(crate) fn quota_of(&self, node: &NodeKey) -> (usize, usize) {
+        let quota =
+            |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
         let own = self.by_node.get(node).copied().unwrap_or(0);
         if !self.is_version_2 {
-            return room(own, self.leases.len());
+            return quota(own, self.leases.len());
         }
-        let done = room(self.done_by_node.get(node).copied().unwrap_or(0), self.done);
-        let held = room(own - done.0, self.leases.len() - self.done);
+        let done = quota(self.done_by_node.get(node).copied().unwrap_or(0), self.done);
+        let held = quota(own - done.0, self.leases.len() - self.done);
         if done.0 as u64 * held.1 as u64 > held.0 as u64 * done.1 as u64 { done } else { held }
     }
 
@@ -318,7 +319,7 @@ mod tests {
         };
         assert!((0..3).all(|number| take(1, number)));
         let granted = (0..).take_while(|number| take(2, *number)).count();
-        assert_eq!(table.room_of(&[2; 32]), (granted, granted));
+        assert_eq!(table.quota_of(&[2; 32]), (granted, granted));
     }
 
     #[test]

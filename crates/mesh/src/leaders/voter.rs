@@ -14,8 +14,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::log::{BYTES_A_REQUEST, Log};
-use super::recruiter::Stop;
+use super::log::{BYTES_PER_REQUEST, Log};
+use super::reconfigurer::Stop;
 use super::remote::{Peers, Remote};
 use super::workers::Workers;
 use super::{Context, lock};
@@ -68,7 +68,7 @@ pub(super) fn has_entry(
 }
 
 impl Voter {
-    /// The caller has to run [`Voter::keep_time`] and [`Voter::write_batches`].
+    /// The caller has to run [`Voter::run_timers`] and [`Voter::write_batches`].
     pub(super) async fn new(
         context: Arc<Context>,
         log: Log,
@@ -82,7 +82,7 @@ impl Voter {
             election_timeout_min: silence,
             election_timeout_max: silence + 1,
             install_snapshot_timeout: 10_000,
-            snapshot_max_chunk_size: BYTES_A_REQUEST as u64,
+            snapshot_max_chunk_size: BYTES_PER_REQUEST as u64,
             // `snapshots.rs` decides.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: 200,
@@ -202,7 +202,7 @@ impl Voter {
     }
 
     /// Sends heartbeats as the leader, and campaigns if there is no leader.
-    pub(super) async fn keep_time(self: Arc<Self>) {
+    pub(super) async fn run_timers(self: Arc<Self>) {
         let mut changes = self.raft.server_metrics();
         let mut heartbeats = JoinSet::new();
         loop {
@@ -282,7 +282,7 @@ impl Voter {
     }
 
     /// Campaigns at once, because the leader with the vote `of_leader` has resigned.
-    async fn succeed(&self, of_leader: Vote<VoterId>) -> Option<()> {
+    async fn campaign_as_successor(&self, of_leader: Vote<VoterId>) -> Option<()> {
         let settings = self.context.settings;
         if self.raft.metrics().borrow().vote != of_leader {
             return None;
@@ -333,7 +333,7 @@ impl Voter {
             waiting.push(first);
             // An entry has to fit into a message.
             while waiting.len() < PAGE
-                && bytes < BYTES_A_REQUEST
+                && bytes < BYTES_PER_REQUEST
                 && let Ok(next) = proposed.try_recv()
             {
                 bytes += next.0.weight();
@@ -394,7 +394,9 @@ impl Voter {
             // Do not vote during a leadership transfer: that would elect the first successor, whom
             // the next one deposes at once.
             Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => return None,
-            Rpc::Campaign(of_leader) => self.succeed(of_leader).await.map(|()| Answer::Yes)?,
+            Rpc::Campaign(of_leader) => {
+                self.campaign_as_successor(of_leader).await.map(|()| Answer::Yes)?
+            }
             Rpc::PreVote(last) => {
                 let has_no_leader = self.silence_of_leader() >= self.context.settings.silence();
                 (has_no_leader && last >= self.log.state().last_log_id()).then_some(Answer::Yes)?
@@ -450,7 +452,7 @@ impl Voter {
                 Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
             }
             Query::Quota(name, node) if table.decides(&name.region) => {
-                let (used, limit) = table.room_of(&node);
+                let (used, limit) = table.quota_of(&node);
                 Answer::Quota(used as u32, limit as u32)
             }
             Query::Silent => {

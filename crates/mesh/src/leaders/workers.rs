@@ -21,7 +21,7 @@ const GRACE: Duration = Duration::from_secs(3);
 const EXPIRY: Duration = Duration::from_secs(600);
 /// The most workers that are known, in all and of one node. Further ones get tasks all the same.
 const MAX_WORKERS: usize = 32_768;
-const MAX_OF_A_NODE: usize = 2_048;
+const MAX_PER_NODE: usize = 2_048;
 /// The consecutive failures that pause a worker which has never succeeded, and one which has.
 const FAILURES_OF_NEW: u32 = 3;
 const FAILURES_OF_PROVEN: u32 = 6;
@@ -57,8 +57,8 @@ impl Streak {
     }
 
     fn pause_left(&self, now: Instant) -> Duration {
-        let most = if self.is_broken() { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
-        let pause = Backoff::new(FIRST_PAUSE, most).delay_after(self.pauses);
+        let max = if self.is_broken() { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
+        let pause = Backoff::new(FIRST_PAUSE, max).delay_after(self.pauses);
         (self.paused_at + pause).saturating_duration_since(now)
     }
 }
@@ -167,7 +167,7 @@ impl Workers {
     ) -> Option<&mut Worker> {
         if self.queues.get(name).is_none_or(|workers| !workers.contains_key(&key)) {
             let of_node = self.by_node.entry(holder.node).or_default();
-            if self.count >= MAX_WORKERS || *of_node >= MAX_OF_A_NODE {
+            if self.count >= MAX_WORKERS || *of_node >= MAX_PER_NODE {
                 return None;
             }
             (self.count, *of_node) = (self.count + 1, *of_node + 1);

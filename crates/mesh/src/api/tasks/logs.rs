@@ -13,7 +13,7 @@ use crate::api::Mesh;
 use crate::api::files::Target;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::leaders::orders::{check_id, check_queue};
+use crate::leaders::task_client::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
 use crate::protocol::tasks::TaskOp;
 use crate::protocol::{ClaimError, Name, RequestError, typed};

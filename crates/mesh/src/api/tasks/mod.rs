@@ -41,7 +41,7 @@ pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
 
 use super::Mesh;
 use crate::leaders::FORGOTTEN_AT_ONCE;
-use crate::leaders::orders::{MAX_ERROR, check_id, check_queue};
+use crate::leaders::task_client::{MAX_ERROR, check_id, check_queue};
 pub use crate::protocol::attempts::{AttemptEnd, MAX_LOG, Pause};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::desk::Desk;
 use super::millis;
 use super::queue::Detail;
+use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskAction, TaskOutcome};
@@ -22,7 +22,7 @@ const MAX_HISTORY_BYTES: usize = 24 << 10;
 /// So many of the last attempts keep their errors and logs.
 const KEPT_WHOLE: usize = 3;
 
-impl Desk<'_> {
+impl QueueMut<'_> {
     pub(super) fn take(
         &mut self,
         holder: Holder,
@@ -51,7 +51,7 @@ impl Desk<'_> {
     }
 
     fn begin(&mut self, number: u64, holder: Holder, take: &TakeRequest, fence: u64) {
-        let (clock, unix_ms) = (self.clock, self.ledger.unix_ms(self.clock));
+        let (clock, unix_ms) = (self.clock, self.totals.unix_ms(self.clock));
         let worker = worker_key(&holder, take.worker);
         let beside = self.queue.held_by(worker).filter(|_| take.worker != 0);
         let beside: Vec<_> = beside.take(2).map(|task| task.number).collect();

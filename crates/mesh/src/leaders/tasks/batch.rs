@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::desk::set;
 use super::queue::Queue;
+use super::queue_mut::set;
 use crate::protocol::tasks::{Task, TaskState};
 
 /// The name of the batch to which the task with this id belongs.
@@ -31,7 +31,7 @@ impl Batch {
     }
 
     /// The first member that failed and the first that is not done, if they precede `dependent`.
-    pub(super) fn in_the_way_of(&self, dependent: u64) -> impl Iterator<Item = u64> {
+    pub(super) fn blockers_of(&self, dependent: u64) -> impl Iterator<Item = u64> {
         let firsts = self.failed.first().into_iter().chain(self.not_done.first());
         firsts.copied().filter(move |member| *member < dependent)
     }

@@ -3,8 +3,8 @@
 
 mod attempts;
 mod batch;
-mod desk;
 mod queue;
+mod queue_mut;
 mod select;
 #[cfg(test)]
 mod tests;
@@ -14,9 +14,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use desk::Desk;
 use queue::Detail;
 pub(super) use queue::Queue;
+use queue_mut::QueueMut;
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, TakeRequest};
 use crate::protocol::tasks::{
@@ -48,12 +48,12 @@ pub(super) type Version3 = (u64, Vec<(Name, u64)>);
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Tasks {
     queues: BTreeMap<Name, Queue>,
-    ledger: Ledger,
+    totals: Totals,
 }
 
 /// The timers, byte counts and reference counts of all queues together.
 #[derive(Clone, Default, Debug)]
-struct Ledger {
+struct Totals {
     /// The ends of leases, backoffs and delays.
     timers: BTreeSet<Timer>,
     /// When tasks are forgotten: those that are done, and those that failed or were cancelled.
@@ -69,7 +69,7 @@ struct Ledger {
     in_use_digest: u64,
 }
 
-impl Ledger {
+impl Totals {
     fn unix_ms(&self, clock: Duration) -> Option<u64> {
         Some(self.origin_ms?.saturating_add(millis(clock)))
     }
@@ -94,9 +94,14 @@ fn millis(time: Duration) -> u64 {
 
 impl Tasks {
     /// Runs `work` on a queue, which exists only while it has tasks.
-    fn at<R>(&mut self, name: &Name, clock: Duration, work: impl FnOnce(&mut Desk<'_>) -> R) -> R {
+    fn at<R>(
+        &mut self,
+        name: &Name,
+        clock: Duration,
+        work: impl FnOnce(&mut QueueMut<'_>) -> R,
+    ) -> R {
         let queue = self.queues.entry(name.clone()).or_default();
-        let result = work(&mut Desk { name, queue, ledger: &mut self.ledger, clock });
+        let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
         if queue.tasks.is_empty() {
             self.queues.remove(name);
         }
@@ -117,66 +122,66 @@ impl Tasks {
             return Outcome::Full;
         }
         if op.version() >= 3 {
-            self.ledger.origin_ms.get_or_insert(0);
+            self.totals.origin_ms.get_or_insert(0);
         }
-        let outcome = self.at(&name, clock, |desk| match op {
+        let outcome = self.at(&name, clock, |edit| match op {
             TaskOp::Add(specs) => {
                 let tasks = specs.into_iter().map(|spec| (spec, Schedule::default()));
-                desk.add(&holder, tasks.collect(), 2)
+                edit.add(&holder, tasks.collect(), 2)
             }
-            TaskOp::Submit(tasks) => desk.add(&holder, tasks, 3),
-            TaskOp::Take(ttl) => desk.take(
+            TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
+            TaskOp::Take(ttl) => edit.take(
                 holder,
                 &TakeRequest { ttl, ..TakeRequest::default() },
                 Detail::Version2,
                 fence,
             ),
-            TaskOp::TakeAs(take) => desk.take(holder, &take, Detail::NoHistory, fence),
-            TaskOp::Log(id, fence, logs) => desk.keep_logs(id, &holder, fence, logs),
-            TaskOp::GiveBack => desk.give_back(&holder),
-            TaskOp::Act(id, action) => desk.act(id, &holder, action),
-            TaskOp::Clear => desk.clear(),
+            TaskOp::TakeAs(take) => edit.take(holder, &take, Detail::NoHistory, fence),
+            TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
+            TaskOp::GiveBack => edit.give_back(&holder),
+            TaskOp::Act(id, action) => edit.act(id, &holder, action),
+            TaskOp::Clear => edit.clear(),
             TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
         });
-        let room = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
+        let capacity = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
-        while let [done, failed] = self.ledger.finished_bytes
-            && done + failed > room
-            && self.forget_oldest(usize::from(failed > room / 2), clock)
+        while let [done, failed] = self.totals.finished_bytes
+            && done + failed > capacity
+            && self.forget_oldest(usize::from(failed > capacity / 2), clock)
         {}
         outcome
     }
 
     fn forget_oldest(&mut self, of: usize, clock: Duration) -> bool {
-        let Some((_, name, number)) = self.ledger.finished[of].pop_first() else { return false };
-        self.at(&name, clock, |desk| {
-            desk.remove(number);
-            let counts = u64::from(desk.ledger.origin_ms.is_some());
-            desk.queue.forgotten = desk.queue.forgotten.saturating_add(counts);
+        let Some((_, name, number)) = self.totals.finished[of].pop_first() else { return false };
+        self.at(&name, clock, |edit| {
+            edit.remove(number);
+            let counts = u64::from(edit.totals.origin_ms.is_some());
+            edit.queue.forgotten = edit.queue.forgotten.saturating_add(counts);
         });
         true
     }
 
     pub(super) const fn is_version_3(&self) -> bool {
-        self.ledger.origin_ms.is_some()
+        self.totals.origin_ms.is_some()
     }
 
     pub(super) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
-        self.ledger.origin_ms = Some(unix_ms.saturating_sub(millis(clock)));
+        self.totals.origin_ms = Some(unix_ms.saturating_sub(millis(clock)));
     }
 
     pub(super) fn unix_ms(&self, clock: Duration) -> Option<u64> {
-        self.ledger.unix_ms(clock)
+        self.totals.unix_ms(clock)
     }
 
     pub(super) fn version_3(&self) -> Option<Version3> {
         let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
         let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
-        Some((self.ledger.origin_ms?, forgotten.collect()))
+        Some((self.totals.origin_ms?, forgotten.collect()))
     }
 
     pub(super) fn restore(&mut self, (origin_ms, forgotten): Version3) {
-        self.ledger.origin_ms = Some(origin_ms);
+        self.totals.origin_ms = Some(origin_ms);
         for (name, count) in forgotten {
             self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
         }
@@ -190,13 +195,13 @@ impl Tasks {
     pub(super) fn advance(&mut self, clock: Duration) {
         let is_due =
             |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
-        while is_due(&self.ledger.timers)
-            && let Some((_, name, number)) = self.ledger.timers.pop_first()
+        while is_due(&self.totals.timers)
+            && let Some((_, name, number)) = self.totals.timers.pop_first()
         {
-            self.at(&name, clock, |desk| desk.on_timer(number));
+            self.at(&name, clock, |edit| edit.on_timer(number));
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
-            let due = self.ledger.finished.iter().position(is_due);
+            let due = self.totals.finished.iter().position(is_due);
             if !due.is_some_and(|of| self.forget_oldest(of, clock)) {
                 break;
             }
@@ -204,12 +209,12 @@ impl Tasks {
     }
 
     pub(super) fn next_due(&self) -> Option<Duration> {
-        let Ledger { timers, finished, .. } = &self.ledger;
+        let Totals { timers, finished, .. } = &self.totals;
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.0).min()
     }
 
     /// The counts of the queue, if the request is for a task and would get none.
-    pub(super) fn has_nothing_for(&self, request: &TaskRequest) -> Option<Counts> {
+    pub(super) fn counts_if_no_task_for(&self, request: &TaskRequest) -> Option<Counts> {
         let take = match &request.op {
             TaskOp::Take(_) => &TakeRequest::default(),
             TaskOp::TakeAs(take) => take,
@@ -264,7 +269,7 @@ impl Tasks {
                 return TaskReply::Compared(tasks.iter().map(novelty).collect());
             }
             TaskQuery::InUse(contents) => {
-                let Ledger { in_use, in_use_digest, .. } = &self.ledger;
+                let Totals { in_use, in_use_digest, .. } = &self.totals;
                 let is_used =
                     |content: &Fingerprint| in_use.contains_key(&(*content, name.region.clone()));
                 return TaskReply::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
@@ -290,9 +295,9 @@ impl Tasks {
     /// Adds tasks whose times count from `clock`, except those that are here already.
     pub(super) fn import(&mut self, (name, tasks): Part, clock: Duration) {
         if tasks.iter().any(|task| task.details.needs_version_3()) {
-            self.ledger.origin_ms.get_or_insert(0);
+            self.totals.origin_ms.get_or_insert(0);
         }
-        self.at(&name, clock, |desk| tasks.into_iter().for_each(|task| desk.import(task)));
+        self.at(&name, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
     }
 
     /// The tasks of the regions that are wanted, in parts that fit into a message.
@@ -326,9 +331,9 @@ impl Tasks {
 
     pub(super) fn forget_region(&mut self, region: &str) {
         for name in self.names_in(region).cloned().collect::<Vec<_>>() {
-            self.at(&name, Duration::ZERO, |desk| {
-                while let Some(number) = desk.queue.tasks.keys().next_back().copied() {
-                    desk.remove(number);
+            self.at(&name, Duration::ZERO, |edit| {
+                while let Some(number) = edit.queue.tasks.keys().next_back().copied() {
+                    edit.remove(number);
                 }
             });
         }

@@ -18,9 +18,9 @@ const SAMPLED: [(TaskState, usize); 3] =
     [(TaskState::Held, 20), (TaskState::Failed, 5), (TaskState::Done, 5)];
 
 /// The sort key of ready tasks: by priority, and then by number.
-pub(super) type Turn = (Reverse<i32>, u64);
+pub(super) type ReadyKey = (Reverse<i32>, u64);
 
-pub(super) const fn turn_of(task: &Task) -> Turn {
+pub(super) const fn ready_key(task: &Task) -> ReadyKey {
     (Reverse(task.details.priority), task.number)
 }
 
@@ -50,7 +50,7 @@ pub(in crate::leaders) struct Queue {
     pub(super) by_id: BTreeMap<String, u64>,
     pub(super) by_state: [BTreeSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
-    pub(super) ready: BTreeSet<Turn>,
+    pub(super) ready: BTreeSet<ReadyKey>,
     /// The task that each holder has.
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
@@ -92,7 +92,7 @@ impl Queue {
     /// The same, and of each batch the tasks that decide whether `of` waits or fails.
     pub(super) fn dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
         let batches = of.details.after_batches.iter().filter_map(|name| self.batches.get(name));
-        let numbers = batches.flat_map(|batch| batch.in_the_way_of(of.number));
+        let numbers = batches.flat_map(|batch| batch.blockers_of(of.number));
         let tasks = numbers.filter_map(|number| self.tasks.get(&number).map(Arc::as_ref));
         self.named_dependencies(of).chain(tasks)
     }
@@ -175,9 +175,8 @@ impl Queue {
     }
 
     pub(super) fn sample(&self, clock: Duration) -> Vec<Task> {
-        let last = |(state, most): (TaskState, usize)| {
-            self.by_state[state as usize].iter().rev().take(most)
-        };
+        let last =
+            |(state, max): (TaskState, usize)| self.by_state[state as usize].iter().rev().take(max);
         let tasks = SAMPLED.into_iter().flat_map(last).filter_map(|number| self.tasks.get(number));
         tasks.map(|task| preview(Detail::Version2.of(task, clock))).collect()
     }

@@ -4,7 +4,7 @@ use super::Leaders;
 use crate::protocol::tasks::Counts;
 
 /// The most queues of a group that are listed by name.
-const NAMED: usize = 64;
+const MAX_NAMED: usize = 64;
 
 impl Leaders {
     /// The queues and their counts. Further ones are added up under an empty name.
@@ -14,7 +14,7 @@ impl Leaders {
         for voter in own.filter_map(|(scope, _)| self.voter(scope)) {
             let state = voter.log.state();
             let mut queues = state.table.queues();
-            all.extend(queues.by_ref().take(NAMED).map(|(name, counts)| (name.into(), counts)));
+            all.extend(queues.by_ref().take(MAX_NAMED).map(|(name, counts)| (name.into(), counts)));
             let rest = queues.map(|(_, counts)| counts).reduce(|a, b| Counts {
                 waiting: a.waiting + b.waiting,
                 ready: a.ready + b.ready,

@@ -12,7 +12,7 @@ use knhk_mesh_core::identity::NodeId;
 use tokio::time::Instant;
 
 use super::members::label;
-use super::queue_service::HOLD;
+use super::queue_service::LONG_POLL;
 use super::{Context, claims, lock};
 use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
@@ -39,7 +39,7 @@ const RECHECK: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(200);
 
 type Checked = Result<(), ClaimError>;
-type Turn = tokio::sync::Mutex<()>;
+type PollLock = tokio::sync::Mutex<()>;
 
 fn require(holds: bool, rule: &'static str) -> Checked {
     holds.then_some(()).ok_or(ClaimError::Invalid(rule))
@@ -143,12 +143,12 @@ pub(super) struct TaskClient {
     /// The id of the workers in this process, once one has asked.
     worker_id: OnceLock<u64>,
     /// Workers that wait for the same condition share a lock, so that only one long poll is open.
-    turns: Mutex<BTreeMap<(Name, bool), Weak<Turn>>>,
+    poll_locks: Mutex<BTreeMap<(Name, bool), Weak<PollLock>>>,
 }
 
 impl Context {
     pub(crate) fn worker_id(&self) -> u64 {
-        *self.orders.worker_id.get_or_init(|| self.random().max(1))
+        *self.task_client.worker_id.get_or_init(|| self.random().max(1))
     }
 
     /// Fails if a voter for `region` lacks protocol version `needed`. With `of_all`, it also fails
@@ -186,12 +186,12 @@ impl Context {
         let scope = usize::from(!region.is_empty());
         // During an upgrade, each request tries version 3 before it falls back.
         if version >= 3
-            && let Some((why, until)) = &lock(&self.orders.refused)[scope]
+            && let Some((why, until)) = &lock(&self.task_client.refused)[scope]
             && Instant::now() < *until
         {
             return Err(why.clone().into());
         }
-        let understood = &self.orders.understood[scope];
+        let understood = &self.task_client.understood[scope];
         let answer = async {
             if understood.load(Ordering::Relaxed) < version {
                 // An answer of version 2 lacks details, so only the leader decides against 3.
@@ -210,7 +210,8 @@ impl Context {
             Ok(_) => drop(understood.fetch_max(version, Ordering::Relaxed)),
             Err(ClaimError::Version(why)) if version >= 3 => {
                 understood.fetch_min(version - 1, Ordering::Relaxed);
-                lock(&self.orders.refused)[scope] = Some((why.clone(), Instant::now() + RECHECK));
+                lock(&self.task_client.refused)[scope] =
+                    Some((why.clone(), Instant::now() + RECHECK));
             }
             Err(_) => understood.store(0, Ordering::Relaxed),
         }
@@ -327,15 +328,15 @@ impl Context {
 
     /// Long-polls the leader, and returns when a task may be ready.
     pub(crate) async fn until_work(&self, name: &Name, until_empty: bool) {
-        let turn = {
-            let mut turns = lock(&self.orders.turns);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let kept = turns.entry((name.clone(), until_empty)).or_default();
-            let turn = kept.upgrade().unwrap_or_default();
-            *kept = Arc::downgrade(&turn);
-            turn
+        let poll_lock = {
+            let mut poll_locks = lock(&self.task_client.poll_locks);
+            poll_locks.retain(|_, poll_lock| poll_lock.strong_count() > 0);
+            let kept = poll_locks.entry((name.clone(), until_empty)).or_default();
+            let poll_lock = kept.upgrade().unwrap_or_default();
+            *kept = Arc::downgrade(&poll_lock);
+            poll_lock
         };
-        let _turn = turn.lock().await;
+        let _polling = poll_lock.lock().await;
         let mut groups = self.groups.subscribe();
         let leader = || self.deciding(&name.region).map(|known| (known.group.region, known.leader));
         while let Some((region, node)) = leader() {
@@ -345,7 +346,7 @@ impl Context {
             let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
             let answer = tokio::select! {
                 biased;
-                answer = self.handle.ask(node, request, HOLD + self.settings.failover) => answer,
+                answer = self.handle.ask(node, request, LONG_POLL + self.settings.failover) => answer,
                 () = replaced => return,
             };
             let Ok(counts) = answer else { break };

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::log::Owner;
 use super::table::Table;
 use super::voter::Voter;
-use super::{Leaders, claims, lock, orders};
+use super::{Leaders, claims, lock, task_client};
 use crate::dropped::Dropped;
 use crate::protocol::tasks::TaskRequest;
 use crate::protocol::{
@@ -35,7 +35,7 @@ impl Leaders {
         if let Query::TaskRequests(all) = query {
             let is_allowed = |request: &TaskRequest| {
                 request.holder.node == from.node.0
-                    && orders::check(request).is_ok()
+                    && task_client::check(request).is_ok()
                     && self.allows_name(from, region, &request.name)
             };
             let all = all.into_iter().map(|request| Some(request).filter(is_allowed)).collect();
@@ -68,7 +68,7 @@ impl Leaders {
         let is_welcome = group.region == self.context.region_of(scope)
             && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
             && self.context.accepts(&group)
-            && Instant::now() >= lock(&self.context.moments).stops_until;
+            && Instant::now() >= lock(&self.context.deadlines).stops_until;
         if !is_welcome {
             return None;
         }

@@ -31,7 +31,7 @@ use crate::storage::restored::{self, Note};
 /// closer to 2^53, beyond which JavaScript rounds them.
 const UNKNOWN_EPOCHS: u16 = 4;
 /// How often a restored node looks for leaders.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 
 impl Context {
     /// The tasks of `region`, read page by page.
@@ -150,18 +150,18 @@ impl Leaders {
     }
 
     /// Completes the start of a node whose folder was restored, and then deletes `note`.
-    pub(crate) async fn return_from_backup(self: Arc<Self>, note: Note) {
+    pub(crate) async fn finish_restore(self: Arc<Self>, note: Note) {
         tokio::select! {
-            _ = self.hand_in(note.claims.as_ref()) => {}
+            _ = self.restore_done_claims(note.claims.as_ref()) => {}
             () = self.stopped() => {}
         }
     }
 
-    async fn hand_in(&self, saved: Option<&SavedClaims>) -> Option<()> {
+    async fn restore_done_claims(&self, saved: Option<&SavedClaims>) -> Option<()> {
         let context = &self.context;
         for scope in Scope::ALL {
             while context.leases(context.region_of(scope), "").await.is_err() {
-                context.pause_before_retry(LOOK_EVERY).await;
+                context.pause_before_retry(POLL_EVERY).await;
             }
             if scope == Scope::Region {
                 self.is_restored.store(false, std::sync::atomic::Ordering::Relaxed);
@@ -169,11 +169,11 @@ impl Leaders {
             while let Some(saved) = saved
                 && context.repeat_done(context.region_of(scope), saved).await.is_err()
             {
-                context.pause_before_retry(4 * LOOK_EVERY).await;
+                context.pause_before_retry(4 * POLL_EVERY).await;
             }
         }
         while context.handle.phase().await? == Phase::Recovering {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
         let file = self.folder.as_ref()?.join(restored::FILE);
         // If this fails, the next start finds nothing to restore, and tries again.

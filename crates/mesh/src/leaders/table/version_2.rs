@@ -74,7 +74,7 @@ impl Table {
     }
 
     /// Whether the quota of `node` allows `count` more claims.
-    pub(super) fn has_room(&self, node: &NodeKey, count: usize) -> bool {
+    pub(super) fn has_quota(&self, node: &NodeKey, count: usize) -> bool {
         let all = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
         let done = if self.is_version_2 { self.done_against(node) } else { 0 };
         all.saturating_sub(done) + 2 * count <= MAX_CLAIMS + 1
@@ -135,7 +135,7 @@ impl Table {
                 if let Some(other) = names.iter().find_map(|name| self.overlap(name, holder)) {
                     return Outcome::Taken(Box::new(other.seen_at(self.clock)));
                 }
-                if missing > 0 && !self.has_room(&holder.node, missing) {
+                if missing > 0 && !self.has_quota(&holder.node, missing) {
                     return Outcome::Full;
                 }
             }
@@ -184,7 +184,7 @@ impl Table {
 
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
     /// all that this group decides about.
-    pub(crate) fn bequeath(&self, region: Option<&str>, epoch: u16) -> Vec<Command> {
+    pub(crate) fn export_commands(&self, region: Option<&str>, epoch: u16) -> Vec<Command> {
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
         let tasks = self.tasks.export(is_wanted, self.clock).into_iter().map(Command::Tasks);
         tasks.chain(self.export(region, epoch).into_iter().map(Command::Import)).collect()

@@ -27,7 +27,7 @@ impl Leaders {
     pub(crate) async fn knows_no_group(&self) -> Option<bool> {
         let phase = self.context.handle.phase().await;
         self.context.read_announcements().await;
-        let has_log = |scope| self.voter(scope).is_some() || self.trouble(scope).is_some();
+        let has_log = |scope| self.voter(scope).is_some() || self.log_fault(scope).is_some();
         if self.is_restored() || !self.groups().is_empty() || Scope::ALL.into_iter().any(has_log) {
             return Some(false);
         }
@@ -85,7 +85,7 @@ impl Leaders {
         let mut table = Table::default();
         // If all disks were lost, workers may still have fences of the group before.
         table.skip_fences(group.epoch, self.context.clock.now().0);
-        let parts = table.bequeath(None, group.epoch);
+        let parts = table.export_commands(None, group.epoch);
         let voter = self.join(group, table).await.or_warn("the first leader cannot start")?;
         for part in parts {
             voter.found(part).await?;

@@ -16,62 +16,62 @@ use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
 /// far away.
-const MOST_DELAY: Duration = Duration::from_millis(2);
+const MAX_DELAY: Duration = Duration::from_millis(2);
 /// A longer request would wait in the bulk lane, behind the records that a peer catches up with.
 const MAX_BYTES: usize = 4_000;
 /// An upper bound of the encoded length of a claim operation, without its strings.
 const FIXED_BYTES: usize = 60;
 /// The minimum cost of a request whose reply may hold a task or a path, so that the batch of
 /// replies fits into one message.
-const ANSWERED_BYTES: usize = 125;
+const MIN_REPLY_COST: usize = 125;
 
 /// A leader, and the region of its group.
 type Leader = (NodeKey, String);
 
 /// An operation that can be batched.
-pub(super) enum Wish {
+pub(super) enum Op {
     Claim(Name, Holder, Action),
     TaskRequest(TaskRequest),
 }
 
-impl Wish {
+impl Op {
     fn bytes(&self) -> usize {
         match self {
-            Wish::Claim(name, holder, _) => {
+            Op::Claim(name, holder, _) => {
                 FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len()
             }
-            Wish::TaskRequest(
+            Op::TaskRequest(
                 request @ TaskRequest {
                     op: TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Paths(..),
                     ..
                 },
-            ) => request.weight().max(ANSWERED_BYTES),
-            Wish::TaskRequest(request) => request.weight(),
+            ) => request.weight().max(MIN_REPLY_COST),
+            Op::TaskRequest(request) => request.weight(),
         }
     }
 }
 
 struct Waiting {
-    wish: Wish,
+    op: Op,
     reply: oneshot::Sender<Outcome>,
 }
 
 /// The queue of the operations that have not been sent yet.
-pub(super) struct Bundles(mpsc::Sender<(Leader, Waiting)>);
+pub(super) struct Batcher(mpsc::Sender<(Leader, Waiting)>);
 
-impl Bundles {
-    /// Starts the sending task, which ends with the queue. A leader has `patience` to answer.
-    pub(super) fn start(handle: NodeHandle, patience: Duration) -> Self {
+impl Batcher {
+    /// Starts the sending task, which ends with the queue. A leader has `time_limit` to answer.
+    pub(super) fn start(handle: NodeHandle, time_limit: Duration) -> Self {
         let (queue, waiting) = mpsc::channel(PAGE);
-        tokio::spawn(send_all(handle, waiting, patience));
-        Bundles(queue)
+        tokio::spawn(send_all(handle, waiting, time_limit));
+        Batcher(queue)
     }
 
     /// Returns `None` if the leader refuses or does not answer. An action whose caller stops
     /// waiting before it has left is not sent.
-    pub(super) async fn ask(&self, to: Leader, wish: Wish) -> Option<Outcome> {
+    pub(super) async fn ask(&self, to: Leader, op: Op) -> Option<Outcome> {
         let (reply, answer) = oneshot::channel();
-        self.0.send((to, Waiting { wish, reply })).await.ok()?;
+        self.0.send((to, Waiting { op, reply })).await.ok()?;
         answer.await.ok()
     }
 }
@@ -79,7 +79,7 @@ impl Bundles {
 async fn send_all(
     handle: NodeHandle,
     mut queue: mpsc::Receiver<(Leader, Waiting)>,
-    patience: Duration,
+    time_limit: Duration,
 ) {
     let mut taken = Vec::new();
     while let Some(first) = queue.recv().await {
@@ -90,7 +90,7 @@ async fn send_all(
         taken.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PAGE - 1));
         let mut by_leader: BTreeMap<(Leader, bool), Vec<Waiting>> = BTreeMap::new();
         for (leader, waiting) in taken.drain(..).filter(|(_, queued)| !queued.reply.is_closed()) {
-            let is_task_request = matches!(waiting.wish, Wish::TaskRequest(_));
+            let is_task_request = matches!(waiting.op, Op::TaskRequest(_));
             by_leader.entry((leader, is_task_request)).or_default().push(waiting);
         }
         let mut sent = JoinSet::new();
@@ -102,51 +102,51 @@ async fn send_all(
                     view.is_linked(&NodeId(node)) && reads_version_2(view.node, node)
                 })
             };
-            let most_bytes = match all.len() > 1 && takes_many().await == Some(true) {
+            let max_bytes = match all.len() > 1 && takes_many().await == Some(true) {
                 true => MAX_BYTES,
                 false => 0,
             };
-            for bundle in split(all, most_bytes) {
-                sent.spawn(send(handle.clone(), leader.clone(), bundle, patience));
+            for batch in split(all, max_bytes) {
+                sent.spawn(send(handle.clone(), leader.clone(), batch, time_limit));
             }
         }
         // What arrives meanwhile shares the next request, and so a commit of the voters.
-        let _ = timeout(MOST_DELAY, async { while sent.join_next().await.is_some() {} }).await;
+        let _ = timeout(MAX_DELAY, async { while sent.join_next().await.is_some() {} }).await;
         sent.detach_all();
     }
 }
 
-/// Splits operations into batches that have a single one, or at most `most_bytes`.
-fn split(all: Vec<Waiting>, most_bytes: usize) -> Vec<Vec<Waiting>> {
-    let mut bundles: Vec<Vec<Waiting>> = Vec::new();
+/// Splits operations into batches that have a single one, or at most `max_bytes`.
+fn split(all: Vec<Waiting>, max_bytes: usize) -> Vec<Vec<Waiting>> {
+    let mut batches: Vec<Vec<Waiting>> = Vec::new();
     let mut bytes = 0;
     for waiting in all {
-        let size = waiting.wish.bytes();
+        let size = waiting.op.bytes();
         bytes += size;
-        match bundles.last_mut() {
-            Some(last) if bytes <= most_bytes => last.push(waiting),
+        match batches.last_mut() {
+            Some(last) if bytes <= max_bytes => last.push(waiting),
             _ => {
-                bundles.push(vec![waiting]);
+                batches.push(vec![waiting]);
                 bytes = size;
             }
         }
     }
-    bundles
+    batches
 }
 
-async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, patience: Duration) {
-    let (mut claims, mut orders, mut replies) = (Vec::new(), Vec::new(), Vec::new());
-    for Waiting { wish, reply } in all {
-        match wish {
-            Wish::Claim(name, holder, action) => claims.push((name, holder, action)),
-            Wish::TaskRequest(request) => orders.push(request),
+async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, time_limit: Duration) {
+    let (mut claims, mut requests, mut replies) = (Vec::new(), Vec::new(), Vec::new());
+    for Waiting { op, reply } in all {
+        match op {
+            Op::Claim(name, holder, action) => claims.push((name, holder, action)),
+            Op::TaskRequest(request) => requests.push(request),
         }
         replies.push(reply);
     }
     let query = match <[_; 1]>::try_from(claims) {
         Ok([(name, holder, action)]) => Query::Claim(name, holder, action),
-        Err(claims) if orders.is_empty() => Query::Claims(claims),
-        Err(_) => Query::TaskRequests(orders),
+        Err(claims) if requests.is_empty() => Query::Claims(claims),
+        Err(_) => Query::TaskRequests(requests),
     };
     let request = typed::batch(query).for_group(region);
     let given_up = async {
@@ -158,7 +158,7 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, pat
         biased;
         // A request that still waits for a link must not take a claim that nobody wants any more.
         () = given_up => return,
-        answer = handle.ask(node, request, patience) => answer,
+        answer = handle.ask(node, request, time_limit) => answer,
     };
     let Some(outcomes) = answer.ok().filter(|all| all.len() == replies.len()) else { return };
     for (reply, outcome) in replies.into_iter().zip(outcomes) {

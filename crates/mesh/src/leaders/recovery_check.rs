@@ -14,7 +14,7 @@ use super::remote::Remote;
 use crate::protocol::{NodeKey, RequestError, Rpc, VoterId, typed};
 
 /// The most members without a link that are dialled for the question, besides the voters.
-const MOST_DIALLED: usize = 64;
+const MAX_DIALLED: usize = 64;
 
 impl Context {
     /// Whether this node reaches a leader with a majority in the group of `region`.
@@ -32,7 +32,7 @@ impl Context {
             let members = registry.all().filter_map(|peer| Some(registry.get(peer)?.id.0));
             let (here, others): (Vec<NodeKey>, Vec<NodeKey>) =
                 members.partition(|node| reaches(view, *node) == Some(true));
-            nodes.extend(here.into_iter().chain(others.into_iter().take(MOST_DIALLED)));
+            nodes.extend(here.into_iter().chain(others.into_iter().take(MAX_DIALLED)));
             nodes.insert(view.node.id().0);
             nodes
                 .into_iter()

@@ -29,9 +29,9 @@ const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// A node that could not join is not asked again for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 /// How long a change of the voters may take.
-pub(super) const CHANGE: Duration = Duration::from_secs(60);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// From this many candidates on, the group of the mesh has five voters instead of three.
-const FIVE_FROM: usize = 15;
+const FIVE_VOTERS_FROM: usize = 15;
 
 /// The request of a node that is about to stop. It waits for the decision about its seat.
 pub(super) struct Stop {
@@ -41,14 +41,14 @@ pub(super) struct Stop {
 }
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
-pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
+pub(super) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
     let (paused, imports) = (BTreeMap::new(), BTreeMap::new());
-    let mut recruiter = Recruiter { voter, paused, imports, knows_founder: None };
+    let mut reconfigurer = Reconfigurer { voter, paused, imports, knows_founder: None };
     loop {
         let routine = async {
-            until_leading(&recruiter.voter).await?;
-            let limit = CHANGE + recruiter.voter.log.state().time_to_send();
-            timeout(limit, recruiter.check()).await.or_debug("a change of voters was given up");
+            until_leading(&reconfigurer.voter).await?;
+            let limit = CHANGE_TIMEOUT + reconfigurer.voter.log.state().time_to_send();
+            timeout(limit, reconfigurer.check()).await.or_debug("a change of voters was given up");
             sleep(CHECK_EVERY).await;
             Some(())
         };
@@ -57,7 +57,8 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
             Some(stop) = stops.recv() => stop,
             goes_on = routine => if goes_on.is_some() { continue } else { return },
         };
-        if let Ok(Some(outcome)) = timeout(CHANGE, recruiter.let_go(stop.node, stop.for_good)).await
+        if let Ok(Some(outcome)) =
+            timeout(CHANGE_TIMEOUT, reconfigurer.release_seat(stop.node, stop.for_good)).await
         {
             // The node may have stopped waiting.
             let _ = stop.reply.send(outcome);
@@ -65,7 +66,7 @@ pub(super) async fn recruit(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) 
     }
 }
 
-struct Recruiter {
+struct Reconfigurer {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<NodeKey, Instant>,
@@ -76,12 +77,12 @@ struct Recruiter {
     knows_founder: Option<bool>,
 }
 
-impl Recruiter {
+impl Reconfigurer {
     async fn check(&mut self) -> Option<()> {
         self.settle().await?;
-        let (mut all, most) = self.candidates().await?;
+        let (mut all, max) = self.candidates().await?;
         self.find_new_logs(&mut all).await;
-        self.rearrange(&mut all, most, false).await;
+        self.rearrange(&mut all, max, false).await;
         self.settle().await?;
         if !self.voter.is_voter() {
             self.voter.resign(&[]).await;
@@ -120,11 +121,11 @@ impl Recruiter {
     }
 
     /// Reconfigures the group so that it works without `node`.
-    async fn let_go(&mut self, node: NodeKey, for_good: bool) -> Option<StopOutcome> {
+    async fn release_seat(&mut self, node: NodeKey, for_good: bool) -> Option<StopOutcome> {
         self.settle().await?;
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
-        let (mut all, most) = self.candidates().await?;
+        let (mut all, max) = self.candidates().await?;
         let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
         if is_seated(&self.voter) {
             let state = if for_good { State::Gone } else { State::Stopping };
@@ -133,7 +134,7 @@ impl Recruiter {
                 // There is no time to dial a better spare, which may not exist any more.
                 all.retain(|candidate| candidate.state != State::Unknown);
             }
-            self.rearrange(&mut all, most, true).await?;
+            self.rearrange(&mut all, max, true).await?;
         }
         let seats = self.voter.seats();
         let stays = |node: &NodeKey| all.iter().any(|c| c.node == *node && c.is_awake());
@@ -202,16 +203,20 @@ impl Recruiter {
         });
         let (mut all, knows_founder) = found.await?;
         self.knows_founder = Some(knows_founder);
-        let most = match self.voter.log.owner.group.scope() {
+        let max = match self.voter.log.owner.group.scope() {
             Scope::Region => self.voter.context.settings.region_voters,
-            Scope::Mesh if all.iter().filter(|c| c.state <= State::Quiet).count() >= FIVE_FROM => 5,
+            Scope::Mesh
+                if all.iter().filter(|c| c.state <= State::Quiet).count() >= FIVE_VOTERS_FROM =>
+            {
+                5
+            }
             Scope::Mesh => 3,
         };
         // Nodes that never failed come first, so that many dead ones do not hide a living one.
         self.paused.retain(|_, until| until.elapsed() < 60 * PAUSE);
         all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.seat.is_none()).copied());
         all.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
-        Some((all, most))
+        Some((all, max))
     }
 
     fn is_paused(&self, node: NodeKey) -> bool {
@@ -279,7 +284,7 @@ impl Recruiter {
     async fn rearrange(
         &mut self,
         all: &mut [Candidate],
-        most: usize,
+        max: usize,
         is_hand_over: bool,
     ) -> Option<()> {
         let group = self.voter.log.owner.group.clone();
@@ -287,7 +292,7 @@ impl Recruiter {
         let limit = 2 * self.voter.context.settings.failover;
         let seats = self.voter.seats();
         let mut agreed: BTreeMap<NodeKey, VoterId> = BTreeMap::new();
-        while let Some(chosen) = plan(all, most, level) {
+        while let Some(chosen) = plan(all, max, level) {
             let id_of = |c: &Candidate| agreed.get(&c.node).copied().or(c.seat);
             let wanted: Option<BTreeMap<VoterId, NodeKey>> =
                 chosen.iter().map(|c| Some((id_of(c)?, c.node))).collect();
@@ -328,11 +333,11 @@ impl Recruiter {
         if old != wanted {
             // A new voter that catches up slows the group down, which must not fail claims.
             let context = Arc::clone(&self.voter.context);
-            let ask_for_patience = || is_hand_over.then(|| context.begin_hand_over());
-            ask_for_patience();
+            let extend_timeouts = || is_hand_over.then(|| context.begin_hand_over());
+            extend_timeouts();
             let added = self.change(ChangeMembers::AddNodes(wanted.clone())).await?;
             self.until_caught_up(&wanted, &old, added).await?;
-            ask_for_patience();
+            extend_timeouts();
             self.change(wanted.into_keys().into()).await?;
             announce(&self.voter).await;
         }
@@ -393,7 +398,8 @@ impl Recruiter {
         }
         let (id, node) = founder()?;
         let founder = Remote::new(&voter.context.handle, id, node);
-        let export = || voter.log.state().table.bequeath(Some(&group.region), group.epoch).into();
+        let export =
+            || voter.log.state().table.export_commands(Some(&group.region), group.epoch).into();
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
         while let Some(part) = parts.front().cloned() {
             voter.context.handle.admit(node, Class::Tasks, part.weight()).await;

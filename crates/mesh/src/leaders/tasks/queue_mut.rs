@@ -12,58 +12,58 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::batch::batch_name;
-use super::queue::{Queue, turn_of};
-use super::{FORGOTTEN_AT_ONCE, Ledger, OPEN_BYTES, RETENTION};
+use super::queue::{Queue, ready_key};
+use super::{FORGOTTEN_AT_ONCE, OPEN_BYTES, RETENTION, Totals};
 use crate::protocol::attempts::{Details, Novelty, Schedule};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskOutcome, TaskSpec, fingerprint};
 use crate::protocol::{Holder, Name, Outcome};
 
 /// The memory that is charged for a task besides its strings: its fields and index entries.
-const BYTES_A_TASK: usize = 256;
+const BYTES_PER_TASK: usize = 256;
 /// The same for each of its dependencies.
-const BYTES_A_DEPENDENCY: usize = 64;
+const BYTES_PER_DEPENDENCY: usize = 64;
 
 /// Mutable access to a queue, which keeps its indexes and the totals of all queues up to date.
-pub(super) struct Desk<'a> {
+pub(super) struct QueueMut<'a> {
     pub(super) name: &'a Name,
     pub(super) queue: &'a mut Queue,
-    pub(super) ledger: &'a mut Ledger,
+    pub(super) totals: &'a mut Totals,
     pub(super) clock: Duration,
 }
 
-fn room_for(spec: &TaskSpec) -> usize {
-    BYTES_A_TASK + spec.weight() + BYTES_A_DEPENDENCY * spec.after.len()
+fn size_of_spec(spec: &TaskSpec) -> usize {
+    BYTES_PER_TASK + spec.weight() + BYTES_PER_DEPENDENCY * spec.after.len()
 }
 
-fn room_of(task: &Task) -> usize {
+fn size_of_task(task: &Task) -> usize {
     let result = task.result.as_ref().map_or(0, |result| result.weight());
-    room_for(&task.spec) + task.error.len() + result + task.details.weight()
+    size_of_spec(&task.spec) + task.error.len() + result + task.details.weight()
 }
 
 pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
     let _ = if is_in { all.insert(member) } else { all.remove(&member) };
 }
 
-impl Desk<'_> {
+impl QueueMut<'_> {
     /// Enters a task into the indexes that depend on its state, or takes it out.
     fn index(&mut self, task: &Task, is_in: bool) {
-        let Desk { name, queue, ledger, .. } = self;
+        let QueueMut { name, queue, totals, .. } = self;
         let count = |bytes: &mut usize| {
-            *bytes = if is_in { *bytes + room_of(task) } else { *bytes - room_of(task) };
+            *bytes = if is_in { *bytes + size_of_task(task) } else { *bytes - size_of_task(task) };
         };
         let is_ready = is_in && queue.is_ready(task);
-        set(&mut queue.ready, turn_of(task), is_ready);
+        set(&mut queue.ready, ready_key(task), is_ready);
         queue.index_in_batch(task, is_in);
         set(&mut queue.by_state[task.state as usize], task.number, is_in);
         let timers = if task.state.is_finished() {
             let of = usize::from(task.state != Done);
-            count(&mut ledger.finished_bytes[of]);
-            &mut ledger.finished[of]
+            count(&mut totals.finished_bytes[of]);
+            &mut totals.finished[of]
         } else {
-            count(&mut ledger.open_bytes);
+            count(&mut totals.open_bytes);
             count(&mut queue.open_bytes);
-            &mut ledger.timers
+            &mut totals.timers
         };
         if let Some(due) = task.due {
             set(timers, (due, Name::clone(name), task.number), is_in);
@@ -81,7 +81,7 @@ impl Desk<'_> {
             set(&mut queue.retried, task.number, is_in);
         }
         for stored in task.stored() {
-            ledger.count_reference(&name.region, fingerprint(&stored.hash), is_in);
+            totals.count_reference(&name.region, fingerprint(&stored.hash), is_in);
         }
     }
 
@@ -153,8 +153,8 @@ impl Desk<'_> {
         if let Some(unknown) = self.unknown_dependency(&tasks, version) {
             return Outcome::Task(TaskOutcome::Unknown(unknown));
         }
-        let bytes: usize = tasks.iter().map(|(spec, _)| room_for(spec)).sum();
-        if bytes > 0 && self.ledger.open_bytes + self.queue.open_bytes + 2 * bytes > OPEN_BYTES {
+        let bytes: usize = tasks.iter().map(|(spec, _)| size_of_spec(spec)).sum();
+        if bytes > 0 && self.totals.open_bytes + self.queue.open_bytes + 2 * bytes > OPEN_BYTES {
             return Outcome::Full;
         }
         for (spec, schedule) in tasks {
@@ -205,7 +205,7 @@ impl Desk<'_> {
     fn new_task(&self, number: u64, mut spec: TaskSpec, schedule: Schedule, by: &Holder) -> Task {
         let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
         let mut details = Details::default();
-        if let Some(added_ms) = self.ledger.unix_ms(self.clock) {
+        if let Some(added_ms) = self.totals.unix_ms(self.clock) {
             let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
             details.after_batches = spec.after.extract_if(.., is_batch).collect();
             details.author = Some((by.node, by.agent.clone()));
@@ -252,7 +252,7 @@ impl Desk<'_> {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
             } else if self.queue.is_ready(task) {
-                self.queue.ready.insert(turn_of(task));
+                self.queue.ready.insert(ready_key(task));
             }
         }
     }
