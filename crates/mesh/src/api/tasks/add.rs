@@ -80,7 +80,7 @@ impl Queue {
         let mut all = Vec::new();
         for mut part in parts {
             for (spec, _) in &mut part {
-                self.shorten(&mut spec.body, Purpose::Body).await?;
+                self.store_if_long(&mut spec.body, Purpose::Body).await?;
             }
             let uploads = self.uploads(part.iter().map(|(spec, _)| &spec.body));
             let added = self.with_uploads(&uploads, self.submit(part, (has_ids, is_list))).await?;

@@ -15,7 +15,7 @@ use crate::protocol::{ClaimError, Outcome};
 /// How long others wait for the task of a worker that has died.
 const TTL: Duration = Duration::from_secs(30);
 /// The time that stands for no limit. It can be added to an `Instant`.
-const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// How often a worker asks again while the tasks that are ready are reserved for other workers.
 const RESERVED_CHECK: Duration = Duration::from_millis(200);
 /// How often a paused worker asks whether its pause is over.
@@ -42,7 +42,7 @@ impl TakeOptions {
     /// The defaults.
     #[must_use]
     pub const fn new(nonce: u64, worker: u64) -> Self {
-        TakeOptions { nonce, worker, ttl: TTL, wait: FOR_EVER, until_empty: false }
+        TakeOptions { nonce, worker, ttl: TTL, wait: FOREVER, until_empty: false }
     }
 }
 
@@ -61,12 +61,12 @@ pub enum Next {
 
 /// Releases the task that was taken with `nonce` when it is dropped. `None` disarms it.
 #[derive(Debug)]
-struct Pledge {
+struct ReleaseGuard {
     queue: Queue,
     nonce: Option<u64>,
 }
 
-impl Drop for Pledge {
+impl Drop for ReleaseGuard {
     fn drop(&mut self) {
         let (Some(nonce), Ok(runtime)) = (self.nonce, tokio::runtime::Handle::try_current()) else {
             return;
@@ -103,23 +103,23 @@ impl Queue {
         let context = &self.mesh.inner.leaders.context;
         let nonce = context.random();
         let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, context.worker_id()) };
-        let mut pledge = Pledge { queue: self.clone(), nonce: None };
+        let mut guard = ReleaseGuard { queue: self.clone(), nonce: None };
         let mut backoff = BACKOFF;
         loop {
             match self.take_through_pauses(options).await {
                 Ok(Next::Task(task)) => {
-                    pledge.nonce = Some(nonce);
+                    guard.nonce = Some(nonce);
                     let (renew_at, ends) = (Instant::now() + TTL / 3, Instant::now() + task.limit);
                     return Ok(Some(Attempt {
                         task: *task,
-                        pledge,
+                        guard,
                         renew_at,
                         ends,
                         written: Default::default(),
                     }));
                 }
                 Ok(_) => return Ok(None),
-                Err(error) if error.is_transient() => pledge.nonce = Some(nonce),
+                Err(error) if error.is_transient() => guard.nonce = Some(nonce),
                 Err(error) => return Err(error),
             }
             self.pause_before_retry(&mut backoff).await;
@@ -147,7 +147,7 @@ impl Queue {
 
     /// Waits through the pauses of the worker, and logs them.
     async fn take_through_pauses(&self, mut options: TakeOptions) -> Result<Next, TaskError> {
-        let (end, mut logged) = (Instant::now() + options.wait.min(FOR_EVER), 0);
+        let (end, mut logged) = (Instant::now() + options.wait.min(FOREVER), 0);
         loop {
             let (pause, counts) = match self.take_with(options).await? {
                 Next::Paused(pause, counts) => (pause, counts),
@@ -171,7 +171,7 @@ impl Queue {
     /// Fails like [`Queue::take_as`].
     pub async fn take_with(&self, options: TakeOptions) -> Result<Next, TaskError> {
         let TakeOptions { wait, until_empty, ttl, .. } = options;
-        let end = Instant::now() + wait.min(FOR_EVER);
+        let end = Instant::now() + wait.min(FOREVER);
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
@@ -210,14 +210,14 @@ impl Queue {
     async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, wait, until_empty } = options;
         let take = TakeRequest { ttl, worker, wait, until_empty, ..TakeRequest::default() };
-        let mut pledge = Pledge { queue: self.clone(), nonce: Some(nonce) };
+        let mut guard = ReleaseGuard { queue: self.clone(), nonce: Some(nonce) };
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
             Err(TaskError::Leaders(ClaimError::Version(_))) => {
                 self.request(nonce, TaskOp::Take(ttl)).await
             }
             outcome => outcome,
         };
-        pledge.nonce = None;
+        guard.nonce = None;
         outcome
     }
 
@@ -239,7 +239,7 @@ impl Queue {
 #[must_use = "dropping an attempt gives its task back"]
 pub struct Attempt {
     task: TaskInfo,
-    pledge: Pledge,
+    guard: ReleaseGuard,
     renew_at: Instant,
     ends: Instant,
     /// The bytes of each output stream so far.
@@ -250,9 +250,9 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         if std::thread::panicking()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
-            && self.pledge.nonce.take().is_some()
+            && self.guard.nonce.take().is_some()
         {
-            let (queue, id) = (self.pledge.queue.clone(), self.task.id.clone());
+            let (queue, id) = (self.guard.queue.clone(), self.task.id.clone());
             let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
             // If this fails, the attempt expires.
             runtime.spawn(async move { queue.act(&id, action).await });
@@ -274,14 +274,14 @@ impl Attempt {
     pub fn write_log(&mut self, stream: Stream, bytes: &[u8]) -> Result<(), TaskError> {
         let offset = self.written[stream as usize];
         self.written[stream as usize] += bytes.len() as u64;
-        self.pledge.queue.write_log((&self.task.id, self.task.fence), stream, offset, bytes)
+        self.guard.queue.write_log((&self.task.id, self.task.fence), stream, offset, bytes)
     }
 
     /// Renews the lease, and returns when the work has to stop: the task has gone to another
     /// worker or was cancelled, or the attempt has reached its limit. A task may run twice anyway,
     /// so the work goes on while no leader answers. Cancel safe.
     pub async fn keep(&mut self) {
-        let (queue, TaskInfo { id, fence, .. }) = (&self.pledge.queue, &self.task);
+        let (queue, TaskInfo { id, fence, .. }) = (&self.guard.queue, &self.task);
         let renewing = async {
             let mut backoff = BACKOFF;
             loop {
@@ -299,7 +299,7 @@ impl Attempt {
         tokio::select! {
             () = renewing => {}
             // An attempt that reaches its limit counts, so it must not be released.
-            () = sleep_until(self.ends) => self.pledge.nonce = None,
+            () = sleep_until(self.ends) => self.guard.nonce = None,
         }
     }
 
@@ -309,11 +309,11 @@ impl Attempt {
     /// # Errors
     /// After [`TaskError::Lost`], the result does not count.
     pub async fn finish(mut self, result: impl Into<Payload>) -> Result<(), TaskError> {
-        let (mut result, queue) = (result.into(), self.pledge.queue.clone());
+        let (mut result, queue) = (result.into(), self.guard.queue.clone());
         // Storing a long result may take longer than the lease.
         let stored = tokio::select! {
             biased;
-            stored = queue.shorten(&mut result, Purpose::Result) => stored,
+            stored = queue.store_if_long(&mut result, Purpose::Result) => stored,
             () = self.keep() => return Err(TaskError::Lost),
         };
         if let Err(error) = stored {
@@ -335,8 +335,8 @@ impl Attempt {
     }
 
     async fn end(mut self, action: TaskAction) -> Result<(), TaskError> {
-        self.pledge.nonce = None;
-        let (queue, mut backoff) = (&self.pledge.queue, BACKOFF);
+        self.guard.nonce = None;
+        let (queue, mut backoff) = (&self.guard.queue, BACKOFF);
         loop {
             match queue.act(&self.task.id, action.clone()).await {
                 Err(error) if error.is_transient() && Instant::now() < self.ends => {

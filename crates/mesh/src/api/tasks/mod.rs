@@ -108,8 +108,8 @@ impl Queue {
     /// [`TaskError::Lost`] if the fence is not that of a current attempt of this node.
     pub async fn act(&self, id: &str, mut action: TaskAction) -> Result<(), TaskError> {
         if let TaskAction::Fail(_, error) = &mut action {
-            let least = error.len().saturating_sub(MAX_ERROR);
-            let start = (least..=error.len()).find(|at| error.is_char_boundary(*at));
+            let excess = error.len().saturating_sub(MAX_ERROR);
+            let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
             error.drain(..start.unwrap_or(0));
         }
         let effect = observed::Effect::of(&action);
@@ -123,7 +123,7 @@ impl Queue {
             Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
         }
         if let Some(result) = &mut result {
-            self.shorten(result, Purpose::Result).await?;
+            self.store_if_long(result, Purpose::Result).await?;
         }
         let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
         let request = self.request(0, TaskOp::Act(id.into(), action));

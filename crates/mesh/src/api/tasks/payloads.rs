@@ -143,7 +143,7 @@ impl Queue {
     }
 
     /// Stores `payload` if it is too long to be inline.
-    pub(super) async fn shorten(
+    pub(super) async fn store_if_long(
         &self,
         payload: &mut Payload,
         purpose: Purpose,
