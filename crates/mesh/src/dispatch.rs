@@ -122,7 +122,9 @@ impl Dispatcher {
             }
             Request::KnowsNoGroup => leaders.knows_no_group().await?.then_some(Answer::Yes),
             Request::LiveLog(queue, fence, offsets) => {
-                (queue.region.is_empty() || queue.region == from.region).then_some(())?;
+                if !queue.region.is_empty() && queue.region != from.region {
+                    return None;
+                }
                 Some(Answer::LiveLog(live_logs.read(&(queue, fence), offsets)?.into()))
             }
             // The node task answers these itself.

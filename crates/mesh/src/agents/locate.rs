@@ -50,7 +50,7 @@ pub(crate) struct Search {
     indexes: u64,
     own: Option<Location>,
     found: BTreeMap<NodeId, Standing>,
-    /// The nodes whose index has only counts, and whether each understands [`InboxRequest::Standing`].
+    /// The nodes whose index has only counts, and whether each can be asked for one agent.
     large: Vec<(NodeId, bool)>,
     /// Linked nodes whose index does not name the agent. They are asked last.
     unlikely: Vec<(NodeId, bool)>,

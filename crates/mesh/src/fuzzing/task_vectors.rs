@@ -27,7 +27,7 @@ fn requests() -> Vec<TaskRequest> {
     };
     let act = |id: &str, action| TaskOp::Act(id.into(), action);
     let specs = ["a", "b", "c", "d"].map(|id| spec(id, &[])).into_iter();
-    let verbs = [
+    let ops = [
         TaskOp::Clear,
         TaskOp::Add(specs.chain([spec("e", &["d"])]).collect()),
         TaskOp::Take(TTL),
@@ -45,7 +45,7 @@ fn requests() -> Vec<TaskRequest> {
         TaskOp::DoneFor(TTL),
         TaskOp::Reopen,
     ];
-    verbs.map(|op| TaskRequest { name: name("q"), holder: holder(), op }).into()
+    ops.map(|op| TaskRequest { name: name("q"), holder: holder(), op }).into()
 }
 
 /// What version 3 adds.
@@ -68,21 +68,21 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         is_failing: true,
     };
     let logs = Box::new([(0, "out".into()), (9, Payload::File("f".into()))]);
-    let verbs = [
+    let ops = [
         TaskOp::Submit(vec![(spec("a-1", &[]), Schedule::default()), (spec("b", &["a"]), later)]),
         TaskOp::TakeAs(take),
         TaskOp::Log("a-1".into(), 1, logs.clone()),
         TaskOp::Act("a-1".into(), TaskAction::Fail(1, "why".into())),
     ];
     let requests =
-        verbs.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
+        ops.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
     let commands = [&[Command::WallClock(1_800_000_000_000)], &requests[..]].concat();
     let mut table = Table::default();
     table.is_open = true;
     let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
     let pause = Pause { failures: 3, left: TTL };
     outcomes.push(Outcome::Task(TaskOutcome::Paused(pause, Default::default())));
-    let looks = [
+    let queries = [
         ("all_counts", TaskQuery::AllCounts),
         ("tasks_in_full", TaskQuery::TasksInFull(None, 1, false)),
         ("task_in_full", TaskQuery::TaskInFull("a-1".into())),
@@ -101,13 +101,13 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
     let query =
         |task_query| encode(&Request::Leader("eu".into(), Query::TaskQuery(name("q"), task_query)));
     let mut requests: Vec<_> =
-        looks.clone().map(|(at, task_query)| (at, query(task_query))).collect();
+        queries.clone().map(|(at, task_query)| (at, query(task_query))).into();
     requests.push(("workers", query(TaskQuery::Workers)));
     requests.push(("live_log", encode(&Request::LiveLog(name("q"), 1, [2, 3]))));
-    let seen = |task_query| {
+    let reply = |task_query| {
         encode(&Answer::TaskReply(table.task_query(&name("q"), &task_query, Duration::ZERO)))
     };
-    let mut answers: Vec<_> = looks.map(|(at, task_query)| (at, seen(task_query))).collect();
+    let mut answers: Vec<_> = queries.map(|(at, task_query)| (at, reply(task_query))).into();
     let (queue, agent, tasks) = ("q".into(), "w".into(), vec!["a".into()]);
     let worker =
         WorkerRow { queue, node: [1; 32], agent, key: 5, tasks, failures: 3, pause: Some(TTL) };
@@ -137,7 +137,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     outcomes.extend(others.map(Outcome::Task).into_iter().chain([Outcome::Outdated]));
     let query = |query| encode(&Request::Leader("eu".into(), query));
     let task_query = |task_query| query(Query::TaskQuery(name("q"), task_query));
-    let seen = |at, task_query| {
+    let reply = |at, task_query| {
         encode(&Answer::TaskReply(table.task_query(&name(at), &task_query, Duration::ZERO)))
     };
     let requests = vec![
@@ -152,9 +152,9 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let answers = vec![
         ("of_orders", encode(&Answer::Outcomes(outcomes.into_iter().map(Some).collect()))),
-        ("counts", seen("q", TaskQuery::Counts)),
-        ("queues", seen("", TaskQuery::Queues)),
-        ("tasks", seen("q", TaskQuery::Task("a".into()))),
+        ("counts", reply("q", TaskQuery::Counts)),
+        ("queues", reply("", TaskQuery::Queues)),
+        ("tasks", reply("q", TaskQuery::Task("a".into()))),
     ];
     let moving = vec![Command::Upgrade, Command::Tasks(part), Command::Moved("eu".into())];
     let entries = vec![("orders", encode(&batch(commands))), ("tasks", encode(&batch(moving)))];

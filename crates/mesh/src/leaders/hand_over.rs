@@ -125,7 +125,9 @@ impl Leaders {
             loop {
                 let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
                 let reads = context.handle.read(move |view| reads_version_2(view.node, before));
-                reads.await.ok_or(None)?.then_some(()).ok_or(WhyKept::OutdatedLeader)?;
+                if !reads.await.ok_or(None)? {
+                    return Err(Some(WhyKept::OutdatedLeader));
+                }
                 let request = typed::stop(region.into(), for_good);
                 let replaced = async {
                     while leader() == Some(before) {
@@ -139,11 +141,11 @@ impl Leaders {
                 };
                 match answer {
                     Ok(StopOutcome::Released) => return Ok(()),
-                    Ok(StopOutcome::NoSpare) => Err(WhyKept::NoSpare)?,
-                    Ok(StopOutcome::NoSuccessor) => Err(WhyKept::NoSuccessor)?,
+                    Ok(StopOutcome::NoSpare) => return Err(Some(WhyKept::NoSpare)),
+                    Ok(StopOutcome::NoSuccessor) => return Err(Some(WhyKept::NoSuccessor)),
                     Err(error) if error.is_transient() => sleep(RETRY).await,
                     Err(RequestError::Stopped) => return Err(None),
-                    Err(_) => Err(WhyKept::OutdatedLeader)?,
+                    Err(_) => return Err(Some(WhyKept::OutdatedLeader)),
                 }
             }
         };

@@ -42,7 +42,7 @@ type Checked = Result<(), ClaimError>;
 type PollLock = tokio::sync::Mutex<()>;
 
 fn require(holds: bool, rule: &'static str) -> Checked {
-    holds.then_some(()).ok_or(ClaimError::Invalid(rule))
+    if holds { Ok(()) } else { Err(ClaimError::Invalid(rule)) }
 }
 
 pub(crate) fn check_queue(name: &str) -> Checked {
@@ -344,9 +344,10 @@ impl Context {
             let query = typed::counts(TaskQuery::Wait { until_empty });
             let request = query.for_queue(name.clone()).for_group(region);
             let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
+            let limit = LONG_POLL + self.settings.failover;
             let answer = tokio::select! {
                 biased;
-                answer = self.handle.ask(node, request, LONG_POLL + self.settings.failover) => answer,
+                answer = self.handle.ask(node, request, limit) => answer,
                 () = replaced => return,
             };
             let Ok(counts) = answer else { break };

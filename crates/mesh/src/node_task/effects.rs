@@ -36,7 +36,7 @@ use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
 use crate::protocol::files::is_reserved;
-use crate::protocol::{Inbound, InboxRequest};
+use crate::protocol::{Inbound, InboxRequest, TraceContext};
 use crate::storage::{Answer, Health, OthersThread, Store};
 use crate::transport::{Datagrams, HelloDigest, Link, LinkId, Path, SendError, Traffic};
 

@@ -223,8 +223,8 @@ pub(crate) enum TaskOp {
     DoneFor(Duration),
     /// Frees a claim that is done.
     Reopen,
-    /// Like [`TaskOp::Add`], but adds nothing if a known id has another body, and a dependency may be
-    /// a batch. Since version 3, like all that follow.
+    /// Like [`TaskOp::Add`], but adds nothing if a known id has another body, and a dependency may
+    /// be a batch. Since version 3, like all that follow.
     Submit(Vec<(TaskSpec, Schedule)>),
     /// Like [`TaskOp::Take`], with the rules for fair attempts.
     TakeAs(TakeRequest),

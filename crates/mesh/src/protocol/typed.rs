@@ -213,7 +213,7 @@ pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
     typed!(
         query,
         Answer::TaskReply(TaskReply::Counts(counts)) => counts,
-        Answer::TaskReply(TaskReply::AllCounts(counts, forgotten)) => Counts { forgotten, ..counts },
+        Answer::TaskReply(TaskReply::AllCounts(all, forgotten)) => Counts { forgotten, ..all },
     )
 }
 
@@ -231,9 +231,10 @@ pub(crate) fn workers() -> Typed<Vec<WorkerRow>, TaskQuery> {
 }
 
 pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, TaskQuery> {
-    typed!(TaskQuery::Compare(tasks), Answer::TaskReply(TaskReply::Compared(novelties)) => novelties)
+    typed!(TaskQuery::Compare(tasks), Answer::TaskReply(TaskReply::Compared(all)) => all)
 }
 
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {
-    typed!(TaskQuery::InUse(contents), Answer::TaskReply(TaskReply::InUse(answers, digest)) => (answers, digest))
+    let query = TaskQuery::InUse(contents);
+    typed!(query, Answer::TaskReply(TaskReply::InUse(answers, digest)) => (answers, digest))
 }

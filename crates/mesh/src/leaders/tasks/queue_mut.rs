@@ -287,10 +287,7 @@ impl QueueMut<'_> {
                 }
             });
             let is_blocked = |number: &u64| {
-                self.queue
-                    .tasks
-                    .get(dependent)
-                    .is_some_and(|dependent| dependent.details.blocked_by.is_some())
+                self.queue.tasks.get(number).is_some_and(|task| task.details.blocked_by.is_some())
             };
             left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));
         }

@@ -174,7 +174,7 @@ proptest! {
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
             for queue in bench.0.tasks.queues.values() {
                 for task in queue.tasks.values().filter(|task| task.state == Held) {
-                    prop_assert!(queue.dependencies(task).all(|dependency| dependency.state == Done));
+                    prop_assert!(queue.dependencies(task).all(|other| other.state == Done));
                 }
             }
         }

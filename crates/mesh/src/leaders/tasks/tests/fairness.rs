@@ -84,7 +84,7 @@ fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
     for (id, priority, delay) in [("low", -1, 0), ("high", 1, 0), ("later", 2, 5)] {
         leader.submit(spec(id, &[]), Schedule { priority, delay: delay * SECOND });
     }
-    assert_eq!([1; 4].map(|it| leader.take(it)), ["high", "old", "low", "-"]);
+    assert_eq!([1; 4].map(|id| leader.take(id)), ["high", "old", "low", "-"]);
     leader.bench.act("later", Cancel);
     leader.bench.act("later", Retry);
     assert_eq!(leader.take(1), "-");
@@ -96,7 +96,7 @@ fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
 fn a_list_with_another_body_under_a_known_id_adds_nothing() {
     let mut leader = Leader::with(&["a"]);
     let other = TaskSpec { body: "other".into(), ..spec("a", &[]) };
-    let list = [spec("b", &[]), spec("b", &[]), other].map(|it| (it, Schedule::default()));
+    let list = [spec("b", &[]), spec("b", &[]), other].map(|spec| (spec, Schedule::default()));
     let novelties = vec![Novelty::New, Novelty::SameBody, Novelty::OtherBody];
     let outcome = leader.bench.request(0, TaskOp::Submit(list.into()));
     assert_eq!(outcome, Outcome::Task(TaskOutcome::Submitted(novelties)));
@@ -117,7 +117,7 @@ fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
         assert_eq!(leader.bench.task("sum").state, Failed);
         leader.bench.act(id, Retry);
     }
-    assert_eq!([1; 2].map(|it| leader.take(it)), ["part-1", "part-2"]);
+    assert_eq!([1; 2].map(|id| leader.take(id)), ["part-1", "part-2"]);
     leader.finish("part-2");
     assert_eq!(leader.take(1), "part-x");
     leader.finish("part-1");
@@ -127,16 +127,16 @@ fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
 #[test]
 fn a_task_avoids_the_worker_where_it_failed_only_while_another_one_is_there() {
     let mut leader = Leader::with(&["a"]);
-    assert_eq!([1, 2].map(|it| leader.take(it)), ["a", "-"]);
+    assert_eq!([1, 2].map(|id| leader.take(id)), ["a", "-"]);
     leader.fail("a");
     leader.pass(SECOND);
-    assert_eq!([1, 2].map(|it| leader.take(it)), ["-", "a"]);
+    assert_eq!([1, 2].map(|id| leader.take(id)), ["-", "a"]);
     leader.fail("a");
     leader.pass(2 * SECOND);
     assert_eq!(leader.take(1), "a", "both have tried it");
 
     let mut leader = Leader::with(&["a"]);
-    assert_eq!([1, 2].map(|it| leader.take(it)), ["a", "-"]);
+    assert_eq!([1, 2].map(|id| leader.take(id)), ["a", "-"]);
     leader.fail("a");
     leader.pass(2 * TTL);
     assert_eq!(leader.take(1), "a", "the other worker has gone");
@@ -145,16 +145,16 @@ fn a_task_avoids_the_worker_where_it_failed_only_while_another_one_is_there() {
 #[test]
 fn only_the_task_that_kills_its_worker_loses_attempts() {
     let mut leader = Leader::with(&["poison", "a"]);
-    assert_eq!([1; 2].map(|it| leader.take(it)), ["poison", "a"]);
+    assert_eq!([1; 2].map(|id| leader.take(id)), ["poison", "a"]);
     leader.submit(spec("b", &[]), Schedule::default());
     for worker in 2..=4 {
         leader.pass(TTL);
         leader.pass(TTL);
-        assert_eq!([worker; 2].map(|it| leader.take(it)), ["poison", "-"]);
+        assert_eq!([worker; 2].map(|id| leader.take(id)), ["poison", "-"]);
     }
     leader.pass(TTL);
     leader.pass(TTL);
-    assert_eq!([5; 2].map(|it| leader.take(it)), ["a", "-"]);
+    assert_eq!([5; 2].map(|id| leader.take(id)), ["a", "-"]);
     leader.finish("a");
     assert_eq!(leader.bench.states(), [Failed, Done, Waiting]);
     assert_eq!(leader.bench.task("a").attempts, 1);
@@ -166,10 +166,10 @@ fn one_busy_worker_makes_room_for_a_task_that_runs_alone_and_the_other_goes_on()
     let mut leader = Leader::with(&["lost", "a", "b", "c", "d"]);
     assert_eq!(leader.take(1), "lost");
     leader.pass(TTL - SECOND);
-    assert_eq!([2, 3, 3].map(|it| leader.take(it)), ["a", "b", "c"]);
+    assert_eq!([2, 3, 3].map(|id| leader.take(id)), ["a", "b", "c"]);
     leader.pass(SECOND);
     leader.pass(4 * SECOND);
-    assert_eq!([2, 3].map(|it| leader.take(it)), ["-", "d"]);
+    assert_eq!([2, 3].map(|id| leader.take(id)), ["-", "d"]);
     leader.finish("a");
     assert_eq!(leader.take(2), "lost");
 }
@@ -177,7 +177,7 @@ fn one_busy_worker_makes_room_for_a_task_that_runs_alone_and_the_other_goes_on()
 #[test]
 fn a_late_result_counts_unless_the_task_has_gone_on() {
     let mut leader = Leader::with(&["a", "b"]);
-    assert_eq!([1; 2].map(|it| leader.take(it)), ["a", "b"]);
+    assert_eq!([1; 2].map(|id| leader.take(id)), ["a", "b"]);
     leader.pass(TTL);
     leader.pass(TTL);
     assert_eq!(leader.take(2), "a");
@@ -216,7 +216,7 @@ fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
     leader.pass(SECOND);
     assert_eq!(leader.take(2), "c");
     leader.finish("c");
-    assert_eq!([2; 2].map(|it| leader.take(it)), ["d", "e"]);
+    assert_eq!([2; 2].map(|id| leader.take(id)), ["d", "e"]);
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn a_history_is_bounded_and_readers_of_version_2_get_none() {
     }
     let details = &leader.bench.task("a").details;
     assert!(details.history.len() > 100 && details.weight() <= 24 << 10);
-    assert_eq!(details.history.last().map(|it| (it.fence, it.error.len())), Some((400, 1_000)));
+    assert_eq!(details.history.last().map(|a| (a.fence, a.error.len())), Some((400, 1_000)));
     for task_query in [TaskQuery::Task("a".into()), TaskQuery::Tasks(None, 0)] {
         let TaskReply::Tasks(tasks) = leader.bench.0.task_query(&name(), &task_query, TTL) else {
             panic!()
@@ -334,7 +334,7 @@ proptest! {
             for queue in table.tasks.queues.values() {
                 for task in queue.held() {
                     let batches = task.details.after_batches.iter();
-                    let members = batches.flat_map(|it| queue.members(it));
+                    let members = batches.flat_map(|name| queue.members(name));
                     let mut earlier = members.filter(|member| member.number < task.number);
                     prop_assert!(earlier.all(|member| member.state == Done));
                 }
