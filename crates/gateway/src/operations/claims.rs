@@ -153,7 +153,7 @@ impl From<ClaimError> for Error {
 
 /// Converts `error`. If no leader answered, the message names the current cause.
 pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
-    let is_stopped = matches!(error, ClaimError::Unavailable | ClaimError::NoLeaders);
+    let is_stopped = error.is_transient();
     let plain = Error::from(error);
     if is_stopped
         && let Ok(obstacle) = call.node.claims_obstacle().await

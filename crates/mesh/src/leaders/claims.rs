@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_core::Stream;
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
@@ -57,12 +58,17 @@ impl Context {
         (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
-    /// The part of [`Context::ask`] that is not generic.
-    pub(super) async fn ask_untyped(
-        &self,
-        region: &str,
+    /// The part of [`Context::ask`] that is not generic. The future is boxed, so that it is not
+    /// compiled again in each crate that awaits it.
+    pub(super) fn ask_untyped<'a>(
+        &'a self,
+        region: &'a str,
         query: Query,
-    ) -> Result<Answer, ClaimError> {
+    ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
+        Box::pin(self.ask_until_timeout(region, query))
+    }
+
+    async fn ask_until_timeout(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
         let mut groups = self.groups.subscribe();
         let leader = || {
             let known = self.deciding(region)?;
@@ -107,7 +113,7 @@ impl Context {
             Query::TaskRequests(mut all) if all.len() == 1 => Op::TaskRequest(all.pop()?),
             query => {
                 let request = Request::Leader(group, query);
-                return self.handle.ask_untyped(node, request, self.settings.failover).await.ok();
+                return self.handle.ask_untyped(node, &request, self.settings.failover).await.ok();
             }
         };
         self.batcher.ask((node, group), op).await.map(Answer::Outcome)

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::MailId;
@@ -259,27 +260,29 @@ impl NodeHandle {
         request: Typed<R>,
         limit: Duration,
     ) -> Result<R, RequestError> {
-        let answer = self.ask_untyped(to, request.body, limit).await?;
+        let answer = self.ask_untyped(to, &request.body, limit).await?;
         (request.read_reply)(answer).ok_or(RequestError::Unreadable)
     }
 
-    /// The part of [`NodeHandle::ask`] that is not generic. It never returns [`Answer::No`].
-    pub(crate) async fn ask_untyped(
+    /// The part of [`NodeHandle::ask`] that is not generic. It never returns [`Answer::No`]. The
+    /// future is boxed, so that the decoder is not compiled again in each crate that awaits it.
+    pub(crate) fn ask_untyped(
         &self,
         to: NodeKey,
-        request: Request,
+        request: &Request,
         limit: Duration,
-    ) -> Result<Answer, RequestError> {
-        let body = encode(&request).into();
-        drop(request);
-        let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
-        let answer = timeout(limit, asked).await.map_err(|_| RequestError::Timeout)?;
-        let answer = answer.ok_or(RequestError::Stopped)?;
-        match postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read") {
-            Some(Answer::No) => Err(RequestError::Refused),
-            Some(answer) => Ok(answer),
-            None => Err(RequestError::Unreadable),
-        }
+    ) -> BoxFuture<'_, Result<Answer, RequestError>> {
+        let body: Bytes = encode(request).into();
+        Box::pin(async move {
+            let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
+            let answer = timeout(limit, asked).await.map_err(|_| RequestError::Timeout)?;
+            let answer = answer.ok_or(RequestError::Stopped)?;
+            match postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read") {
+                Some(Answer::No) => Err(RequestError::Refused),
+                Some(answer) => Ok(answer),
+                None => Err(RequestError::Unreadable),
+            }
+        })
     }
 
     /// Waits until the budget of the link with `to` lets `bytes` of `class` pass.

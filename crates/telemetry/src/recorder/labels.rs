@@ -80,7 +80,7 @@ pub(super) fn claim(result: &Result<Option<u64>, ClaimError>) -> ClaimResult {
         Ok(None) => ClaimResult::Ended,
         Err(ClaimError::Taken(_)) => ClaimResult::Taken,
         Err(ClaimError::Lost) => ClaimResult::Lost,
-        Err(ClaimError::Unavailable | ClaimError::NoLeaders) => ClaimResult::Unavailable,
+        Err(error) if error.is_transient() => ClaimResult::Unavailable,
         Err(_) => ClaimResult::Refused,
     }
 }
