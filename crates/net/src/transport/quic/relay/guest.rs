@@ -5,8 +5,8 @@
 //!   guest ◄══ TLS, the secret, the pass ═══► inviter     in datagrams, which the member passes on
 //! ```
 //!
-//! Anybody who knows the id of the mesh can ask for this. So the visit counts as a handshake, with
-//! the limits and the time of one, and each guest and all together have a small budget.
+//! Anybody who knows the mesh id can ask for this. So the visit counts as a handshake, with the
+//! same limits and timeout, and both each guest and all guests together have a small budget.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use super::hop::Hop;
 use super::wire::{Datagram, MAX_PACKET, Reassembler};
 use crate::transport::Path;
 
-/// Most packets of one guest. A handshake and a question take about ten.
+/// The packet limit of one guest. A handshake and a request take about ten.
 const MAX_PACKETS: usize = 32;
 /// Bytes a second for all guests together. Each packet counts as a full one.
 const BUDGET: u64 = 1 << 20;
@@ -33,7 +33,7 @@ pub(super) struct Guest {
     pub(super) inviter: NodeId,
 }
 
-/// The stay of a guest, which ends when this value is dropped.
+/// The registration of a guest, which ends when this value is dropped.
 pub(in super::super) struct Visit<'a> {
     relays: &'a Relays,
     connection: &'a Connection,
@@ -93,7 +93,7 @@ impl Drop for Visit<'_> {
     }
 }
 
-/// The guest's way to its inviter.
+/// The carrier from a guest to its inviter.
 struct ToInviter {
     hop: Hop,
     inviter: NodeId,
@@ -115,7 +115,8 @@ impl Carrier for ToInviter {
     }
 }
 
-/// Returns the stand-in for `inviter` behind `member`, which has agreed to relay on `connection`.
+/// Returns the mapped address of `inviter` behind `member`, which has agreed to relay on
+/// `connection`.
 pub(in super::super) fn to_inviter(
     carriers: &Arc<Carriers>,
     connection: &Connection,
@@ -126,7 +127,7 @@ pub(in super::super) fn to_inviter(
     carriers.add(ToInviter { hop, inviter })
 }
 
-/// Gives `mapped` what the member delivers, until the connection ends.
+/// Feeds the packets that the member delivers to quinn, until the connection ends.
 pub(in super::super) async fn from_inviter(connection: &Connection, mapped: &MappedAddr) {
     let mut halves = Reassembler::default();
     while let Ok(bytes) = connection.read_datagram().await {

@@ -1,17 +1,17 @@
-//! Relays: a member carries the QUIC packets of two others that do not reach each other. TLS is
-//! between those two, and nothing above the link knows the difference (ADR 0068).
+//! Relays: a member forwards the QUIC packets of two others that cannot reach each other. TLS is
+//! end to end between those two, and nothing above the link knows the difference (ADR 0068).
 //!
 //! ```text
 //!   A ══════════════ relayed link: a connection of its own ══════════════ B
 //!   A ── hop: forward(B, packet) ──► relay ── hop: deliver(A, packet) ──► B
 //! ```
 //!
-//! A hop is a link that is not relayed itself, and whose ends have both offered this in their TLS
-//! handshake. Other links never get a datagram of this module.
+//! A hop is a link that is not relayed itself, and whose ends have both announced relay support by
+//! ALPN. Other links never get a datagram of this module.
 //!
-//! quinn calls a carrier while it holds the lock of a connection, and the carrier locks [`Relays`].
-//! So no connection is used while that is locked. Nor does a carrier use its hop's connection,
-//! because a peer can move any connection onto a relay, even that of the hop itself.
+//! Lock order: quinn calls a carrier while it holds the lock of a connection, and the carrier locks
+//! [`Relays`]. So no connection is used while that is locked. Nor does a carrier use its hop's
+//! connection, because a peer can migrate any connection onto a relay, even that of the hop itself.
 
 pub(super) mod guest;
 mod hop;
@@ -44,17 +44,17 @@ use search::Sought;
 use service::{Account, Budget};
 use wire::{Datagram, Reassembler};
 
-/// Most relayed links whose peers are dialled at a time, which leaves room for other dials. New
-/// links have as many places of their own, so that hopeless ones do not delay them.
+/// The maximum number of concurrent hole punches, which leaves capacity for other dials. First
+/// attempts have their own permits, so that hopeless retries do not delay them.
 const MAX_PUNCHES: usize = 8;
-/// Most packets of this node that wait for a hop.
+/// The capacity of a hop's queue for this node's own packets.
 const MAX_OUTGOING: usize = 512;
 
-/// Makes the packets that a relay sends for one that it has got.
+/// Lets a test replace each packet that the relay forwards.
 #[cfg(test)]
 type Tamper = Box<dyn FnMut(&[u8]) -> Vec<Vec<u8>> + Send>;
 
-/// The relays of a node, and what it relays itself.
+/// The relay state of a node, both as a user of relays and as a relay for others.
 pub struct Relays {
     carriers: Arc<Carriers>,
     state: Mutex<State>,
@@ -65,11 +65,11 @@ pub struct Relays {
     pub(super) tamper: Mutex<Option<Tamper>>,
 }
 
-/// The maps are sorted, so that a run with the same seed does the same.
+/// The maps are ordered, so that runs with the same seed are deterministic.
 struct State {
     settings: RelaySettings,
     hops: BTreeMap<NodeId, Arc<Hop>>,
-    /// At most as many as there may be handshakes.
+    /// Bounded by the limit on handshakes.
     guests: BTreeMap<NodeId, Guest>,
     guest_budget: Budget,
     /// By relay and peer.
@@ -90,7 +90,7 @@ struct Counters {
 pub struct HopInfo {
     /// The link.
     pub link: Link,
-    /// Whether a dial has reached one end without the help of a relay.
+    /// Whether it came from an ordinary dial, without hole punching.
     pub is_plain: bool,
     /// Whether the peer has said that it relays.
     pub serves: bool,
@@ -138,7 +138,7 @@ impl Relays {
         Relaying { budget: self.settings().budget(), packets, bytes, over_budget, undelivered }
     }
 
-    /// Lists the hops. If `takes_carried`, the next call knows only of later packets.
+    /// Lists the hops. `takes_carried` reads and resets their `has_carried` flags.
     pub fn hops(&self, takes_carried: bool) -> Vec<HopInfo> {
         let describe = |hop: &Arc<Hop>| {
             Some(HopInfo {
@@ -156,7 +156,7 @@ impl Relays {
         self.hop(relay).inspect(|hop| _ = hop.send(Datagram::Seek(own)));
     }
 
-    /// Whether the link with `node` or one before it has replaced a relayed one.
+    /// Whether the link with `node`, or a predecessor of it, came from hole punching.
     pub(super) fn is_punched(&self, node: &NodeId) -> bool {
         self.hop(node).is_some_and(|hop| hop.is_punched)
     }
@@ -196,10 +196,10 @@ impl Hop {
     }
 }
 
-/// A hop that others may use until this value is dropped.
-struct Listed<'a>(&'a Relays, Arc<Hop>);
+/// Keeps a hop registered in [`Relays`] until it is dropped.
+struct Registration<'a>(&'a Relays, Arc<Hop>);
 
-impl<'a> Listed<'a> {
+impl<'a> Registration<'a> {
     fn new(relays: &'a Relays, hop: Arc<Hop>) -> Self {
         let mut state = relays.lock();
         state.end_pauses();
@@ -209,11 +209,11 @@ impl<'a> Listed<'a> {
             let replaced = state.hops.insert(hop.node, Arc::clone(&hop));
             drop((state, replaced));
         }
-        Listed(relays, hop)
+        Registration(relays, hop)
     }
 }
 
-impl Drop for Listed<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let State { hops, routes, .. } = &mut *self.0.lock();
         hops.retain(|_, hop| !Arc::ptr_eq(hop, &self.1));
@@ -221,7 +221,7 @@ impl Drop for Listed<'_> {
     }
 }
 
-/// Whether both ends of `connection` know relays.
+/// Whether both ends of `connection` support relays.
 pub(super) fn is_offered(connection: &Connection) -> bool {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     data.and_then(|data| data.protocol).is_some_and(|name| name.ends_with(WITH_RELAYS.as_bytes()))
@@ -232,7 +232,8 @@ pub fn is_public(addr: SocketAddr) -> bool {
     !is_private(addr.ip())
 }
 
-/// Whether a relay at `relay` can see a member at `seen`, which this node would dial.
+/// Whether a relay at `relay` can plausibly see a member at `seen`. A remote relay must not make
+/// this node dial a loopback or link-local address.
 fn can_see(relay: SocketAddr, seen: SocketAddr) -> bool {
     let is_local = |addr: SocketAddr| match addr.ip().to_canonical() {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
@@ -250,7 +251,7 @@ async fn send_own(
 ) {
     let mut packets = Vec::new();
     while queue.recv_many(&mut packets, 32).await > 0 {
-        // The packets of a hop that its peer has moved onto a relay could go round in a circle.
+        // If the peer has migrated this hop onto a relay, its packets could loop.
         if shared.carriers.path(connection.remote_address()).relay().is_some() {
             hop.link.iter().for_each(|link| link.end(Down::Lost));
             return;
@@ -261,9 +262,9 @@ async fn send_own(
     }
 }
 
-/// Does all that relays need of a link, which may have replaced a relayed one (`is_punched`). The
-/// datagrams that hold batches go to `batches`. They are read here because relayed packets must not
-/// wait for the owner of the transport. Never returns.
+/// Runs the relay tasks of a link; `is_punched` if it replaced a relayed one. Datagrams are read
+/// here, because relayed packets must not wait for the owner of the transport; those with batches
+/// go to `batches`. Never returns.
 pub(super) async fn serve(
     shared: &Arc<Shared>,
     link: &Link,
@@ -279,20 +280,20 @@ pub(super) async fn serve(
     let sends = send_own(shared, &hop, connection, queue);
     let hop = Arc::clone(&hop);
     let reads = async move {
-        let listed = relay.is_none().then(|| Listed::new(&shared.relays, hop));
+        let registration = relay.is_none().then(|| Registration::new(&shared.relays, hop));
         let (mut halves, mut account) = (Reassembler::default(), Account::new());
         while let Ok(bytes) = connection.read_datagram().await {
             if !wire::is_for_relays(&bytes) {
                 // If the owner is behind, the digest is lost, and the next one replaces it. Without
                 // a copy, the much larger buffer of the packet would be kept.
                 let _ = batches.try_send(Bytes::copy_from_slice(&bytes));
-            } else if let Some(Listed(_, hop)) = &listed
+            } else if let Some(Registration(_, hop)) = &registration
                 && let Some(datagram) = halves.join(bytes).as_deref().and_then(Datagram::decode)
             {
                 shared.relays.receive(hop, &mut account, datagram);
             }
             if shared.carriers.is_congested() {
-                // So a hop that floods loses its own packets, and not those of the others.
+                // Yield, so that a flooding hop loses its own packets and not those of the others.
                 tokio::task::yield_now().await;
             }
             tokio::task::coop::consume_budget().await;

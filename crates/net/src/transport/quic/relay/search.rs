@@ -5,8 +5,8 @@
 //!                                                          no link: the next relay ◄─┘
 //! ```
 //!
-//! A search reports no failure. That of the direct dial comes when it always does, so a member that
-//! is dead is noticed no later. Relays that have failed for a member are tried last.
+//! A search reports no failure. The direct dial reports its own at the usual time, so a dead member
+//! is detected no later. Relays that have failed for a member are tried last.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -22,28 +22,28 @@ use super::wire::Datagram;
 use super::{Relays, State};
 use crate::transport::{Link, Target};
 
-/// How often a search looks at the answers.
+/// How often a search checks its answers and the old link.
 const STEP: Duration = Duration::from_millis(50);
-/// How long a search lasts.
-const LENGTH: Duration = Duration::from_secs(3);
-/// The time between two rounds of questions, and how many links each one asks.
+/// The timeout of a search.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between rounds of queries, and how many hops each round asks.
 const ROUND: Duration = Duration::from_secs(1);
-const ASKED: usize = 16;
-/// How long a relay has for the handshake, besides four round trips, until the next one is tried.
-const PATIENCE: Duration = Duration::from_millis(600);
-/// How long the other relays have to answer before one is tried that has failed.
-const PREFERENCE: Duration = Duration::from_millis(300);
+const HOPS_PER_ROUND: usize = 16;
+/// The time for a handshake through one relay, plus four round trips, before the next is tried.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long the other relays have to answer before one that has failed is tried.
+const FAILED_RELAY_DELAY: Duration = Duration::from_millis(300);
 /// The pause after a search without a result. It is doubled three times.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Most searches that ask or dial at a time.
+/// The maximum number of concurrent searches.
 const MAX_ACTIVE: usize = 16;
-/// Most members about which something is remembered, and for how long.
+/// The maximum number of members whose search state is kept, and for how long.
 const MAX_SOUGHT: usize = 1_024;
-const REMEMBERED: Duration = Duration::from_secs(600);
-/// Most failed relays that are remembered for a member.
+const STATE_TTL: Duration = Duration::from_secs(600);
+/// The maximum number of failed relays that are remembered for a member.
 const MAX_FAILED: usize = 16;
 
-/// What is known about the way to one member.
+/// The search state for one member.
 pub(super) struct Sought {
     /// The relays in its member record.
     named: Vec<NodeId>,
@@ -57,18 +57,18 @@ pub(super) struct Sought {
 struct Search {
     number: u64,
     is_active: bool,
-    /// The relays that reach the member. Only hops get here, so their number is the limit.
+    /// The relays that reach the member. Only hops can answer, so their number bounds this.
     found: BTreeSet<NodeId>,
 }
 
 /// Why a member is sought.
 #[derive(Clone, Copy)]
 pub(in super::super) enum Cause {
-    /// It is being dialled. That dial has this much time alone.
+    /// It is being dialled directly, with this head start.
     Dial(Duration),
     /// Its link is silent.
     Silence,
-    /// Its relay loses so much that any other one is worth a try.
+    /// This relay drops so much that any other one is worth a try.
     Loss(NodeId),
 }
 
@@ -85,10 +85,10 @@ impl State {
         Some(self.sought.entry(node).or_insert(new))
     }
 
-    /// A new hop may reach those that were sought in vain.
+    /// Ends all back-offs, because a new hop may reach the members that were not found.
     pub(super) fn end_pauses(&mut self) {
         let now = Instant::now();
-        self.sought.retain(|_, sought| now < sought.not_before + REMEMBERED);
+        self.sought.retain(|_, sought| now < sought.not_before + STATE_TTL);
         for sought in self.sought.values_mut() {
             sought.not_before = sought.not_before.min(now);
         }
@@ -131,11 +131,15 @@ impl Relays {
     /// Returns the number of a new search, unless one is under way or has just failed.
     fn begin_search(&self, node: NodeId) -> Option<u64> {
         let mut state = self.lock();
-        (state.settings.uses_relays && !state.hops.is_empty()).then_some(())?;
+        if !state.settings.uses_relays || state.hops.is_empty() {
+            return None;
+        }
         state.searches += 1;
         let number = state.searches;
         let sought = state.sought(node)?;
-        (sought.search.is_none() && sought.not_before <= Instant::now()).then_some(())?;
+        if sought.search.is_some() || sought.not_before > Instant::now() {
+            return None;
+        }
         sought.search = Some(Search { number, is_active: false, found: BTreeSet::new() });
         Some(number)
     }
@@ -160,18 +164,23 @@ struct Seeker {
 }
 
 impl Seeker {
-    /// The transport is held only between the pauses, so that its socket closes when it stops.
-    async fn run(mut self, shared: Weak<Shared>) -> Option<()> {
+    /// Holds the transport only between sleeps, so that its socket closes when it stops.
+    async fn run(mut self, shared: Weak<Shared>) {
         if let Cause::Dial(head_start) = self.cause {
             sleep(head_start).await;
         }
         let began = Instant::now();
         let (mut next_round, mut next_dial) = (began, began);
         loop {
-            let (shared, now) = (shared.upgrade()?, Instant::now());
+            let Some(shared) = shared.upgrade() else { return };
+            let now = Instant::now();
             let is_needed = self.is_needed(&shared);
-            if !self.goes_on(&shared.relays, is_needed, now >= (began + LENGTH).max(next_dial)) {
-                return Some(());
+            if !self.goes_on(
+                &shared.relays,
+                is_needed,
+                now >= (began + SEARCH_TIMEOUT).max(next_dial),
+            ) {
+                return;
             }
             // A named relay may just have got its link.
             self.ask(&shared.relays, now >= next_round);
@@ -180,8 +189,8 @@ impl Seeker {
             }
             if now >= next_dial {
                 self.tried.last().inspect(|relay| shared.relays.has_failed(**relay, self.node));
-                if let Some(hop) = self.choose(&shared.relays, now >= began + PREFERENCE) {
-                    next_dial = now + PATIENCE + 4 * hop.rtt().min(PATIENCE);
+                if let Some(hop) = self.choose(&shared.relays, now >= began + FAILED_RELAY_DELAY) {
+                    next_dial = now + DIAL_TIMEOUT + 4 * hop.rtt().min(DIAL_TIMEOUT);
                     self.dial(&shared, &hop);
                 }
             }
@@ -190,7 +199,7 @@ impl Seeker {
         }
     }
 
-    /// Whether there is no link yet, or only the old one, which is as bad as it was.
+    /// Whether there is no link yet, or only the old one, which has not recovered.
     fn is_needed(&self, shared: &Shared) -> bool {
         let Some(link) = shared.local.links.get(&self.node) else { return true };
         self.old.as_ref().is_some_and(|(acknowledged, old)| {
@@ -199,13 +208,15 @@ impl Seeker {
         })
     }
 
-    /// Ends the search if it is not needed, is over, or has no room.
+    /// Whether to continue. Ends the search if it is not needed, has timed out, or exceeds
+    /// [`MAX_ACTIVE`].
     fn goes_on(&self, relays: &Relays, is_needed: bool, is_over: bool) -> bool {
         let mut state = relays.lock();
         let searches = state.sought.values().filter_map(|sought| sought.search.as_ref());
-        let others = searches.filter(|it| it.is_active && it.number != self.number).count();
+        let others =
+            searches.filter(|other| other.is_active && other.number != self.number).count();
         let Some(sought) = state.sought.get_mut(&self.node) else { return false };
-        let Some(search) = sought.search.as_mut().filter(|it| it.number == self.number) else {
+        let Some(search) = sought.search.as_mut().filter(|own| own.number == self.number) else {
             return false;
         };
         if is_needed && !is_over && others < MAX_ACTIVE {
@@ -223,25 +234,25 @@ impl Seeker {
         false
     }
 
-    /// Asks the named relays that were not asked yet, and in a round others, too.
+    /// Queries the member's named relays that were not asked yet; in a round, other hops too.
     fn ask(&mut self, relays: &Relays, is_round: bool) {
         let state = relays.lock();
         let named = state.sought.get(&self.node).map_or(&[][..], |sought| &sought.named);
         let has_failed = state.sought.get(&self.node).is_some_and(|sought| sought.failures > 0);
         let is_new = |hop: &Hop| named.contains(&hop.node) && !self.asked.contains(&hop.node);
         let hops = state.hops.values().filter(|hop| is_round || is_new(hop));
-        let mut hops = Vec::from_iter(hops.filter(|hop| hop.node != self.node).cloned());
-        // Members that this node could dial are likely to be reached by others, too. Among equal
-        // ones, each search has an order of its own. After a search in vain, all are equal, so that
-        // each is asked in the end.
+        let mut hops: Vec<_> = hops.filter(|hop| hop.node != self.node).cloned().collect();
+        // Prefer members that this node could dial, since others can probably reach them too. Ties
+        // are shuffled for each search. After a failed search there is no such preference, so that
+        // every hop is asked eventually.
         hops.sort_by_cached_key(|hop| {
             let is_asked = self.asked.contains(&hop.node);
             let order = knhk_mesh_core::rng::mix(self.number << 8 | u64::from(hop.node.0[0]));
-            let doubts = (!has_failed).then(|| (hop.is_punched, !hop.is_dialled()));
-            (!named.contains(&hop.node), is_asked, doubts, order)
+            let penalty = (!has_failed).then(|| (hop.is_punched, !hop.is_dialled()));
+            (!named.contains(&hop.node), is_asked, penalty, order)
         });
         drop(state);
-        for hop in hops.iter().take(ASKED) {
+        for hop in hops.iter().take(HOPS_PER_ROUND) {
             self.asked.insert(hop.node);
             hop.send(Datagram::Seek(self.node));
         }
@@ -251,14 +262,15 @@ impl Seeker {
     fn choose(&self, relays: &Relays, takes_failed: bool) -> Option<Arc<Hop>> {
         let state = relays.lock();
         let Sought { search, failed, .. } = state.sought.get(&self.node)?;
-        let is_lossy = |relay: &NodeId| matches!(self.cause, Cause::Loss(it) if it == *relay);
+        let is_lossy = |relay: &NodeId| matches!(self.cause, Cause::Loss(lossy) if lossy == *relay);
         let found = search.as_ref()?.found.iter();
         let found = found.filter(|relay| !self.tried.contains(relay) && !is_lossy(relay));
         let found = found.filter_map(|relay| {
             let failure = failed.iter().position(|other| other == relay);
             Some((failure, Arc::clone(state.hops.get(relay)?)))
         });
-        let found = Vec::from_iter(found.filter(|(failure, _)| takes_failed || failure.is_none()));
+        let found: Vec<_> =
+            found.filter(|(failure, _)| takes_failed || failure.is_none()).collect();
         drop(state);
         found.into_iter().min_by_key(|(failure, hop)| (*failure, hop.rtt())).map(|(_, hop)| hop)
     }

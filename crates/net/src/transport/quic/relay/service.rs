@@ -1,8 +1,7 @@
-//! What a node does for others: it passes their packets on, and says whom it reaches.
+//! The relay's side: it forwards members' packets, and answers whom it reaches.
 //!
-//! It sends only on its own links, and to nodes that join through it. So nobody can use it to reach
-//! a host that is not a member. What goes beyond the budget of the sender is dropped, which slows
-//! an honest one down as any narrow line does.
+//! It sends only on its own links, and to nodes that join through it, so it is no open proxy.
+//! Packets above the sender's rate limit are dropped, which an honest sender treats as congestion.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,14 +16,14 @@ use super::hop::Hop;
 use super::wire::Datagram;
 use crate::transport::Path;
 
-/// A shorter packet counts as this many bytes, because the work is the same.
-const LEAST_BYTES: usize = 256;
-/// How long an unused budget is kept.
+/// The minimum cost of a packet in bytes, since a shorter one takes the same work.
+const MIN_PACKET_COST: usize = 256;
+/// The burst size, as a time at the full rate.
 const BURST: Duration = Duration::from_millis(250);
-/// What a new link may send at once. A whole burst would reward a member that dials again.
+/// The initial tokens of a new link. A full burst would reward a member that redials.
 const FIRST_BYTES: u64 = 8 << 10;
-/// How many questions of a member are answered in a second.
-const SEEKS: u64 = 200;
+/// The rate limit for a member's seek queries, per second.
+const SEEKS_PER_SECOND: u64 = 200;
 
 /// A [`TokenBucket`] whose rate is known only when it is used.
 pub(super) struct Budget {
@@ -50,7 +49,7 @@ impl Budget {
     }
 }
 
-/// What one member may still ask for.
+/// The rate limits of one member.
 pub(super) struct Account {
     bytes: Budget,
     seeks: Budget,
@@ -58,7 +57,7 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new() -> Self {
-        Account { bytes: Budget::new(FIRST_BYTES), seeks: Budget::new(SEEKS) }
+        Account { bytes: Budget::new(FIRST_BYTES), seeks: Budget::new(SEEKS_PER_SECOND) }
     }
 }
 
@@ -71,7 +70,7 @@ impl Relays {
         let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
         let next = next.filter(|_| to != from.node).cloned();
         drop(state);
-        if account.bytes.pays(packet.len().max(LEAST_BYTES), budget, Instant::now()) {
+        if account.bytes.pays(packet.len().max(MIN_PACKET_COST), budget, Instant::now()) {
             self.pass_on(from, next, packet);
         } else {
             self.counters.over_budget.fetch_add(1, Ordering::Relaxed);
@@ -102,7 +101,7 @@ impl Relays {
         let found = state.settings.budget().and_then(|_| state.hops.get(&node)).cloned();
         drop(state);
         if let Some(link) = found.as_ref().and_then(|hop| hop.link.as_ref())
-            && account.seeks.pays(1, SEEKS, Instant::now())
+            && account.seeks.pays(1, SEEKS_PER_SECOND, Instant::now())
         {
             from.send(Datagram::Found(node, (link.path() == Path::Direct).then(|| link.addr())));
         }
