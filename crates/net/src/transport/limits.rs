@@ -1,8 +1,8 @@
-//! What peers may cost this transport: handshakes that they begin, and messages that are read from
-//! each link.
+//! Rate limits for inbound handshakes, and for the messages read from each link.
 //!
-//! A handshake costs twenty times what it costs to ask for one. Therefore few may be under way, and
-//! an address that is not proved cannot use them up for others:
+//! A handshake costs the acceptor twenty times what it costs to request one. So few may be in
+//! progress, and a spoofed address must not be able to use them up. An address is "proved" once
+//! QUIC has validated it:
 //!
 //! ```text
 //!   too many under way                                  ─► refused
@@ -11,8 +11,8 @@
 //!   proved, too fast from all addresses together        ─► refused
 //! ```
 //!
-//! Only proved addresses are counted one by one. Otherwise a sender could forge the address of a
-//! victim and lock it out. Addresses of this host are not counted one by one.
+//! Only proved addresses have a per-address limit. Otherwise a sender could spoof the address of a
+//! victim and lock it out. Loopback has no per-address limit.
 //!
 //! Three limits apply to the peer of a link. [`ReadRate`] limits what is read; further messages
 //! wait unread. `security::Accounts` in core limits the messages that are handled and refuses the
@@ -26,11 +26,11 @@ use std::time::Duration;
 use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
-/// Most addresses that are counted one by one.
+/// The maximum number of addresses that are tracked.
 const MAX_SOURCES: usize = 4_096;
-/// Handshakes that a rate allows at once: those of two seconds.
+/// The burst size for handshakes, as a time at the full rate.
 const HANDSHAKE_BURST: Duration = Duration::from_secs(2);
-/// Messages that are read at once: those of one second.
+/// The burst size for messages, as a time at the full rate.
 const READ_BURST: Duration = Duration::from_secs(1);
 
 /// Limits of handshakes that peers begin.
@@ -83,7 +83,7 @@ pub(crate) enum HandshakeRefused {
     Busy,
 }
 
-/// The handshakes that peers have begun.
+/// The limiter for inbound handshakes.
 pub(crate) struct Handshakes {
     limits: HandshakeLimits,
     state: Mutex<State>,
@@ -92,7 +92,7 @@ pub(crate) struct Handshakes {
 #[derive(Default)]
 struct State {
     under_way: usize,
-    /// The rates of all addresses together: not proved, and proved.
+    /// The token buckets for all unproved and for all proved addresses.
     rates: [Bucket; 2],
     sources: HashMap<IpAddr, Source>,
 }
@@ -167,7 +167,7 @@ impl Handshakes {
     }
 }
 
-/// The part of an address that is counted; `None` for this host.
+/// The key for per-address limits: IPv4 /32 or IPv6 /64; `None` for loopback.
 fn source(ip: IpAddr) -> Option<IpAddr> {
     let ip = ip.to_canonical();
     if ip.is_loopback() {
@@ -182,7 +182,7 @@ fn source(ip: IpAddr) -> Option<IpAddr> {
     })
 }
 
-/// A handshake that a peer has begun. It counts as under way until this value is dropped.
+/// The permit of an inbound handshake, which is released on drop.
 pub(crate) struct HalfOpen {
     handshakes: Arc<Handshakes>,
     source: Option<IpAddr>,
@@ -198,8 +198,8 @@ impl Drop for HalfOpen {
     }
 }
 
-/// How fast messages are read from one link. If the peer sends more, it is not cut off: its
-/// messages wait unread, its credit runs out, and its own outbox fills.
+/// The rate limit for reading messages from one link. A faster peer is not disconnected: its
+/// messages wait unread, flow control stalls it, and its own outbox fills.
 #[derive(Default)]
 pub(crate) struct ReadRate(Mutex<Bucket>);
 
