@@ -1,9 +1,9 @@
-//! Requests about files, and their replies. They share the links with core's messages, and are
-//! taken out of each batch before it goes to the node's task. So neither the task nor a peer's rate
-//! limit notices a gigabyte (ADR 0075).
+//! The requests and replies of file transfer. They share the links with core's messages, but are
+//! taken out of each batch before it goes to the node task. So a large file loads neither that task
+//! nor the peer's rate limit (ADR 0075).
 //!
 //! ```text
-//!   ask ─► one of 6 places ─► control lane ─► one of 24 places ─► Asked ─► reply ─► bulk lane
+//!   ask ─► one of 6 permits ─► control lane ─► one of 24 permits ─► Asked ─► reply ─► bulk lane
 //! ```
 
 use std::collections::HashMap;
@@ -15,41 +15,40 @@ use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Lane;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
-use super::{Link, SendError, Transport};
+use super::{Link, Transport};
 use crate::protocol::files::{Ask, Content, Message, RANGE, Reply};
 
-/// How often a request that waits checks that its link is up.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// How long a reply waits for room in its lane, and the time between two tries.
-const ROOM_WITHIN: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(50);
+/// How long a reply waits for space in its lane.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The kinds of open requests, each of which has a limit for one peer.
+/// The classes of open requests. Each has its own limit per peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Room {
-    /// Six ranges leave a quarter of QUIC's send window free, so other lanes never wait for it.
+enum Class {
+    /// Outbound range requests. Six ranges leave a quarter of QUIC's send window free, so other
+    /// lanes never wait for it.
     Ranges,
-    OtherAsks,
-    /// More than a peer that keeps the two limits above can have open.
-    Served,
+    /// Other outbound requests.
+    OtherRequests,
+    /// Inbound requests: 24, above the 6 + 8 that a correct peer opens.
+    Inbound,
 }
 
-impl Room {
-    const fn places(self) -> usize {
+impl Class {
+    const fn limit(self) -> usize {
         match self {
-            Room::Ranges => 6,
-            Room::OtherAsks => 8,
-            Room::Served => 24,
+            Class::Ranges => 6,
+            Class::OtherRequests => 8,
+            Class::Inbound => 24,
         }
     }
 }
 
-/// The requests about files that are open at one node.
+/// The open file transfer requests of one node, in both directions.
 pub struct Exchange {
     state: Mutex<State>,
-    /// Each item holds a place of its peer, which bounds the queue.
+    /// Each item holds a permit of its peer, which bounds the queue.
     asked: mpsc::UnboundedSender<Asked>,
 }
 
@@ -57,10 +56,10 @@ pub struct Exchange {
 struct State {
     last_id: u64,
     open: HashMap<u64, (NodeId, oneshot::Sender<Reply>)>,
-    rooms: Permits<(NodeId, Room)>,
+    permits: Permits<(NodeId, Class)>,
 }
 
-/// The request of a peer.
+/// An inbound request.
 pub struct Asked {
     /// The blob that it is about.
     pub content: Content,
@@ -68,7 +67,7 @@ pub struct Asked {
     pub ask: Ask,
     link: Link,
     id: u64,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Asked {
@@ -77,21 +76,17 @@ impl Asked {
         self.link.node()
     }
 
-    /// Queues the reply. The request keeps its place until then, so a peer that does not read gets
+    /// Queues the reply. The request keeps its permit until then, so a peer that does not read gets
     /// no further ranges from the disk.
     pub async fn reply(self, reply: Reply) {
         let lane = if matches!(reply, Reply::Range(_)) { Lane::Bulk } else { Lane::Control };
         let message = Message::Reply(self.id, reply).encode();
-        let deadline = Instant::now() + ROOM_WITHIN;
-        while self.link.send(lane, message.clone()) == Err(SendError::Full)
-            && Instant::now() < deadline
-        {
-            sleep(PAUSE).await;
-        }
+        // If it cannot be sent, the peer's request times out.
+        let _ = timeout(SEND_TIMEOUT, self.link.send_when_ready(lane, message)).await;
     }
 }
 
-/// Forgets a request when its caller stops waiting.
+/// Removes a request from the table when its caller stops waiting.
 struct Open<'a>(&'a Exchange, u64);
 
 impl Drop for Open<'_> {
@@ -105,22 +100,23 @@ impl Exchange {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn room(&self, peer: NodeId, room: Room) -> Arc<Semaphore> {
-        self.lock().rooms.of((peer, room), room.places())
+    fn semaphore(&self, peer: NodeId, class: Class) -> Arc<Semaphore> {
+        self.lock().permits.of((peer, class), class.limit())
     }
 
-    /// Asks the peer of `link`, which has to read protocol version 2. Returns `None` if the link
-    /// ends, or if no reply comes within `patience` after the request has left.
+    /// Sends a request to the peer of `link`, which has to support protocol version 2. Returns
+    /// `None` if the link ends, or if no reply comes within `reply_timeout` after the request was
+    /// queued.
     pub async fn ask(
         &self,
         link: &Link,
         content: Content,
         ask: Ask,
-        patience: Duration,
+        reply_timeout: Duration,
     ) -> Option<Reply> {
-        let room = if matches!(ask, Ask::Range(_)) { Room::Ranges } else { Room::OtherAsks };
-        let _place = self.room(link.node(), room).acquire_owned().await.ok()?;
-        let (reply, mut replied) = oneshot::channel();
+        let class = if matches!(ask, Ask::Range(_)) { Class::Ranges } else { Class::OtherRequests };
+        let _permit = self.semaphore(link.node(), class).acquire_owned().await.ok()?;
+        let (reply, replied) = oneshot::channel();
         let open = {
             let mut state = self.lock();
             state.last_id += 1;
@@ -129,17 +125,16 @@ impl Exchange {
             Open(self, id)
         };
         link.send(Lane::Control, Message::Request(open.1, content, ask).encode()).ok()?;
-        let deadline = Instant::now() + patience;
-        while link.ended().is_none() && Instant::now() < deadline {
-            if let Ok(reply) = timeout(CHECK_EVERY, &mut replied).await {
-                return reply.ok();
-            }
+        tokio::select! {
+            biased;
+            reply = timeout(reply_timeout, replied) => reply.ok()?.ok(),
+            () = link.closed() => None,
         }
-        None
     }
 
-    /// Takes the messages about files out of a batch. Returns how many of them count against the
-    /// read rate of the link: all but those that the size of a range limits already.
+    /// Takes the file transfer messages out of a batch. Returns how many of them count against the
+    /// link's read rate: all except expected replies and requests for whole ranges, which the
+    /// bandwidth limits already.
     pub(super) fn take(&self, link: &Link, messages: &mut Vec<Bytes>) -> usize {
         let mut counted = 0;
         messages.retain(|message| {
@@ -155,12 +150,12 @@ impl Exchange {
     }
 
     fn on_request(&self, link: &Link, id: u64, content: Content, ask: Ask) -> bool {
-        let Ok(_place) = self.room(link.node(), Room::Served).try_acquire_owned() else {
+        let Ok(_permit) = self.semaphore(link.node(), Class::Inbound).try_acquire_owned() else {
             return false;
         };
         let is_whole =
             matches!(ask, Ask::Range(index) if content.size - content.bytes_before(index) >= RANGE);
-        self.asked.send(Asked { content, ask, link: link.clone(), id, _place }).is_ok() && is_whole
+        self.asked.send(Asked { content, ask, link: link.clone(), id, _permit }).is_ok() && is_whole
     }
 
     fn on_reply(&self, link: &Link, id: u64, reply: Reply) -> bool {
@@ -171,7 +166,7 @@ impl Exchange {
 }
 
 impl Transport {
-    /// Begins to take the messages about files. Also returns the requests of peers.
+    /// Enables file transfer. Also returns the receiver of inbound requests.
     #[doc(hidden)]
     pub fn exchange(&self) -> (Arc<Exchange>, mpsc::UnboundedReceiver<Asked>) {
         let (asked, requests) = mpsc::unbounded_channel();
@@ -179,6 +174,7 @@ impl Transport {
         (Arc::clone(self.local().exchange.get_or_init(new)), requests)
     }
 
+    /// The current link with `node`.
     #[doc(hidden)]
     pub fn link_with(&self, node: &NodeId) -> Option<Link> {
         self.local().links.get(node)
@@ -200,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_asks_for_files_without_end_holds_only_its_own_places() {
+    async fn a_peer_that_floods_requests_holds_only_its_own_permits() {
         let (asked, mut requests) = mpsc::unbounded_channel();
         let exchange = Exchange { state: Mutex::default(), asked };
         let link = |n| Link::new(NodeId([n; 32]), ([127, 0, 0, 1], 1).into(), true, Unread);
@@ -214,5 +210,24 @@ mod tests {
         assert_eq!(exchange.take(&link(2), &mut vec![request.clone()]), 0);
         requests.recv().await.unwrap().reply(Reply::Missing).await;
         assert_eq!(exchange.take(&link(1), &mut vec![request; 2]), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_ends_with_its_link_or_at_its_timeout() {
+        let exchange = Exchange { state: Mutex::default(), asked: mpsc::unbounded_channel().0 };
+        let link = Link::new(NodeId([1; 32]), ([127, 0, 0, 1], 1).into(), true, Unread);
+        let content = Content::new(Scope::Mesh, [1; 32], RANGE).unwrap();
+        let ask = async || {
+            let began = tokio::time::Instant::now();
+            let reply = exchange.ask(&link, content, Ask::Range(0), Duration::from_secs(1)).await;
+            (reply, began.elapsed().as_millis())
+        };
+        assert_eq!(ask().await, (None, 1_000));
+        let closes = async {
+            tokio::time::sleep(Duration::from_millis(7)).await;
+            link.close(Close::Leaving);
+        };
+        assert_eq!(tokio::join!(ask(), closes).0, (None, 7));
+        assert!(exchange.lock().open.is_empty());
     }
 }

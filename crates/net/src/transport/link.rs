@@ -201,6 +201,32 @@ impl Link {
         self.0.outbox.push(lane, message)
     }
 
+    /// Like [`Link::send`], but waits while the lane is full.
+    pub(crate) async fn send_when_ready(
+        &self,
+        lane: Lane,
+        message: Bytes,
+    ) -> Result<(), SendError> {
+        loop {
+            let changed = self.0.outbox.wake_senders.notified();
+            match self.send(lane, message.clone()) {
+                Err(SendError::Full) => changed.await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Waits until the link has ended.
+    pub(crate) async fn closed(&self) {
+        loop {
+            let changed = self.0.outbox.wake_senders.notified();
+            if self.0.outbox.lock().phase == Phase::Closed {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Whether so many new frames are queued that their author should pause (backpressure). A peer
     /// that has stopped reading does not count as busy, so it holds up nobody.
     #[doc(hidden)]
@@ -389,6 +415,8 @@ struct State {
     phase: Phase,
     flushed: bool,
     writer_waits: bool,
+    /// Whether a message was refused for a full lane since the last batch.
+    was_full: bool,
     /// The number of batches that the writer took.
     batches: u64,
     /// When the writer took the last batch, or was woken for it.
@@ -402,6 +430,8 @@ pub(crate) struct Outbox {
     state: Mutex<State>,
     wake_writer: Notify,
     wake_flushed: Notify,
+    /// Notified when a full lane may have space again, and when the link ends.
+    wake_senders: Notify,
 }
 
 impl Outbox {
@@ -410,11 +440,17 @@ impl Outbox {
             phase: Phase::Open,
             flushed: false,
             writer_waits: false,
+            was_full: false,
             batches: 0,
             taken: Instant::now(),
             queues: Default::default(),
         };
-        Outbox { state: Mutex::new(state), wake_writer: Notify::new(), wake_flushed: Notify::new() }
+        Outbox {
+            state: Mutex::new(state),
+            wake_writer: Notify::new(),
+            wake_flushed: Notify::new(),
+            wake_senders: Notify::new(),
+        }
     }
 
     fn push(&self, lane: Lane, message: Bytes) -> Result<(), SendError> {
@@ -430,6 +466,7 @@ impl Outbox {
             queue.remove_outdated(&message);
         }
         let pushed = queue.push(message, capacity(lane));
+        state.was_full |= pushed.is_err();
         let wake = pushed.is_ok() && std::mem::take(&mut state.writer_waits);
         if wake {
             state.taken = Instant::now();
@@ -450,6 +487,9 @@ impl Outbox {
                 let waits = |lane: &Lane| !state.queues[*lane as usize].messages.is_empty();
                 let bulk = (state.batches % BULK_EVERY == BULK_EVERY - 1).then_some(Lane::Bulk);
                 if let Some(lane) = bulk.into_iter().chain(Lane::ALL).find(waits) {
+                    if std::mem::take(&mut state.was_full) {
+                        self.wake_senders.notify_waiters();
+                    }
                     state.batches += 1;
                     state.taken = Instant::now();
                     return Some(Batch {
@@ -482,6 +522,7 @@ impl Outbox {
         state.phase = Phase::Closed;
         state.queues = Default::default();
         drop(state);
+        self.wake_senders.notify_waiters();
         self.wake_writer.notify_one();
     }
 

@@ -79,3 +79,22 @@ async fn a_closed_outbox_is_empty_and_refuses_messages() {
     outbox.set_flushed();
     outbox.flushed().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_waits_for_a_full_lane_is_woken_by_the_writer_and_by_the_end() {
+    struct NoConnection;
+    impl Connection for NoConnection {
+        fn close(&self, _: Close) {}
+    }
+    let link = Link::new(NodeId([1; 32]), ([127, 0, 0, 1], 1).into(), true, NoConnection);
+    let whole_lane = Bytes::from(vec![0; capacity(Lane::Control)]);
+    let send = || {
+        let sending = link.send_when_ready(Lane::Control, whole_lane.clone());
+        tokio::time::timeout(Duration::from_secs(1), sending)
+    };
+    assert_eq!(send().await, Ok(Ok(())));
+    assert!(send().await.is_err(), "the lane is full");
+    assert_eq!(tokio::join!(biased; send(), link.outbox().next()).0, Ok(Ok(())));
+    let closes = async { link.close(Close::Leaving) };
+    assert_eq!(tokio::join!(biased; send(), closes).0, Ok(Err(SendError::Closed)));
+}
