@@ -175,11 +175,9 @@ async fn launch(
         return Err(give_up(why, others, store).await);
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
-    let dialler = Dialler::new(mix(random ^ 2)).expecting(&options.seeds);
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
     let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
     let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
-    let requests = Requests::new(mix(random ^ now.wall.0), incoming, budgets);
     let shared = Shared::default();
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
@@ -196,8 +194,8 @@ async fn launch(
         shared,
         store,
         others,
-        dialler,
-        requests,
+        dialler: Dialler::new(mix(random ^ 2)).expecting(&options.seeds),
+        requests: Requests::new(mix(random ^ now.wall.0), incoming, budgets),
         peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
         addresses: (options.profile == Profile::Normal).then_some(addresses),
         unused_key,
