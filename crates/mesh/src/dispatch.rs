@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Call;
@@ -87,11 +88,11 @@ impl Dispatcher {
                 continue;
             };
             let this = self.clone();
-            answering.spawn(async move {
+            answering.spawn(boxed(async move {
                 let answer = this.answer(&from, request).await.unwrap_or(Answer::No);
                 this.handle.answer(from.node, id, &answer).await;
                 drop(permit);
-            });
+            }));
         }
         answering.shutdown().await;
     }

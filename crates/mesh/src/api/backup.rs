@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
@@ -44,7 +44,7 @@ impl Mesh {
     ) -> Result<Contents, BackupError> {
         let (mesh, to) = (self.clone(), to.into());
         // A caller that stops waiting must not leave a part of the file behind.
-        let written = tokio::spawn(async move { mesh.write_backup(to, keys).await });
+        let written = tokio::spawn(boxed(async move { mesh.write_backup(to, keys).await }));
         written.await.unwrap_or(Err(BackupError::Stopped))
     }
 

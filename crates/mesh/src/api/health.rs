@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
 use tokio::sync::Semaphore;
@@ -94,9 +95,9 @@ impl Mesh {
         let monitor = Arc::clone(&self.inner.monitor);
         let had_one = self.handle().set_observer(Box::new(make), monitor).await.ok_or(Stopped)?;
         if !had_one {
-            tokio::spawn(
+            tokio::spawn(boxed(
                 Arc::clone(&self.inner.monitor).report_to_observer(self.inner.handle.clone()),
-            );
+            ));
         }
         Ok(())
     }

@@ -40,6 +40,7 @@ mod writes;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
 use knhk_mesh_core::messages::Message;
@@ -110,10 +111,10 @@ impl Mesh {
 
     pub(crate) fn new(running: Running) -> Self {
         let inner = Arc::new(running);
-        tokio::spawn(tasks::export::run(
+        tokio::spawn(boxed(tasks::export::run(
             Arc::downgrade(&inner),
             inner.blobs.task_rounds.subscribe(),
-        ));
+        )));
         Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -54,7 +55,7 @@ impl Blobs {
         let (progress, state) = watch::channel(Reply::Copying(0));
         all.insert(content, Copying { asker, state: state.clone() });
         let blobs = Arc::clone(self);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             match blobs.copy(&store, (content, asker), &progress).await {
                 Ok(()) => drop(progress.send_replace(Reply::Kept)),
                 Err(error) => {
@@ -71,7 +72,7 @@ impl Blobs {
             if content.of_task {
                 blobs.task_content_added.notify_one();
             }
-        });
+        }));
         Some(state)
     }
 

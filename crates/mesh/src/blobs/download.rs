@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -78,7 +79,7 @@ impl Download {
         {
             let (source, begun) = (Arc::clone(&self.source), Instant::now());
             let fetch = async move { (source.range(index).await, begun.elapsed()) };
-            self.running.push_back(tokio::spawn(fetch));
+            self.running.push_back(tokio::spawn(boxed(fetch)));
         }
         let Some(first) = self.running.front_mut() else { return Ok(None) };
         let fetched = first.await;

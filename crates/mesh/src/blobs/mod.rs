@@ -23,6 +23,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -93,8 +94,8 @@ impl Blobs {
                 state,
             });
             let mut tasks = JoinSet::new();
-            tasks.spawn(Arc::clone(&blobs).serve(requests));
-            tasks.spawn(repair::run(Arc::clone(&blobs)));
+            tasks.spawn(boxed(Arc::clone(&blobs).serve(requests)));
+            tasks.spawn(boxed(repair::run(Arc::clone(&blobs))));
             (blobs, tasks)
         }
     }

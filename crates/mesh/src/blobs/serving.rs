@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -35,13 +36,13 @@ impl Blobs {
             let asked = requests.recv().await?;
             while answering.try_join_next().is_some() {}
             let (blobs, readers) = (Arc::clone(&self), Arc::clone(&readers));
-            answering.spawn(async move {
+            answering.spawn(boxed(async move {
                 let reply = blobs.answer(&asked, &readers).await.unwrap_or(Reply::Missing);
                 if matches!(reply, Reply::Missing | Reply::Later) {
                     sleep(MISS_DELAY).await;
                 }
                 asked.reply(reply).await;
-            });
+            }));
         }
     }
 

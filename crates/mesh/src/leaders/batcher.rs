@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
@@ -63,7 +64,7 @@ impl Batcher {
     /// Starts the sending task, which ends with the queue. A leader has `time_limit` to answer.
     pub(super) fn start(handle: NodeHandle, time_limit: Duration) -> Self {
         let (queue, waiting) = mpsc::channel(PAGE);
-        tokio::spawn(send_all(handle, waiting, time_limit));
+        tokio::spawn(boxed(send_all(handle, waiting, time_limit)));
         Batcher(queue)
     }
 
@@ -107,7 +108,7 @@ async fn send_all(
                 false => 0,
             };
             for batch in split(all, max_bytes) {
-                sent.spawn(send(handle.clone(), leader.clone(), batch, time_limit));
+                sent.spawn(boxed(send(handle.clone(), leader.clone(), batch, time_limit)));
             }
         }
         // What arrives meanwhile shares the next request, and so a commit of the voters.

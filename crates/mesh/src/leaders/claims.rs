@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_core::Stream;
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
@@ -394,10 +394,10 @@ impl Drop for Claim {
         let context = Arc::clone(&self.context);
         let name = self.name.clone();
         let holder = self.holder.clone();
-        runtime.spawn(timeout(self.left().min(CLEAN_UP), async move {
+        runtime.spawn(boxed(timeout(self.left().min(CLEAN_UP), async move {
             let release = || context.act(&name, &holder, Action::Release);
             while release().await == Err(ClaimError::Unavailable) {}
-        }));
+        })));
     }
 }
 
@@ -415,7 +415,9 @@ impl ClaimChanges {
     pub(crate) async fn watch(leaders: Arc<Leaders>, prefix: Name) -> Result<Self, ClaimError> {
         let (_, position) = leaders.context.changes(&prefix, None).await?;
         let (changes, received) = mpsc::channel(PAGE);
-        tokio::spawn(async move { leaders.forward_changes(&prefix, position, &changes).await });
+        tokio::spawn(boxed(
+            async move { leaders.forward_changes(&prefix, position, &changes).await },
+        ));
         Ok(ClaimChanges(received))
     }
 

@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::rng::Rng;
@@ -311,7 +311,7 @@ impl Leaders {
             leaders.resume(log, is_original, &mut tasks).await;
         }
         if let Some(note) = restored {
-            tokio::spawn(Arc::clone(&leaders).finish_restore(note));
+            tokio::spawn(boxed(Arc::clone(&leaders).finish_restore(note)));
         }
         leaders
     }
@@ -355,12 +355,12 @@ impl Leaders {
             let scope = log.owner.group.scope();
             let (stop, stops) = mpsc::channel(MAX_STOPS);
             let (voter, proposed) = Voter::new(Arc::clone(&self.context), log, stop).await?;
-            tasks.spawn(Arc::clone(&voter).run_timers());
-            tasks.spawn(Arc::clone(&voter).write_batches(proposed));
-            tasks.spawn(duties::announce_and_tick(Arc::clone(&voter)));
-            tasks.spawn(reconfigurer::run(Arc::clone(&voter), stops));
-            tasks.spawn(snapshots::take_when_due(Arc::clone(&voter)));
-            tasks.spawn(repair::watch(Arc::clone(&voter)));
+            tasks.spawn(boxed(Arc::clone(&voter).run_timers()));
+            tasks.spawn(boxed(Arc::clone(&voter).write_batches(proposed)));
+            tasks.spawn(boxed(duties::announce_and_tick(Arc::clone(&voter))));
+            tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), stops)));
+            tasks.spawn(boxed(snapshots::take_when_due(Arc::clone(&voter))));
+            tasks.spawn(boxed(repair::watch(Arc::clone(&voter))));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
             Ok(voter)
         })

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -120,7 +121,7 @@ impl Leaders {
                 (is_due || known.fails()) && !std::mem::replace(&mut known.is_probing, true)
             });
             if begins {
-                tokio::spawn(Arc::clone(&self.context).probe(scope, leader));
+                tokio::spawn(boxed(Arc::clone(&self.context).probe(scope, leader)));
             }
         }
     }

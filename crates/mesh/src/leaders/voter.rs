@@ -7,6 +7,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::rng::Rng;
 use openraft::error::RaftError;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
@@ -212,7 +213,7 @@ impl Voter {
                 lock(&self.timers).answered.retain(|id, _| others.iter().any(|o| o.id == *id));
                 let is_alone = others.is_empty();
                 for other in others {
-                    heartbeats.spawn(Arc::clone(&self).send_heartbeat(other, vote));
+                    heartbeats.spawn(boxed(Arc::clone(&self).send_heartbeat(other, vote)));
                 }
                 if self.has_quorum() {
                     self.hear_leader();

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::messages::Input;
 use tokio::sync::oneshot;
@@ -71,7 +72,7 @@ impl NodeTask {
                 self.dial(node, false);
             }
         }
-        tokio::spawn(renew(asker, Arc::clone(&self.trust), targets));
+        tokio::spawn(boxed(renew(asker, Arc::clone(&self.trust), targets)));
     }
 }
 

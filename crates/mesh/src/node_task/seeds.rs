@@ -9,6 +9,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use tokio::task::JoinHandle;
@@ -50,11 +51,11 @@ pub(crate) struct SeedResolver(JoinHandle<Option<()>>);
 impl SeedResolver {
     /// Starts to resolve `seeds` for a node that listens at `local`.
     pub(crate) fn start(handle: NodeHandle, local: SocketAddr, seeds: Vec<String>) -> Self {
-        SeedResolver(tokio::spawn(resolve(
+        SeedResolver(tokio::spawn(boxed(resolve(
             handle,
             local,
             seeds.into_iter().map(Seed::new).collect(),
-        )))
+        ))))
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::node::Node;
 use tokio::sync::{Notify, mpsc};
 
@@ -71,6 +72,6 @@ impl Parts {
             unused_key: self.unused_key,
             unwritten: Vec::new(),
         };
-        tokio::spawn(task.run());
+        tokio::spawn(boxed(task.run()));
     }
 }

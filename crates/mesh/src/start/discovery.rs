@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use knhk_mesh_base::future::boxed;
 use tokio::task::JoinSet;
 
 use super::MeshBuilder;
@@ -64,10 +65,10 @@ impl Prepared {
     pub(super) fn follow(self, handle: &NodeHandle) -> Discovery {
         let Prepared { discovery, advertised, asks } = self;
         let mut tasks = JoinSet::new();
-        tasks.spawn(advertised.follow());
-        tasks.spawn(Arc::clone(&discovery.via).follow(handle.clone()));
+        tasks.spawn(boxed(advertised.follow()));
+        tasks.spawn(boxed(Arc::clone(&discovery.via).follow(handle.clone())));
         if let Some(port) = asks {
-            tasks.spawn(seen::follow(handle.clone(), discovery.learned.clone(), port));
+            tasks.spawn(boxed(seen::follow(handle.clone(), discovery.learned.clone(), port)));
         }
         Discovery { _tasks: tasks, ..discovery }
     }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use knhk_mesh_core::messages::Call;
@@ -130,7 +130,7 @@ pub(crate) fn node(
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
         {
-            running.tasks.spawn(Arc::clone(&running.leaders).start_first(first, until));
+            running.tasks.spawn(boxed(Arc::clone(&running.leaders).start_first(first, until)));
         }
         if joined.has_founded {
             match running.leaders.init(None).await {
@@ -276,7 +276,9 @@ fn serve_requests(
     let (agents, live_logs) = sources.clone();
     let dispatcher =
         Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents, live_logs };
-    tokio::spawn(leaders.clone().run(dispatcher.serve(requests), shared.group_announced.clone()));
+    tokio::spawn(boxed(
+        leaders.clone().run(dispatcher.serve(requests), shared.group_announced.clone()),
+    ));
     sources
 }
 
@@ -288,13 +290,13 @@ fn spawn_background(
     leaders: &Leaders,
     handle: &NodeHandle,
 ) -> JoinSet<Option<()>> {
-    tasks.spawn(Arc::clone(agents).publish(handle.clone()));
-    tasks.spawn(forwarder::run(handle.clone()));
-    tasks.spawn(task_storage::run(Arc::clone(blobs), Arc::clone(&leaders.context)));
+    tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
+    tasks.spawn(boxed(forwarder::run(handle.clone())));
+    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(&leaders.context))));
     let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
-    tasks.spawn(async move {
+    tasks.spawn(boxed(async move {
         context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
-    });
+    }));
     tasks
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Terms};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
@@ -477,7 +478,7 @@ impl Trust {
         if self.lock().invitations.set_back(since, by_ms) {
             let trust = Arc::clone(self);
             // After a failure they are written with the next invitation.
-            tokio::spawn(async move { trust.save_invitations().await });
+            tokio::spawn(boxed(async move { trust.save_invitations().await }));
         }
     }
 

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
 use tokio::runtime::Handle;
@@ -104,7 +105,7 @@ impl Memory {
         let local = Arc::new(TransportState::new(settings, trust, events));
         let addr = hub.bind(&local)?;
         let runtime = Handle::current();
-        let admission_task = runtime.spawn(local.clone().watch_admission(|| {}, |_| {}));
+        let admission_task = runtime.spawn(boxed(local.clone().watch_admission(|| {}, |_| {})));
         Ok(Memory { local, hub, addr, runtime, admission_task })
     }
 
@@ -120,11 +121,11 @@ impl Memory {
         let local = self.local.clone();
         let hub = self.hub.clone();
         let addr = self.addr;
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             if let Err(why) = dial(&local, &hub, addr, target).await {
                 local.dial_failed(target, why).await;
             }
-        });
+        }));
     }
 
     pub(super) async fn shutdown(&self, grace: Duration) {
@@ -170,11 +171,11 @@ async fn dial(
     let added = peer.add_link(&far.link);
     let replaced = added.inspect_err(|why| peer.count_failure(&(*why).into()))?;
     drop(half_open);
-    tokio::spawn(run(peer, far, replaced));
+    tokio::spawn(boxed(run(peer, far, replaced)));
     match local.add_link(&near.link) {
         Ok(replaced) => {
             drop(dial);
-            tokio::spawn(run(local.clone(), near, replaced));
+            tokio::spawn(boxed(run(local.clone(), near, replaced)));
             Ok(())
         }
         Err(why) => {
@@ -245,7 +246,7 @@ async fn run(local: Arc<TransportState>, end: End, replaced: Option<Link>) {
     let End { link, to_peer, from_peer, closed } = end;
     let mut why = Down::Lost;
     if local.up(&link, replaced).await {
-        tokio::spawn(write(link.clone(), to_peer));
+        tokio::spawn(boxed(write(link.clone(), to_peer)));
         why = read(&local, &link, from_peer, closed).await;
     }
     local.down(&link, why).await;

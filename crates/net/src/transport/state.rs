@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
 use knhk_mesh_core::identity::{NodeId, Signer};
 use knhk_mesh_core::messages::{Close, Lane};
@@ -113,10 +114,10 @@ impl TransportState {
         match replaced {
             Some(old) if old.path().cost() > link.path().cost() => {
                 // Keep it for a moment: it still works, and the peer may not have switched yet.
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     tokio::time::sleep(SWITCH_OVER_DELAY).await;
                     old.close(Close::Rotated);
-                });
+                }));
             }
             Some(old) => old.close(Close::Duplicate),
             None => {}

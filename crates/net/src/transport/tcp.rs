@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Signer};
 use knhk_mesh_core::messages::Close;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -75,8 +76,8 @@ impl Tcp {
         let local = Arc::new(TransportState::new(settings, trust, events));
         let runtime = Handle::current();
         let tasks = [
-            runtime.spawn(accept_loop(local.clone(), listener)),
-            runtime.spawn(local.clone().watch_admission(|| {}, |_| {})),
+            runtime.spawn(boxed(accept_loop(local.clone(), listener))),
+            runtime.spawn(boxed(local.clone().watch_admission(|| {}, |_| {}))),
         ];
         Ok(Tcp { local, local_addr, runtime, tasks })
     }
@@ -90,7 +91,7 @@ impl Tcp {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        self.runtime.spawn(dial(self.local.clone(), target));
+        self.runtime.spawn(boxed(dial(self.local.clone(), target)));
     }
 
     pub(super) async fn shutdown(&self, grace: Duration) {
@@ -134,7 +135,7 @@ async fn accept_loop(local: Arc<TransportState>, listener: TcpListener) {
         };
         // To refuse a connection, the stream is dropped.
         if let Ok(half_open) = local.begin_handshake(addr.ip(), true, Instant::now()) {
-            tokio::spawn(accept(local.clone(), half_open, stream, addr));
+            tokio::spawn(boxed(accept(local.clone(), half_open, stream, addr)));
         }
     }
 }
@@ -209,7 +210,7 @@ async fn run(
         let (from_peer, to_peer) = stream.into_split();
         let compress = local.settings.compression;
         let mut writer =
-            tokio::spawn(write_batches(link.clone(), to_peer, compress, connection.clone()));
+            tokio::spawn(boxed(write_batches(link.clone(), to_peer, compress, connection.clone())));
         why = tokio::select! {
             why = read_batches(local, &link, from_peer) => why,
             () = connection.0.notified() => Down::Lost,

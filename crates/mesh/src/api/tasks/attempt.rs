@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
@@ -74,7 +75,7 @@ impl Drop for ReleaseGuard {
         let context = self.queue.mesh.inner.leaders.context.clone();
         let request = self.queue.request_for(nonce, TaskOp::GiveBack);
         // If this fails, the attempt expires.
-        runtime.spawn(async move { context.request(request).await });
+        runtime.spawn(boxed(async move { context.request(request).await }));
     }
 }
 
@@ -255,7 +256,7 @@ impl Drop for Attempt {
             let (queue, id) = (self.guard.queue.clone(), self.task.id.clone());
             let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
             // If this fails, the attempt expires.
-            runtime.spawn(async move { queue.act(&id, action).await });
+            runtime.spawn(boxed(async move { queue.act(&id, action).await }));
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::sleep;
 
@@ -83,7 +84,7 @@ impl Queue {
         if written.ok_or(TaskError::TooManyLogs)? {
             let (node, scope, name, id) =
                 (Arc::downgrade(inner), *scope, self.name.clone(), id.to_owned());
-            tokio::spawn(store_when_abandoned(node, (scope, name), id, fence));
+            tokio::spawn(boxed(store_when_abandoned(node, (scope, name), id, fence)));
         }
         Ok(())
     }

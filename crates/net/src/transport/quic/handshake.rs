@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::NotAdmitted;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::{Close, Lane};
@@ -71,7 +72,7 @@ pub(super) async fn accept_loop(shared: Arc<Shared>) {
         let proved = incoming.remote_address_validated();
         match shared.local.begin_handshake(ip, proved, Instant::now()) {
             Ok(half_open) => {
-                tokio::spawn(accept(shared.clone(), half_open, incoming));
+                tokio::spawn(boxed(accept(shared.clone(), half_open, incoming)));
             }
             Err(HandshakeRefused::NotProved) if incoming.may_retry() => {
                 let _ = incoming.retry();
@@ -417,12 +418,12 @@ async fn run(
         .as_ref()
         .is_some_and(|old| was_relayed(old) || shared.relays.is_punched(&link.node()));
     if local.up(&link, replaced).await {
-        tokio::spawn(streams::write_batches(
+        tokio::spawn(boxed(streams::write_batches(
             link.clone(),
             connection.clone(),
             local.settings.compression,
             endpoint::uni_streams(local.settings.profile),
-        ));
+        )));
         let digest: Vec<Bytes> = digest.into_iter().collect();
         let bytes = digest.iter().map(Bytes::len).sum();
         let reads = async |datagrams| {

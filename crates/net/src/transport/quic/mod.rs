@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::NotAdmitted;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
@@ -115,9 +116,9 @@ impl Quic {
         });
         let runtime = Handle::current();
         let tasks = [
-            runtime.spawn(handshake::accept_loop(shared.clone())),
-            runtime.spawn(rotate_keys(shared.clone())),
-            runtime.spawn(watch_admission(shared.clone())),
+            runtime.spawn(boxed(handshake::accept_loop(shared.clone()))),
+            runtime.spawn(boxed(rotate_keys(shared.clone()))),
+            runtime.spawn(boxed(watch_admission(shared.clone()))),
         ];
         Ok(Quic { shared, local_addr, runtime, tasks })
     }
@@ -136,7 +137,7 @@ impl Quic {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        self.runtime.spawn(websocket::dial(self.shared.clone(), target, false, true));
+        self.runtime.spawn(boxed(websocket::dial(self.shared.clone(), target, false, true)));
     }
 
     /// Dials all addresses of a node at once. 0-RTT would open a link over each of them, so with
@@ -145,7 +146,12 @@ impl Quic {
         let resumes = addresses.len() == 1;
         for &addr in addresses {
             let target = Target { node, addr };
-            self.runtime.spawn(websocket::dial(self.shared.clone(), target, renews, resumes));
+            self.runtime.spawn(boxed(websocket::dial(
+                self.shared.clone(),
+                target,
+                renews,
+                resumes,
+            )));
         }
     }
 
@@ -273,7 +279,7 @@ async fn watch_admission(shared: Arc<Shared>) {
     // A new link replaces the old one.
     let on_renewal = |link: &Link| {
         let target = Target { node: Some(link.node()), addr: link.addr_to_dial() };
-        tokio::spawn(handshake::dial(shared.clone(), target, true, true));
+        tokio::spawn(boxed(handshake::dial(shared.clone(), target, true, true)));
     };
     shared.local.clone().watch_admission(|| shared.tls.forget_sessions(), on_renewal).await;
 }

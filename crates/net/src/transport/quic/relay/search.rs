@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::{Instant, sleep};
@@ -150,7 +151,7 @@ pub(in super::super) fn begin(shared: &Arc<Shared>, node: NodeId, cause: Cause) 
     let Some(number) = shared.relays.begin_search(node) else { return };
     let old = shared.local.links.get(&node).map(|link| (link.acknowledged(), link));
     let seeker = Seeker { node, number, cause, old, asked: BTreeSet::new(), tried: Vec::new() };
-    tokio::spawn(seeker.run(Arc::downgrade(shared)));
+    tokio::spawn(boxed(seeker.run(Arc::downgrade(shared))));
 }
 
 struct Seeker {
@@ -281,6 +282,6 @@ impl Seeker {
         let target = Target { node: Some(self.node), addr: mapped.addr() };
         let silent = self.old.as_ref().filter(|_| !matches!(self.cause, Cause::Loss(_)));
         let silent = silent.map(|(acknowledged, link)| (link.id(), *acknowledged));
-        tokio::spawn(handshake::dial_unless_heard(shared.clone(), target, silent));
+        tokio::spawn(boxed(handshake::dial_unless_heard(shared.clone(), target, silent)));
     }
 }

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -101,7 +102,7 @@ impl Connector {
         let socket = self.race(addr).await?;
         let pump = Pump::new(&self.carriers, addr, self.local.clone());
         let mapped = Arc::clone(&pump.mapped);
-        tokio::spawn(pump.run(socket, None));
+        tokio::spawn(boxed(pump.run(socket, None)));
         Ok(mapped)
     }
 

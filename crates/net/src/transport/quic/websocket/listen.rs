@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -60,7 +61,9 @@ impl Acceptor {
                 continue;
             };
             match self.handshakes.begin(from.ip(), true, Instant::now()) {
-                Ok(half_open) => drop(tokio::spawn(self.clone().accept(stream, from, half_open))),
+                Ok(half_open) => {
+                    drop(tokio::spawn(boxed(self.clone().accept(stream, from, half_open))))
+                }
                 Err(_) => self.local.counters.count(Refusal::Busy),
             }
         }

@@ -24,6 +24,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -128,7 +129,7 @@ impl Quic {
             let acceptor = acceptor.as_ref().map_err(|error| io::Error::other(error.to_string()));
             match acceptor.and_then(|acceptor| Ok(acceptor.clone().serve(listen::bind(addr)?))) {
                 Ok(serving) => {
-                    listeners.spawn(serving);
+                    listeners.spawn(boxed(serving));
                     status.listening.push(addr);
                 }
                 Err(error) => status.failures.push((addr, error.to_string())),
@@ -148,7 +149,7 @@ impl Quic {
     pub(in crate::transport) fn try_udp(&self, node: NodeId, addresses: &[SocketAddr]) {
         for &addr in addresses {
             let target = Target { node: Some(node), addr };
-            self.runtime.spawn(handshake::dial(self.shared.clone(), target, true, false));
+            self.runtime.spawn(boxed(handshake::dial(self.shared.clone(), target, true, false)));
         }
     }
 }
@@ -171,7 +172,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
             return;
         }
         if fallback.is_needed() {
-            tokio::spawn(fallback.run(connector));
+            tokio::spawn(boxed(fallback.run(connector)));
         }
     }
     over_udp.await;
