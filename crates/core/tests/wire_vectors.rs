@@ -1,4 +1,5 @@
-//! docs/WIRE.md against the code: the vectors that it prints are read from it and made again.
+//! docs/internals/wire.md against the code: the vectors that it prints are read from it and made
+//! again.
 
 use std::collections::BTreeMap;
 use std::path::Path;

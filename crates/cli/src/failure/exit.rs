@@ -1,4 +1,4 @@
-//! The exit codes of all commands. They are part of the interface: docs/CLI.md.
+//! The exit codes of all commands. They are part of the interface: docs/reference/cli.md.
 
 /// The command failed.
 pub(crate) const FAILED: u8 = 1;

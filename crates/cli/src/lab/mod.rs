@@ -8,7 +8,7 @@ pub(crate) mod sim;
 use clap::ValueEnum;
 use knhk_mesh::config::Detect;
 
-/// How fast partitions are detected, and at what cost: docs/PARTITIONS.md.
+/// How fast partitions are detected, and at what cost: docs/reference/partitions.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Detection {
     /// Within a second, with many heartbeats

@@ -1,4 +1,4 @@
-//! Encrypts backups with AES-256-GCM, in chunks. docs/BACKUPS.md describes the format.
+//! Encrypts backups with AES-256-GCM, in chunks. docs/internals/formats.md describes the format.
 //!
 //! ```text
 //!   head: mark (16), u32 format, salt (32), u64 length, hash of the name (32), tag (16), check (8)

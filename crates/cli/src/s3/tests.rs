@@ -41,7 +41,7 @@ fn opened(object: &[u8], secret: &Secret) -> Result<Vec<u8>, DecryptError> {
     decryptor.finish().map(|()| plain)
 }
 
-/// Another implementation has computed these from the description in docs/BACKUPS.md.
+/// Another implementation has computed these from the description in docs/internals/formats.md.
 #[test]
 fn the_bytes_of_the_format_never_change() {
     let short = "\

@@ -1,4 +1,4 @@
-//! The promises of docs/COMPATIBILITY.md, tested with what releases printed and stored. Each
+//! The promises of docs/UPGRADING.md, tested with what releases printed and stored. Each
 //! release has a folder in tests/released, which never changes.
 
 mod additions;

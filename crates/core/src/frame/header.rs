@@ -1,4 +1,5 @@
-//! The header of a frame, which its author signs. It has 216 bytes with the signature; docs/WIRE.md
+//! The header of a frame, which its author signs. It has 216 bytes with the signature;
+//! docs/internals/wire.md
 //! lists the offsets.
 
 use core::time::Duration;

@@ -1,5 +1,6 @@
 //! A record is one value that an author signed. On the wire it has 24 bytes of fields, 24 bytes of
-//! trace context if it is sampled, the name of its agent and a payload; docs/WIRE.md lists the
+//! trace context if it is sampled, the name of its agent and a payload; docs/internals/wire.md
+//! lists the
 //! offsets. A node stores and forwards records of kinds that it does not know.
 
 pub use super::slot::Slot;

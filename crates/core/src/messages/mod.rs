@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A control message is authenticated by its link and changes no records. It has one encoding of
-//! bounded length; docs/WIRE.md lists the offsets.
+//! bounded length; docs/internals/wire.md lists the offsets.
 
 pub mod sink;
 

@@ -1,4 +1,4 @@
-//! What docs/SECURITY.md promises ("What a hostile node can make of a node"), as numbers.
+//! What docs/internals/threats.md promises ("What a hostile node can make of a node"), as numbers.
 
 /// Heap for everybody together who is not admitted: 64 handshakes under way.
 pub(crate) const STRANGERS_BYTES: u64 = 10 << 20;

@@ -1,5 +1,5 @@
 //! Floods of every kind: what the victim computes and answers, compared with the budgets of
-//! docs/SECURITY.md.
+//! docs/internals/threats.md.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,6 +1,7 @@
 //! A hostile node against a real one, over real QUIC on loopback. Its side is written from
-//! docs/WIRE.md: keys, certificates, batches, messages and signatures are of its own making. Three
-//! things are measured, each against what docs/SECURITY.md promises:
+//! docs/internals/wire.md: keys, certificates, batches, messages and signatures are of its own
+//! making. Three
+//! things are measured, each against what docs/internals/threats.md promises:
 //!
 //! ```text
 //!   allocate   what it makes the victim hold, counted by the victim's allocator

@@ -1,4 +1,5 @@
-//! The certificates of a node that dials, valid or with a fault. They are written from docs/WIRE.md
+//! The certificates of a node that dials, valid or with a fault. They are written from
+//! docs/internals/wire.md
 //! alone.
 
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Version 1 of the wire format, made from docs/WIRE.md alone: nothing of the crate's own code is
+//! Version 1 of the wire format, made from docs/internals/wire.md alone: nothing of the crate's own
+//! code is
 //! used on the attacker's side.
 
 use std::time::{SystemTime, UNIX_EPOCH};

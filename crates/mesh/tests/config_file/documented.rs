@@ -1,4 +1,5 @@
-//! docs/CONFIGURATION.md lists the keys as they are in the code. `UPDATE_EXPECTED=1` writes the
+//! docs/reference/configuration.md lists the keys as they are in the code. `UPDATE_EXPECTED=1`
+//! writes the
 //! list.
 
 use knhk_mesh::config_file::keys::{self, Key};

@@ -30,7 +30,7 @@
 //! agree_within_ms = 20000
 //! ```
 //!
-//! docs/SIMULATION.md lists all entries.
+//! docs/internals/simulation.md lists all entries.
 
 mod file;
 mod ledger;
