@@ -140,6 +140,8 @@ pub(crate) async fn serve(
     let data_dir = config.node.data_dir.as_deref();
     let served = super::serving::served(Nodes::new(vec![mesh.clone()]), None);
     let serving = Serving::start(socket, served, data_dir, fixed, log).await?;
+    // Before the node is ready: afterwards, a stalled disk must not block the signal handlers.
+    former_member::set_handover_failure(config.node.data_dir.as_deref(), None);
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
         None => {
@@ -300,7 +302,6 @@ struct Service<'a> {
 
 impl<'a> Service<'a> {
     fn new(run: &'a Run, log: Log, mesh: Mesh, config: NodeConfig) -> Self {
-        former_member::set_handover_failure(config.node.data_dir.as_deref(), None);
         let started = config.clone();
         let current = config;
         let backups = Schedule::start(&mesh, &started);
