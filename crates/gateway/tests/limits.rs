@@ -53,7 +53,7 @@ async fn watches_leave_room_for_requests_and_end_with_their_clients() {
     assert_eq!(ready.unwrap()["problems"][0]["code"], "quota", "a warning leaves it ready");
     drop(watches);
     within(TIMEOUT, async || {
-        let problem = problems().await[0].take();
+        let problem = problems().await[0].clone();
         if !problem.is_null() {
             return Err(problem.to_string());
         }

@@ -62,7 +62,7 @@ impl Acceptor {
             };
             match self.handshakes.begin(from.ip(), true, Instant::now()) {
                 Ok(half_open) => {
-                    drop(tokio::spawn(boxed(self.clone().accept(stream, from, half_open))))
+                    drop(tokio::spawn(boxed(self.clone().accept(stream, from, half_open))));
                 }
                 Err(_) => self.local.counters.count(Refusal::Busy),
             }
