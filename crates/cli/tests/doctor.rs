@@ -74,7 +74,7 @@ fn a_running_node_is_no_fault_of_its_own() {
     assert_eq!(output.status.code(), Some(0), "{checks}");
     let process = format!("this node runs as process {}", node.process.id());
     assert_eq!(found(&checks, "running", &process)["state"], "ok");
-    assert_eq!(found(&checks, "addresses", &node.address.to_string())["state"], "ok");
+    assert_eq!(found(&checks, "addresses", &node.address)["state"], "ok");
     assert_eq!(found(&checks, "network", "no other member yet")["state"], "ok");
     let mut names = checks.as_array().unwrap().iter().map(|check| &check["check"]);
     assert!(names.all(|name| name != "port" && name != "data_dir"), "{checks}");

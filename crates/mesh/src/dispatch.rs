@@ -44,7 +44,7 @@ impl Class {
         match request {
             Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
             Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
-            Request::Leader(_, Query::TaskQuery(_, TaskQuery::Wait { .. })) => Class::Waiting,
+            Request::Leader(_, Query::ReadQueue(_, TaskQuery::Wait { .. })) => Class::Waiting,
             _ => Class::Other,
         }
     }

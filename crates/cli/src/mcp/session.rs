@@ -176,7 +176,7 @@ async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
         match file.try_lock() {
             Ok(()) => return Ok((name, file)),
             Err(TryLockError::WouldBlock) if began.elapsed() < NAME_LOCK_TIMEOUT => {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             Err(TryLockError::WouldBlock) => number += 1,
             Err(TryLockError::Error(error)) => return Err(error),

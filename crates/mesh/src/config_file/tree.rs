@@ -36,7 +36,7 @@ impl Tree {
             Tree::Scalar(place, spelling) => *spelling = text[bytes(text, place)].into(),
             Tree::List(items) => items.iter_mut().for_each(|item| item.fill_spellings(text)),
             Tree::Map(entries) => {
-                entries.iter_mut().for_each(|(_, value)| value.fill_spellings(text))
+                entries.iter_mut().for_each(|(_, value)| value.fill_spellings(text));
             }
             Tree::Text(_) | Tree::Null => {}
         }

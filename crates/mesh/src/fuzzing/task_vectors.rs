@@ -99,7 +99,7 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         ("in_use", TaskQuery::InUse(vec![[7; 16], [8; 16]])),
     ];
     let query =
-        |task_query| encode(&Request::Leader("eu".into(), Query::TaskQuery(name("q"), task_query)));
+        |task_query| encode(&Request::Leader("eu".into(), Query::ReadQueue(name("q"), task_query)));
     let mut requests: Vec<_> =
         queries.clone().map(|(at, task_query)| (at, query(task_query))).into();
     requests.push(("workers", query(TaskQuery::Workers)));
@@ -136,7 +136,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     outcomes.truncate(3);
     outcomes.extend(others.map(Outcome::Task).into_iter().chain([Outcome::Outdated]));
     let query = |query| encode(&Request::Leader("eu".into(), query));
-    let task_query = |task_query| query(Query::TaskQuery(name("q"), task_query));
+    let task_query = |task_query| query(Query::ReadQueue(name("q"), task_query));
     let reply = |at, task_query| {
         encode(&Answer::TaskReply(table.task_query(&name(at), &task_query, Duration::ZERO)))
     };

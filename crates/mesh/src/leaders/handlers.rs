@@ -88,7 +88,7 @@ impl Leaders {
                 self.allows_action(from, region, (name, holder, *action))
             }
             Query::Claims(_) | Query::TaskRequests(_) => false,
-            Query::TaskQuery(name, _) => self.allows_name(from, region, name),
+            Query::ReadQueue(name, _) => self.allows_name(from, region, name),
             Query::List(name, _) | Query::Changes(name, _) | Query::Quota(name, _) => {
                 self.allows_name(from, region, name)
             }

@@ -306,7 +306,7 @@ impl Context {
     ) -> Result<Answer, ClaimError> {
         loop {
             let (version, bytes) = (task_query.version(), task_query.weight());
-            let query = Query::TaskQuery(name.clone(), task_query);
+            let query = Query::ReadQueue(name.clone(), task_query);
             let answer = self.ask_in_version((&name.region, version), query, bytes).await;
             match (answer, fallback.take()) {
                 (Err(ClaimError::Version(_)), Some(old)) => task_query = old,

@@ -433,7 +433,7 @@ impl Voter {
         if let Query::Claim(name, holder, action) = query {
             return self.propose(Command::Claim(name, holder, action)).await;
         }
-        if let Query::TaskQuery(name, task_query) = &query {
+        if let Query::ReadQueue(name, task_query) = &query {
             return self.on_task_query(name, task_query).await.unwrap_or(Answer::No);
         }
         if !self.is_current() {

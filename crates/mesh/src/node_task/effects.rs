@@ -308,7 +308,7 @@ impl Sink for Effects {
         }
         match Inbound::decode(&call.body) {
             Inbound::Inbox(Some(InboxRequest::Traces(all))) => {
-                self.mail_traces.receive(from.node, all)
+                self.mail_traces.receive(from.node, all);
             }
             Inbound::Inbox(request) => self.questions.receive((from.node, call.id), request),
             Inbound::Other => self.requests.dispatch(from, call),

@@ -35,7 +35,7 @@ pub(crate) enum Query {
     /// Task requests, which are applied in order. Since version 2.
     TaskRequests(Vec<TaskRequest>),
     /// Reads a queue. From version 2 on.
-    TaskQuery(Name, TaskQuery),
+    ReadQueue(Name, TaskQuery),
 }
 
 /// A position in the stream of claim changes: the group, and the number of changes so far.

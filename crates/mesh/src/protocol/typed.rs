@@ -64,7 +64,7 @@ impl<R> Typed<R, Query> {
 impl<R> Typed<R, TaskQuery> {
     /// Addresses the query to the queue `name`.
     pub(crate) fn for_queue(self, name: Name) -> Typed<R, Query> {
-        Typed { body: Query::TaskQuery(name, self.body), read_reply: self.read_reply }
+        Typed { body: Query::ReadQueue(name, self.body), read_reply: self.read_reply }
     }
 }
 

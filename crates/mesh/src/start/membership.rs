@@ -87,17 +87,14 @@ pub(crate) async fn become_member(
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
             if let Some(folder) = &folder {
-                let others =
-                    invitation.addresses.iter().filter(|address| !answered.contains(address));
+                let others = invitation.addresses.iter().filter(|at| !answered.contains(at));
                 let addresses: Vec<_> = answered.iter().chain(others).copied().collect();
                 PeerCache::begin(folder, invitation.inviter, &addresses);
                 given.write(folder)?;
             }
             // The other addresses may be those of a network that this machine is not in.
             options.seeds.extend(answered.iter().map(ToString::to_string));
-            options
-                .hints
-                .retain(|hint| hint.address().is_none_or(|address| !answered.contains(&address)));
+            options.hints.retain(|hint| hint.address().is_none_or(|at| !answered.contains(&at)));
             joined.is_new = true;
             Some(given)
         }

@@ -291,7 +291,7 @@ impl Attempt {
                 match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
                     Ok(()) => (self.renew_at, backoff) = (asked_at + TTL / 3, BACKOFF),
                     Err(error) if error.is_transient() => {
-                        queue.pause_before_retry(&mut backoff).await
+                        queue.pause_before_retry(&mut backoff).await;
                     }
                     Err(_) => break,
                 }
@@ -341,7 +341,7 @@ impl Attempt {
         loop {
             match queue.act(&self.task.id, action.clone()).await {
                 Err(error) if error.is_transient() && Instant::now() < self.ends => {
-                    queue.pause_before_retry(&mut backoff).await
+                    queue.pause_before_retry(&mut backoff).await;
                 }
                 result => return result,
             }

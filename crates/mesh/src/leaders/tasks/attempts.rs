@@ -58,7 +58,7 @@ impl QueueMut<'_> {
         // If there are more, all of them are marked already.
         if let [only] = beside[..] {
             self.change(only, |task| {
-                running(task).into_iter().for_each(|attempt| attempt.is_shared = true)
+                running(task).into_iter().for_each(|attempt| attempt.is_shared = true);
             });
         }
         self.change(number, |task| {
