@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use serde_json::Value;
 
-use crate::wait::{END_TIMEOUT, TIMEOUT};
+use crate::wait::END_TIMEOUT;
 
 /// The message of a failure shows at most so many bytes of an output.
 const MAX_SHOWN: usize = 4_096;
@@ -167,16 +167,16 @@ impl Lines {
         self.receiver.try_recv().ok().inspect(|line| self.remember(line))
     }
 
-    /// The next line, which has to arrive within [`TIMEOUT`].
+    /// The next line, which has to arrive within [`END_TIMEOUT`].
     #[track_caller]
     pub fn line(&self) -> String {
         self.find("a line", &|_| true)
     }
 
-    /// Skips to the next line that is wanted, which has to arrive within [`TIMEOUT`].
+    /// Skips to the next line that is wanted, which has to arrive within [`END_TIMEOUT`].
     #[track_caller]
     pub fn find(&self, what: &str, is_wanted: &dyn Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + END_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let line = match self.receiver.recv_timeout(left) {
