@@ -167,13 +167,13 @@ impl Lines {
         self.receiver.try_recv().ok().inspect(|line| self.remember(line))
     }
 
-    /// The next line, which has to arrive within [`END_TIMEOUT`].
+    /// The next line, which has to arrive within the kit's timeout.
     #[track_caller]
     pub fn line(&self) -> String {
         self.find("a line", &|_| true)
     }
 
-    /// Skips to the next line that is wanted, which has to arrive within [`END_TIMEOUT`].
+    /// Skips to the next line that is wanted, which has to arrive within the kit's timeout.
     #[track_caller]
     pub fn find(&self, what: &str, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let deadline = Instant::now() + END_TIMEOUT;
