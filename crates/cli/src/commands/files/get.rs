@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure};
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped_json, escaped_lines};
 
-/// The file is flushed after so many bytes, because the commits of a node may share its disk.
+/// The file is flushed after this many bytes, because the commits of a node may share its disk.
 const FLUSH_BYTES: u64 = 64 << 20;
 /// The maximum number of symbolic links that are followed, as in Linux.
 const MAX_LINKS: usize = 40;
