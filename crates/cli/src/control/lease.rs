@@ -25,7 +25,7 @@ pub(crate) enum OnExpiry {
 pub(crate) type Renew = Box<dyn Fn() -> BoxFuture<'static, Renewal> + Send + Sync>;
 
 struct State {
-    /// That of the last granted request.
+    /// The deadline of the last granted request.
     deadline: Deadline,
     is_lost: bool,
 }

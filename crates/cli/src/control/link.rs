@@ -29,7 +29,7 @@ use crate::process::BoxFuture;
 static TRACE: LazyLock<Option<TraceContext>> =
     LazyLock::new(|| std::env::var("TRACEPARENT").ok()?.parse().ok());
 
-/// An operation with one answer, and not with a stream of events.
+/// An operation that returns one answer, as opposed to a stream of events.
 pub(crate) trait Unary: Operation<Answer: Serialize + DeserializeOwned> + Clone {}
 
 impl<O: Operation<Answer: Serialize + DeserializeOwned> + Clone> Unary for O {}

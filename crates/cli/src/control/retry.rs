@@ -1,5 +1,6 @@
 //! The retry rule of all commands and MCP tools: repeat a request after a transient error
-//! ([`Failure::is_transient`]), with exponential backoff. Callers choose only how long to go on.
+//! ([`Failure::is_transient`]), with exponential backoff. Callers choose the deadline, and whether
+//! to wait for a node that is down.
 
 use std::time::Duration;
 
