@@ -240,7 +240,7 @@ fn telemetry(args: &Dev, file: Option<&NodeConfig>, shape: &Shape) -> Result<Nod
     Ok(config)
 }
 
-/// Sets defaults that let so many nodes share one machine, where the file sets nothing.
+/// Sets defaults that let `nodes` nodes share one machine, where the file sets nothing.
 fn share_machine(file: &mut NodeConfig, nodes: usize) {
     // Small regions would detect fast, but their heartbeats add up.
     if nodes > DETECT_UP_TO {

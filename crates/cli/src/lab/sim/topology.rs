@@ -14,7 +14,7 @@ pub(super) struct Topology {
     pub(super) agents: Option<u32>,
     /// `gossip.fanout`, or the fanout inside a region or of an edge node.
     pub(super) fanout: Option<usize>,
-    /// The interval of these rounds.
+    /// The gossip interval that belongs to this fanout.
     pub(super) interval_ms: Option<u64>,
 }
 

@@ -248,7 +248,7 @@ fn worst(reports: &[Report], size: &Size, fanout: usize, faults: bool) -> Line {
         in_time_percent: percent(in_time, updates),
         sla_held: size.sla_percent.and_then(|sla| {
             let needed = size.updates_needed();
-            // With so many late updates, the SLA fails even if all remaining ones are in time.
+            // Too many updates are late: the SLA fails even if all remaining ones are in time.
             let has_failed = percent(needed.saturating_sub(updates - in_time), needed) < sla;
             let is_known = updates >= needed || has_failed;
             is_known.then(|| percent(in_time, updates) >= sla)
