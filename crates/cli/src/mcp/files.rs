@@ -110,7 +110,8 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
     };
     let here = fs::canonicalize(".").map_err(|error| unusable(".", error))?;
     let whole = resolve(&here, Path::new(path));
-    // A client without a project may start its servers in the root, which confines nothing.
+    // An MCP client without a project may start its servers in `/`. That would allow every path, so
+    // none is allowed then.
     let inside = whole.strip_prefix(&here).ok().filter(|_| here.parent().is_some());
     let mut parts = inside.ok_or_else(|| refused("is outside your working folder"))?.iter();
     if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
