@@ -18,11 +18,11 @@ const TOLERANCE: Duration = Duration::from_secs(1);
 /// 2026-01-01, before which no node existed.
 const EARLIEST_MS: i64 = 1_767_225_600_000;
 
-/// The difference between another clock and the own one.
+/// The difference between another clock and the local one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Reading {
     whose: String,
-    /// How far it is ahead of the own clock.
+    /// How far it is ahead of the local clock.
     ahead_ms: i64,
 }
 
@@ -58,7 +58,7 @@ fn own_ms() -> i64 {
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Checks the own clock.
+/// Checks the local clock.
 pub(super) fn check(config: &NodeConfig, readings: &[Reading]) -> Check {
     if own_ms() < EARLIEST_MS {
         return Check::fail(CLOCK, "this clock shows a time before 2026", SET_IT);

@@ -54,7 +54,7 @@ pub(super) struct Seeds {
     pub(super) readings: Vec<Reading>,
 }
 
-/// Checks every seed. `running` says that a node runs with the own key.
+/// Checks every seed. `running` says that a node with this key is already running.
 pub(super) async fn check(
     config: &NodeConfig,
     keypair: Option<Keypair>,

@@ -11,8 +11,8 @@ use crate::node::run::SHUTDOWN_TIMEOUT;
 const NO_RESTART_CODES: [u8; 4] =
     [exit::CONFLICT, exit::DENIED, exit::BAD_CONFIGURATION, exit::KEY_IN_USE];
 
-/// Limits on system calls, which also the manager of a user can set. The node reads the addresses
-/// of its interfaces over netlink.
+/// Limits on system calls, which also work in a user unit (`systemd --user`). The node reads the
+/// addresses of its interfaces over netlink.
 const SYSCALL_HARDENING: &str = "\
     LockPersonality=yes\n\
     MemoryDenyWriteExecute=yes\n\
@@ -23,7 +23,7 @@ const SYSCALL_HARDENING: &str = "\
     SystemCallArchitectures=native\n\
     SystemCallFilter=@system-service\n\
     SystemCallErrorNumber=EPERM\n";
-/// What only the manager of the system can set. The file system stays as its user sees it, because
+/// Hardening that works only in a system unit. The file system stays as its user sees it, because
 /// the node writes backups wherever it is told to, and commands find it through /tmp.
 const KERNEL_HARDENING: &str = "\
     PrivateDevices=yes\n\
@@ -44,8 +44,8 @@ pub(super) fn heading(folder: &Path) -> String {
     format!("# `knhk-mesh service install` wrote this for the node in {folder}.\n")
 }
 
-/// The unit that lets `program` run the node in `folder`. A unit of the system has an `owner`: the
-/// numbers of a user and a group.
+/// The unit that lets `program` run the node in `folder`. A system unit has an `owner`: a uid and a
+/// gid.
 pub(super) fn text(
     program: &str,
     folder: &Path,
@@ -184,7 +184,8 @@ fn command_line(program: &str, arguments: Vec<String>) -> String {
     words.map(|word| quoted(&word).replace('$', "$$")).collect::<Vec<_>>().join(" ")
 }
 
-/// This setting takes no quotes. With the last slash, no space or backslash ends its line.
+/// `WorkingDirectory=` takes no quotes. The trailing slash keeps the line from ending in a space or
+/// a backslash, which systemd would strip or read as a continuation.
 fn working_directory(directory: &str) -> String {
     format!("{}/", directory.replace('%', "%%").replace(char::is_control, "?"))
 }
