@@ -12,7 +12,7 @@ use serde_json::Value;
 
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
-/// The first port may belong to another test by now.
+/// Binds a free port: the one of the node's first run may belong to another test by now.
 pub(super) const BIND: [&str; 2] = ["--bind", "127.0.0.1:0"];
 pub(super) const DONE: i32 = 10;
 pub(super) const NO_LEADER: i32 = 7;
@@ -24,11 +24,12 @@ pub(super) struct Site {
     used: Invitation,
 }
 
-/// A node that has started, and its greeting.
+/// A node that has started, and the JSON line that it printed at its start.
 pub(super) struct Started(#[expect(dead_code, reason = "it is held")] Process, pub(super) Value);
 
 impl Site {
-    /// The node has stopped in order. With `killed`, it ran once more and was killed.
+    /// Builds the folder of a node that was stopped gracefully. With `killed`, the node then ran
+    /// once more and was killed.
     pub(super) fn new(killed: bool) -> Site {
         let folder = Folder::new();
         let member =
@@ -60,7 +61,7 @@ impl Site {
         } else {
             ada.stop();
         }
-        // The node itself writes it only after ten seconds.
+        // The node itself writes the peer cache only after ten seconds.
         text_file::write(&site.path("peers"), &peer).unwrap();
         site
     }

@@ -6,7 +6,7 @@ use knhk_mesh_testkit::{Node, Run, await_agreement, text};
 
 use super::Released;
 
-/// Waits until `outsider` has dialled `member` in vain.
+/// Waits until `outsider` has dialled `member` and was refused.
 fn assert_refused(outsider: &Node, member: &Node, key: &str) {
     let failure = outsider.logged("seed not reached, trying again");
     assert_eq!(failure["why"], "not admitted", "{failure}");
