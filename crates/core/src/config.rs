@@ -306,7 +306,7 @@ pub enum Strategy {
     Latency,
     /// Four in five among the peers with the shortest round trips, and one among all.
     Hybrid,
-    /// In the own zone or else the own region, and one in 16 among all.
+    /// In this node's zone or else its region, and one in 16 among all.
     Geographic,
 }
 
