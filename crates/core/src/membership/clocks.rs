@@ -21,7 +21,7 @@ const JUMP_THRESHOLD_MS: u64 = 500;
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     peer: PeerIx,
-    /// Milliseconds ahead of the own clock.
+    /// Milliseconds ahead of this node's clock.
     ahead_ms: i64,
     /// When it was heard first.
     since: Time,
@@ -56,7 +56,7 @@ impl Clocks {
         }
     }
 
-    /// Whether somebody set the own clock since the others were heard.
+    /// Whether somebody set this node's clock since the others were heard.
     fn was_set(&self, now: Now) -> bool {
         epoch(now).abs_diff(self.epoch) > JUMP_THRESHOLD_MS
     }
@@ -81,8 +81,8 @@ impl Clocks {
         self.lead = Duration::from_millis(self.offset.abs_diff(ahead[third]));
     }
 
-    /// How many milliseconds the own clock is ahead of the median of the witnesses' clocks. If two
-    /// of them are in the middle, the own clock may be anywhere between them.
+    /// How many milliseconds this node's clock is ahead of the median of the witnesses' clocks. If
+    /// two of them are in the middle, this node's clock may be anywhere between them.
     pub(super) fn skew(&self, now: Now) -> Option<i64> {
         if self.was_set(now) {
             return None;
@@ -94,7 +94,7 @@ impl Clocks {
         Some(0i64.clamp(lower, upper).saturating_neg())
     }
 
-    /// How many milliseconds mesh time is ahead of the own clock.
+    /// How many milliseconds mesh time is ahead of this node's clock.
     pub(super) fn offset(&self, now: Now) -> i64 {
         if self.was_set(now) { 0 } else { self.offset }
     }

@@ -1,5 +1,5 @@
-//! Probes members of the own region that this node cannot reach: directly, then through others, as
-//! in SWIM. If that fails, it suspects them.
+//! Probes members of this node's region that it cannot reach: directly, then through others, as in
+//! SWIM. If that fails, it suspects them.
 //!
 //! ```text
 //!   a dial fails --> direct     it is dialled every 5 s, for 60 s and at least three times

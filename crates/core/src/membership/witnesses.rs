@@ -90,14 +90,14 @@ impl Membership {
         }
     }
 
-    /// How many milliseconds mesh time is ahead of the own clock.
+    /// How many milliseconds mesh time is ahead of this node's clock.
     #[must_use]
     pub fn clock_offset(&self, now: Now) -> i64 {
         self.clocks.offset(now)
     }
 
-    /// How many milliseconds the own clock is ahead of the median of the witnesses' clocks; `None`
-    /// if no witness was heard.
+    /// How many milliseconds this node's clock is ahead of the median of the witnesses' clocks;
+    /// `None` if no witness was heard.
     #[must_use]
     pub fn clock_skew_ms(&self, now: Now) -> Option<i64> {
         self.clocks.skew(now)
