@@ -39,8 +39,8 @@ impl Node {
         WallMs(now.wall.0.saturating_add_signed(self.membership.clock_offset(now)))
     }
 
-    /// How many milliseconds the own wall clock is ahead of the median of the clocks of the peers
-    /// that this node watches; `None` if none of them was heard.
+    /// How many milliseconds this node's wall clock is ahead of the median of the clocks of the
+    /// peers that it watches; `None` if none of them was heard.
     #[must_use]
     pub fn clock_skew_ms(&self, now: Now) -> Option<i64> {
         self.membership.clock_skew_ms(now)

@@ -14,7 +14,7 @@ use crate::messages::{Receipt, Sink};
 
 /// The records that a write becomes.
 struct Drafted {
-    /// Each with the slot of the own record that it replaces or has outgrown.
+    /// Each with the slot of this node's record that it replaces or has outgrown.
     drafts: Vec<(Draft, Option<SlotId>)>,
     /// The other authors of the key.
     others: Vec<NodeId>,

@@ -116,7 +116,7 @@ impl Node {
         self.swept = Swept { authors: gone, next: now.mono + SWEEP_EVERY };
     }
 
-    /// Deletes the own records that were erased while the other nodes considered this one gone.
+    /// Deletes this node's records that were erased while the other nodes considered this one gone.
     pub(super) fn obey_erasures(&mut self, now: Now, scope: Scope) {
         let (writer, ctx) = self.writer_and_context(now, scope);
         let void =

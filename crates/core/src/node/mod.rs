@@ -102,7 +102,8 @@ pub struct Restored {
     /// What [`Sink::keep`] received: messages of other nodes, whose signatures are not checked
     /// again.
     pub others: Vec<Bytes>,
-    /// The own records may be an older copy of the disk. Newer ones are first requested from peers.
+    /// This node's own records may come from an older copy of its disk. Newer ones are first
+    /// requested from peers.
     pub outdated: bool,
     /// The key is new, so that peers cannot hold records of it.
     pub new_key: bool,

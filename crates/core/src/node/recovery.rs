@@ -315,8 +315,8 @@ impl Node {
         self.end_recovery(sink);
     }
 
-    /// Ends the recovery with the own records that the node has so far. If peers hold newer ones,
-    /// later writes may overwrite them.
+    /// Ends the recovery with those of its own records that the node has so far. If peers hold
+    /// newer ones, later writes may overwrite them.
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
         let Some(recovery) = self.recovery.take() else { return };
         let peers = recovery.done.len() as u32;

@@ -20,7 +20,8 @@ use crate::mail::{Entry, Marks};
 use crate::messages::{Message, Sink};
 
 impl Node {
-    /// Merges an own record or a denial. Records of a region that the node has left are skipped.
+    /// Merges one of this node's records, or a denial. Records of a region that the node has left
+    /// are skipped.
     pub(super) fn restore_own(&mut self, now: Now, bytes: &Bytes) {
         if Entry::is_entry(bytes) || Marks::is_entry(bytes) {
             return self.restore_mail(now, bytes);

@@ -30,8 +30,8 @@ pub(super) const DROP_BATCH: (usize, Duration) = (512, Duration::from_millis(200
 /// that it would take minutes to compare each with all others.
 pub(super) const MAX_READS: usize = 1 << 20;
 
-/// The own entries that may hide others or be hidden. The list is rotated differently each time, so
-/// that all get their turn even if a step stops early.
+/// This node's entries that may hide others or be hidden. The list is rotated differently each
+/// time, so that all get their turn even if a step stops early.
 pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
     let mut entries = store.contested(me);
     let first = mix(now.mono.0) as usize % entries.len().max(1);

@@ -155,7 +155,7 @@ impl Node {
         }
     }
 
-    /// The own records that would be lost by merging `message`, if it comes from a twin.
+    /// The records of this node that would be lost by merging `message`, if it comes from a twin.
     pub(super) fn displaced_by(
         &mut self,
         now: Now,
