@@ -58,7 +58,7 @@ pub enum PartitionStatus {
     Healthy,
     /// Too few members are reachable.
     Partitioned {
-        /// Members, or witnesses in a large mesh, that are reachable; the own node counts.
+        /// Members, or witnesses in a large mesh, that are reachable; this node counts.
         reachable: u32,
         /// The number that the quorum needs.
         required: u32,
@@ -79,7 +79,7 @@ impl PartitionStatus {
     }
 }
 
-/// The number of members, the own node included.
+/// The number of members, this node included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Census {
     /// Members that count, including those that failed.

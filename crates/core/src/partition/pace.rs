@@ -42,8 +42,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The pace in a mesh of `members`, the own node included. While it `grows`, the links that a
-    /// node has anyway are enough.
+    /// The pace in a mesh of `members`, this node included. While it `grows`, the links that a node
+    /// has anyway are enough.
     #[must_use]
     pub fn of(settings: &Settings, members: usize, grows: bool) -> Self {
         let others = members.saturating_sub(1).max(1);

@@ -18,8 +18,8 @@ pub(crate) enum OwnVote {
 }
 
 impl OwnVote {
-    /// How many members or witnesses, the own node included, have to be reachable to stay healthy,
-    /// and to become healthy again.
+    /// How many members or witnesses, this node included, have to be reachable to stay healthy, and
+    /// to become healthy again.
     pub(super) fn thresholds(
         self,
         census: Census,
