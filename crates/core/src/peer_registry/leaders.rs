@@ -8,13 +8,13 @@ use crate::identity::{NodeId, PeerIx};
 const MAX_LEADERS: usize = 5;
 
 impl PeerRegistry {
-    /// The id of the own node, if it is a leader of its region.
+    /// The id of this node, if it is a leader of its region.
     #[must_use]
     pub fn own_leader(&self) -> Option<NodeId> {
         self.leads.then_some(self.own)
     }
 
-    /// Sets whether the own node is a leader of its region. Returns whether that changed.
+    /// Sets whether this node is a leader of its region. Returns whether that changed.
     pub(crate) const fn set_leads(&mut self, leads: bool) -> bool {
         core::mem::replace(&mut self.leads, leads) != leads
     }

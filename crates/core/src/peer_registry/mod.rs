@@ -158,9 +158,9 @@ struct Observed {
 pub struct PeerRegistry {
     directory: Arc<Directory>,
     own: NodeId,
-    /// The index of the own node, if the directory is a snapshot that lists it.
+    /// The index of this node, if the directory is a snapshot that lists it.
     own_ix: Option<PeerIx>,
-    /// Whether the own node is a leader of its region.
+    /// Whether this node is a leader of its region.
     leads: bool,
     /// The version of the directory's leaders that was last reported as a change.
     leaders_version: u32,
@@ -369,7 +369,7 @@ impl PeerRegistry {
         }
     }
 
-    /// Number of peers, without the own node.
+    /// Number of peers, without this node.
     #[must_use]
     pub fn count(&self) -> usize {
         self.directory.members().len() - usize::from(self.own_ix.is_some())
@@ -387,7 +387,7 @@ impl PeerRegistry {
         self.observed.eligible.excluded()
     }
 
-    /// Number of members: the own node, the peers, and members that failed.
+    /// Number of members: this node, the peers, and members that failed.
     #[must_use]
     pub fn members(&self) -> usize {
         1 + self.count() + self.failed().len()
@@ -401,7 +401,7 @@ impl PeerRegistry {
         self.directory.listed_in(region).len() - usize::from(own)
     }
 
-    /// Number of members of `region`, to which the own node belongs.
+    /// Number of members of `region`, to which this node belongs.
     #[must_use]
     pub fn members_in(&self, region: &str) -> usize {
         1 + self.count_in(region) + self.directory.failed_in(region)
@@ -429,8 +429,8 @@ impl PeerRegistry {
         self.directory.uncounted(None) > 0
     }
 
-    /// Number of members of other regions than `region`, to which the own node belongs. A peer
-    /// whose member record has not arrived has no region yet.
+    /// Number of members of other regions than `region`, to which this node belongs. A peer whose
+    /// member record has not arrived has no region yet.
     #[must_use]
     pub fn members_outside(&self, region: &str) -> usize {
         let unknown = self.members_in("") - 1;

@@ -263,7 +263,7 @@ proptest! {
         listed in 0u8..6,
         seed: u64,
     ) {
-        // The first `listed` peers come from a shared directory; number 0 is the own node.
+        // The first `listed` peers come from a shared directory; number 0 is this node.
         let shared = with_peers(listed).snapshot();
         let mut registry = PeerRegistry::from_snapshot(Arc::clone(&shared), id(0));
         let known = |n: u8| {
