@@ -76,7 +76,7 @@ pub enum Operation {
     Round,
     /// Choosing the peers of a round.
     Selection,
-    /// Comparing the own root with those of the peers.
+    /// Comparing this node's root hash with those of the peers.
     ConvergenceCheck,
     /// Counting the reachable witnesses.
     PartitionCheck,
