@@ -20,8 +20,8 @@ pub struct Preference {
 
 impl Topology {
     /// Divides `peers` into near and far ones. The nearest groups that together fill a round are
-    /// near, and so are peers of which nothing is known yet. The groups of
-    /// [`Strategy::Geographic`] are the own zone, the own region and the rest.
+    /// near, and so are peers of which nothing is known yet. The groups of [`Strategy::Geographic`]
+    /// are this node's zone, its region and the rest.
     pub fn preference(
         &self,
         strategy: Strategy,

@@ -40,7 +40,7 @@ impl Fixture {
         }
     }
 
-    /// The peers that move after so many more rounds, their new groups, and why.
+    /// The peers that move after `rounds` more rounds, their new groups, and why.
     fn after(&mut self, rounds: u32) -> Vec<(u8, u128, Cause)> {
         self.rounds += rounds;
         let changes = self.topology.rebalance(self.rounds, &self.registry, Time::ZERO);
