@@ -88,7 +88,7 @@ async fn answer(
     Ok((head.status, AppendHeaders(head.headers), body).into_response())
 }
 
-/// Answers the handshake of a WebSocket (RFC 6455, 4.2), after which the connection is a long one.
+/// Answers the handshake of a WebSocket (RFC 6455, 4.2), and marks the connection as persistent.
 fn upgrade(
     connection: &Connection,
     served: &Served,
