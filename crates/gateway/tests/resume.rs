@@ -15,7 +15,7 @@ async fn connect(node: &Node, is_long: bool) -> Client {
     if is_long { node.long_client().await } else { node.client().await }
 }
 
-/// Reads so many events, and returns a word for each and the last id.
+/// Reads `count` events, and returns a word for each and the last id.
 async fn read<T>(mut events: EventStream<T>, count: usize) -> (String, String) {
     let mut words = Vec::new();
     for _ in 0..count {
