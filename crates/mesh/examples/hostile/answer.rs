@@ -29,7 +29,7 @@ pub(crate) struct Answered {
 pub(crate) enum Way {
     /// Noise: its length (0: a few bytes), its first byte, and whether of an unknown version.
     Garbage(&'static str, usize, u8, bool),
-    /// A good handshake of which so many datagrams arrive.
+    /// A good handshake of which only this many datagrams arrive.
     Half(u64),
     Refused(&'static str, Fault),
     /// A key that would be admitted.
