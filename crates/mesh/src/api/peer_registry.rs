@@ -215,7 +215,7 @@ impl PeerRegistry {
         self.0.handle().prune_peers(timeout).await.ok_or(Stopped)
     }
 
-    /// How many members of the own region make a quorum: two thirds, rounded up.
+    /// How many members of this node's region make a quorum: two thirds, rounded up.
     ///
     /// # Errors
     /// Fails only if the node has stopped.

@@ -14,7 +14,7 @@ use crate::protocol::{Filter, typed};
 
 /// A member that answers within this time counts as here.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How many peers are asked whether they reach it.
+/// How many peers are asked whether they reach the member.
 const MAX_ASKED: usize = 8;
 
 /// Why a member was not retired. Nothing was changed, unless a variant says otherwise.
@@ -44,7 +44,8 @@ pub enum RetireError {
 impl Mesh {
     /// Takes a member that is gone for good out of the mesh. What it wrote stays. It no longer
     /// counts for the quorum, votes or holds its name, and messages that wait for it go back to
-    /// their senders. Returns when that is on this node's disk, with false if it was no member.
+    /// their senders. Returns when that is on this node's disk, with false if the node was no
+    /// longer a member.
     ///
     /// `operator` is needed unless this node is an inviter. To shut out a machine that somebody
     /// else may control, use [`Mesh::deny`].
