@@ -69,7 +69,7 @@ impl NodeConfig {
         self.regions.iter().map(|region| region.name.clone()).collect()
     }
 
-    /// How many peers an ordinary node contacts in a round, and how long a round is.
+    /// The gossip fanout and interval of an ordinary node.
     #[must_use]
     pub fn rounds(&self) -> (usize, Duration) {
         let gossip = &self.gossip;
