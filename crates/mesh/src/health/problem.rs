@@ -191,7 +191,7 @@ pub enum Problem {
          run `knhk-mesh join` with a new invitation"
     )]
     Retired,
-    /// The node had stopped in order, and reaches too few of the members that went on without it.
+    /// The node had stopped gracefully, and reaches too few of the members that went on without it.
     #[error(
         "this node refuses writes until it reaches the members that ran when it stopped: {0}. \
          Start them; if they are gone for good, run `knhk-mesh retire` for each"
