@@ -1,6 +1,7 @@
 //! The file that holds a node's secret key: a comment and one line of base32. It is created for its
 //! owner only, and refused if others may read it. The comment has the number of the format, and the
-//! id of the key, which is its check. A file with only the line of the key is accepted as well.
+//! id of the key, which serves as its checksum. A file with only the line of the key is accepted as
+//! well.
 //!
 //! A node that lost its data folder gets its records back from its peers before it writes. A new
 //! key has no records, and the first node of a mesh has no peers. A second file, `node.key.unused`,
