@@ -9,7 +9,7 @@ use crate::clock::WallClock;
 
 /// The pause after a renewal that failed.
 const RETRY: Duration = Duration::from_millis(200);
-/// How often a holder looks at the wall clock.
+/// How often a holder checks the wall clock, which shows that the machine has slept.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// The end of a lease as its holder has to count it: from before the request, with a margin of 1 %
@@ -78,7 +78,7 @@ pub enum Loss {
 /// Keeps a lease, and returns when it is lost.
 ///
 /// Every holder follows this rule: renew when a third of the lease is over, and try again 200 ms
-/// after a failure that may pass. The lease is lost when the leader says so, or when it ends by the
+/// after a transient failure. The lease is lost when the leader says so, or when it ends by the
 /// holder's own [`Deadline`], even if a request is still under way.
 ///
 /// A holder that needs time to stop its work gives that time as `reserve`, and the lease counts as
