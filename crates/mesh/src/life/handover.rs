@@ -96,7 +96,7 @@ pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings>
     (!view.is_leaving()).then(|| Scope::ALL.map(held))
 }
 
-/// The lasting members with a link: those of the own region first, then the always-on ones.
+/// The lasting members with a link: those of this node's region first, then the always-on ones.
 fn lasting_peers(node: &Node) -> Vec<NodeId> {
     let registry = node.registry();
     let counted = node.linked().filter(|peer| registry.is_counted(*peer));
