@@ -73,7 +73,7 @@ pub(super) fn problems(
     problems
 }
 
-/// The problem of a node that stopped in order, and has not reached the members that went on.
+/// The problem of a node that stopped gracefully, and has not reached the members that went on.
 fn not_counted(view: &NodeView<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
     (view.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
         let awaited = view.node.counted_members().take(MAX_NAMED);
