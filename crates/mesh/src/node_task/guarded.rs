@@ -35,11 +35,11 @@ pub(crate) enum Write {
 /// caller why.
 pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
 
-/// Writes, messages on topics or direct messages, which are taken or refused together.
+/// Writes, messages on topics or direct messages, which are accepted or refused together.
 #[derive(Default)]
 pub(crate) struct Guarded {
     pub(crate) writes: Vec<(Option<IdempotencyKey>, Write)>,
-    /// It sees all writes that were acknowledged before. A retry is not checked again.
+    /// The check sees all writes that were acknowledged before. A retry is not checked again.
     pub(crate) check: Option<Check>,
     /// The check is delayed until the pending writes to this key have been applied.
     pub(crate) settled: Option<(Scope, Key)>,

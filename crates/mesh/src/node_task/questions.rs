@@ -75,7 +75,7 @@ pub(super) fn read_answer(body: &[u8]) -> Answered {
 /// A question or an answer on its way to the link.
 pub(crate) struct Outgoing {
     body: Bytes,
-    /// Its turn, once it has paid for one.
+    /// When it may be sent, once it has been charged to the link's budget.
     turn: Option<Instant>,
     made: Instant,
 }

@@ -143,7 +143,7 @@ impl Requests {
     }
 
     pub(super) fn remove_question(&mut self, key: Key) -> Option<oneshot::Sender<Answered>> {
-        // Questions and requests share the ids, so this removes no request.
+        // Questions and requests draw their ids from one counter, so `key` never names a request.
         let Waiter::Question(reply) = self.open.remove(&key)? else { return None };
         self.questions -= 1;
         Some(reply)
