@@ -138,7 +138,7 @@ async fn a_killed_leader_is_replaced_in_time() {
 async fn a_destroyed_founder_is_replaced_and_its_return_changes_nothing() {
     let mut cluster = Cluster::new("aaaa", 4, 1).await;
     cluster.complete(1, None, 3).await;
-    // The new voter needs a snapshot for so many entries.
+    // The new voter needs a snapshot for this many entries.
     for task in 0..1_200 {
         cluster.nodes[0].claim(&task.to_string(), HOUR).await.unwrap().done().await.unwrap();
     }
