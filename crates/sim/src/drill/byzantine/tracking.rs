@@ -48,7 +48,7 @@ struct Write {
     expected: Expected,
     began: Time,
     acknowledged: bool,
-    /// Whether the time that it takes counts.
+    /// Whether its propagation time is measured.
     measured: bool,
     /// Nodes that do not show it yet.
     missing: Vec<NodeIx>,
