@@ -199,7 +199,7 @@ pub(super) struct Write {
     pub(super) key: Label,
     #[serde(default)]
     pub(super) value: String,
-    /// The value is padded to so many bytes.
+    /// The value is padded to this many bytes.
     #[serde(default)]
     pub(super) len: Whole<0, 65_536>,
     /// How many registers are set. Each has the name `key` and a number.
