@@ -119,7 +119,7 @@ impl World {
         self.engine.shared.now(self.engine.now, self.engine.host(i).clock_error)
     }
 
-    /// Sets the wall clock of node `i` so many milliseconds ahead, or behind if negative.
+    /// Sets the wall clock of node `i` ahead by `ahead_ms`, or behind if that is negative.
     pub fn set_clock_error(&mut self, i: NodeIx, ahead_ms: i64) {
         self.engine.host_mut(i).clock_error = ahead_ms;
     }
