@@ -1,4 +1,5 @@
-//! Members that stop in order, are retired or are ephemeral, in a mesh whose writes need a quorum.
+//! Members that stop gracefully, are retired or are ephemeral, in a mesh whose writes need a
+//! quorum.
 
 use knhk_mesh_core::config::{Admission, Config, Detect, Mode};
 use knhk_mesh_core::crdt::Op;
