@@ -123,7 +123,7 @@ impl Node {
         until(&format!("{key} = {value}"), || self.get(key).filter(|found| found == value));
     }
 
-    /// Waits until the node counts so many members, and has links to all others.
+    /// Waits until the node counts this many members, and has links to all others.
     #[track_caller]
     pub fn await_members(&self, members: u64) {
         until(&format!("{members} members"), || {

@@ -69,7 +69,7 @@ pub async fn started(node: Mesh) -> Mesh {
     node
 }
 
-/// Waits until `node` counts so many members, itself included.
+/// Waits until `node` knows `count` members, itself included.
 #[track_caller]
 pub fn await_members(node: &Mesh, count: usize) -> impl Future<Output = ()> {
     eventually(move || async move { node.status().await.unwrap().members == count })

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::wait::END_TIMEOUT;
 
-/// The message of a failure shows at most so many bytes of an output.
+/// The message of a failure shows at most this many bytes of an output.
 const MAX_SHOWN: usize = 4_096;
 
 /// Output that has to be UTF-8.

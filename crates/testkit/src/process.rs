@@ -12,7 +12,8 @@ use crate::pipe::{Pipe, poll_until, tail, text};
 use crate::wait::END_TIMEOUT;
 use crate::watchdog::keep_alive;
 
-/// A pipe that is ready for writing takes so many bytes without blocking: POSIX's least `PIPE_BUF`.
+/// A pipe that is ready for writing takes this many bytes without blocking: POSIX's minimum
+/// `PIPE_BUF`.
 const PIPE_BUF: usize = 512;
 
 /// Replaces `spawn`, `output` and `status` of [`Command`], which wait without a limit.
