@@ -9,7 +9,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The configuration file of all nodes (docs/CONFIGURATION.md). Any section can be added here.
+# The configuration file of all nodes (docs/reference/configuration.md). Any section can be added here.
 config:
   topology: single_region_mesh
   # It also sets how many links a node accepts. Each ephemeral node needs one with each lasting node.

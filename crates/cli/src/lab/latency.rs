@@ -49,7 +49,7 @@ impl Distance {
 /// A latency by its name, range or file.
 pub(crate) fn named(name: &str) -> Result<Latency, Failure> {
     let wrong = |why: &dyn Display| {
-        let help = "docs/SIMULATION.md describes latencies and their files";
+        let help = "docs/internals/simulation.md describes latencies and their files";
         Failure::new(Local::Latency, why, help)
     };
     let unknown = match name.parse() {

@@ -63,12 +63,12 @@ impl Error {
     /// The request is wrong.
     #[must_use]
     pub fn usage(message: impl ToString) -> Self {
-        Error::with_code(Code::Usage, message, "docs/HTTP.md describes the interface")
+        Error::with_code(Code::Usage, message, "docs/reference/http.md describes the interface")
     }
 
     pub(crate) fn no_such_path(path: &str) -> Self {
         let message = format!("there is nothing at {path}");
-        Error::with_code(Code::NoSuchPath, message, "docs/HTTP.md lists the paths")
+        Error::with_code(Code::NoSuchPath, message, "docs/reference/http.md lists the paths")
     }
 
     pub(crate) fn no_such_method(path: &str, method: &str) -> Self {
@@ -167,7 +167,7 @@ impl From<WriteError> for Error {
             WriteError::Overflow => refused(Code::Overflow, "nothing was written"),
             WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {
                 let help = "try again when `knhk-mesh status` shows `no problems`, or set \
-                            `partition.mode: available`; see docs/PARTITIONS.md";
+                            `partition.mode: available`; see docs/reference/partitions.md";
                 refused(Code::Partitioned, help).with(&json!({
                     "kind": if *recovering { "recovering" } else { "partitioned" },
                     "reachable": reachable,

@@ -154,7 +154,7 @@ fn close_frame(code: CloseCode, reason: &'static str) -> CloseFrame {
 }
 
 fn malformed() -> CloseFrame {
-    close_frame(CloseCode::Protocol, "a message is malformed; see docs/HTTP.md")
+    close_frame(CloseCode::Protocol, "a message is malformed; see docs/reference/http.md")
 }
 
 impl Requests {

@@ -92,6 +92,9 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             Failure::new(Code::DiskFull, &message, "make room on that disk, or choose another one")
         }
+        io::ErrorKind::NotFound => {
+            Failure::new(Code::Output, &message, "its folder does not exist: create that first")
+        }
         _ => Failure::new(Code::Output, &message, "name a file in a folder that you can write to"),
     }
 }

@@ -117,10 +117,10 @@ pub(crate) struct PartitionDrill {
     /// Length of the partition in milliseconds
     #[arg(long, value_name = "T", default_value_t = 5_000)]
     pub(crate) split_ms: u64,
-    /// How fast partitions are detected, and at what cost: see docs/PARTITIONS.md
+    /// How fast partitions are detected, and at what cost: see docs/reference/partitions.md
     #[arg(long, value_enum, default_value_t = Detection::Fast)]
     pub(crate) detect: Detection,
-    /// What a partitioned node may do: see docs/PARTITIONS.md
+    /// What a partitioned node may do: see docs/reference/partitions.md
     #[arg(long, value_enum, default_value_t = ModeArg::ReadOnly)]
     pub(crate) mode: ModeArg,
     #[command(flatten)]
@@ -185,7 +185,7 @@ pub(crate) struct Run {
     /// Which nodes get the updates: all, or those in the writer's region
     #[arg(long, value_enum, default_value_t = ScopeFlag::Mesh)]
     pub(crate) scope: ScopeFlag,
-    /// Run this scenario instead of an update: docs/SIMULATION.md describes the file
+    /// Run this scenario instead of an update: docs/internals/simulation.md describes the file
     #[arg(long, value_name = "FILE", conflicts_with_all = ALL_OF_SPREAD)]
     pub(crate) scenario: Option<PathBuf>,
     /// Take agents, fanout and interval from this configuration; flags override it

@@ -80,7 +80,11 @@ fn simulated(args: &Run) -> Result<Report, Failure> {
         let threads = args.threads.into();
         let mut report =
             scenario::run(&text, args.seed, threads, &mut |at| bar.show(at)).map_err(|e| {
-                usage_failure(Local::Scenario, &e, "docs/SIMULATION.md describes scenario files")
+                usage_failure(
+                    Local::Scenario,
+                    &e,
+                    "docs/internals/simulation.md describes scenario files",
+                )
             })?;
         report.reproduce = scenario::reproduce(&path.to_string_lossy(), report.setup.seed);
         report
