@@ -115,7 +115,7 @@ chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
 
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
-	HISTORIES=200 FAILOVERS=100 RESTARTS=20 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
+	HISTORIES=200 FAILOVERS=100 RESTARTS=20 LOSSES=40 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
 
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)

@@ -41,7 +41,7 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       converged lag_ms root records clock_skew_ms partition partition_mode \
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
-                      releases upgrade health ephemeral paths reach";
+                      releases upgrade health ephemeral paths reach copies";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";

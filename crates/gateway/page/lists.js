@@ -56,7 +56,10 @@ export function showSummary(picture) {
   const tone = problems.length ? "cut_off" : nodes.differs ? "differs" : "converged";
   fill("verdict", badge(tone, `${converged} of ${asked} converged`));
   fill("viewer", `mesh ${picture.mesh.slice(0, 8)}, seen from ${picture.viewer}`);
-  fill("problems", problems.map(prose));
+  const warnings = picture.copies.map((copies) => copies.warning).filter(Boolean);
+  fill("problems", [...problems, ...warnings.map(sentence)].map(prose));
+  const holders = picture.copies[0]?.current.join(", ");
+  fill("copies", holders ? `Tasks and claims are stored on ${holders}.` : []);
   fill("upgrade", picture.upgrade ? sentence(picture.upgrade) : []);
   const figures = Object.entries({
     Nodes: number(sum(nodes)),

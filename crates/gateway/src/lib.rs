@@ -61,4 +61,4 @@ pub use operations::{agents, claims, files, health, life, peers, topology};
 pub use operations::{logs, queues, reservations, tasks, workers};
 pub use server::{Loopback, Token, serve};
 pub use state::{MAX_CONNECTIONS, Nodes, Served};
-pub use types::{Access, Content, Data, Problem, faults};
+pub use types::{Access, Content, Copies, Data, Problem, Recovery, faults};

@@ -117,7 +117,7 @@ impl Dispatcher {
                 .await?
                 .map(Answer::SeenAt),
             Request::Leader(region, query) => leaders.on_query(from, &region, query).await,
-            Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id))),
+            Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id).into())),
             Request::HasLeader(region) => {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
             }
@@ -132,6 +132,10 @@ impl Dispatcher {
             Request::Inbox(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
             _ if !from.may_lead => None,
+            Request::Recover(region) => leaders.on_recover(asker.0, &region).await,
+            Request::CopyPart(region, copy, offset) => {
+                leaders.on_copy_part(asker.0, &region, (copy, offset)).await
+            }
             Request::Join(group) => leaders.on_join(group).await,
             Request::Voter(id, rpc) => leaders.on_rpc(id, *rpc).await,
             Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,

@@ -7,6 +7,7 @@ use knhk_mesh::clock::WallClock;
 use knhk_mesh::leaders::ClaimState;
 use knhk_mesh::status::Phase;
 use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
+use knhk_mesh::tasks::{NewTask, TaskState};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, Mesh, MeshBuilder, WriteError};
 use knhk_mesh_testkit::{agree, eventually, invited, over, problem_names, started, virtual_clock};
@@ -114,6 +115,7 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
     let site = Site::new();
     let [ada, bob] = site.two().await;
     ada.back_up_with(site.path("older"), Keys::Included).await.unwrap();
+    eventually(|| async { ada.copies().await.unwrap()[0].current.len() == 2 }).await;
     finish(&ada, "between").await;
     // A node that is no voter asks the leader.
     let newer = bob.back_up_with(site.path("newer"), Keys::Included).await.unwrap();
@@ -122,7 +124,7 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
     drop(ada);
     sleep(Duration::from_secs(5)).await;
     let without = bob.back_up_with(site.path("without"), Keys::LeftOut).await.unwrap();
-    assert_eq!(without.claims, None);
+    assert_eq!(without.claims, Some(1), "a learner has its own log");
     bob.close().await;
     let nodes = [site.restored(1, "older", "a").await, site.restored(2, "newer", "b").await];
     for node in &nodes {
@@ -130,6 +132,39 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
     }
     nodes[0].recover_leaders(None).await.unwrap();
     eventually(|| is_done(&nodes[0], "between")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newer_backup_adds_its_tasks_and_results_and_nothing_that_was_cleared_since() {
+    let site = Site::new();
+    let [ada, bob] = site.two().await;
+    let add = async |queue: &str, task: NewTask| {
+        eventually(|| async { ada.queue(queue).add(task.clone()).await.is_ok() }).await;
+        sleep(Duration::from_secs(1)).await;
+    };
+    add("cleared", NewTask::new("x")).await;
+    add("q", NewTask::new("1").id("first")).await;
+    add("q", NewTask::new("2").id("second").after("first")).await;
+    ada.back_up_with(site.path("older"), Keys::Included).await.unwrap();
+    ada.queue("q").take().await.unwrap().finish("result").await.unwrap();
+    add("q", NewTask::new("3").id("third").after("second")).await;
+    ada.claim("short", HOUR).await.unwrap().done_for(HOUR).await.unwrap();
+    bob.back_up_with(site.path("newer"), Keys::Included).await.unwrap();
+    bob.close().await;
+    ada.close().await;
+
+    let ada = site.restored(1, "older", "a").await;
+    ada.recover_leaders(None).await.unwrap();
+    ada.queue("cleared").take().await.unwrap().finish("").await.unwrap();
+    ada.queue("cleared").clear().await.unwrap();
+    let _bob = site.restored(2, "newer", "b").await;
+    eventually(|| is_done(&ada, "short")).await;
+    assert!(ada.claims("short").await.unwrap()[0].left <= HOUR);
+    let queue = ada.queue("q");
+    assert_eq!(queue.get("first").await.unwrap().result, Some("result".into()));
+    assert_eq!(queue.get("third").await.unwrap().state, TaskState::Waiting);
+    assert_eq!(queue.counts().await.unwrap().ready, 1);
+    assert_eq!(ada.queue("cleared").counts().await.unwrap().total(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,9 +118,9 @@ async fn two_nodes_without_disks_start_no_leaders_whether_the_third_answers_or_n
     sleep(MINUTE).await;
     assert_eq!(first.leaders(), third.leaders());
     assert!(first.claim("task", HOUR).await.is_err(), "the majority is lost");
-    let refused = first.recover_leaders(Some(&fleet.operator)).await.unwrap_err();
-    assert!(refused.to_string().contains("that n2 holds would be lost"), "{refused}");
-    third.recover_leaders(Some(&fleet.operator)).await.unwrap();
+    first.recover_leaders(Some(&fleet.operator)).await.unwrap();
+    let kept = first.copies().await.unwrap().remove(0).recovery.unwrap();
+    assert_eq!(kept.source, knhk_mesh::leaders::RecoverySource::Copy("n2".into()));
 }
 
 #[tokio::test(start_paused = true)]

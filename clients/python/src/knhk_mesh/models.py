@@ -276,6 +276,15 @@ class Problem(BaseModel):
     message: str
 
 
+class Copies(BaseModel, extra="allow"):
+    """The machines that store the claims and tasks of the mesh, or of a region."""
+
+    region: str | None
+    current: list[str]
+    behind: list[str]
+    warning: str | None
+
+
 class Status(BaseModel, extra="allow"):
     """The state of a node. `model_extra` has the other fields of `knhk-mesh status`."""
 
@@ -288,3 +297,4 @@ class Status(BaseModel, extra="allow"):
     converged: bool
     partition: str
     problems: list[Problem]
+    copies: list[Copies] = []

@@ -22,9 +22,9 @@ pub fn for_damage(path: &Path) -> String {
         format!(
             "move it away and start the node again. If most voters are other nodes, they send the \
              claims again within a minute. If not, claims stay stopped until you run `knhk-mesh \
-             leaders recover --yes{scope}`, on another voter if one is left. On this node, that \
-             forgets which tasks are done, so that they can run again, unless you first put a copy \
-             of the file in its place"
+             leaders recover --yes{scope}`. If no other member has a copy, that forgets which \
+             tasks are done, so that they can run again, unless you first put a copy of the file \
+             in its place"
         )
     };
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {

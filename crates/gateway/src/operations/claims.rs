@@ -368,6 +368,9 @@ async fn start_leaders(
             FoundError::LogElsewhere { .. } => {
                 (Code::Conflict, "nothing was changed. Run the command on that node")
             }
+            FoundError::CopyNotFetched { .. } => {
+                (Code::Failed, "nothing was changed. Try again, or run the command on that node")
+            }
             FoundError::NoOperatorKey => (Code::Denied, "name a copy of operator.key: --key FILE"),
             FoundError::MayNotLead => (Code::Denied, "run the command on another node"),
             _ => (Code::Failed, "check the node and its disk, and try again"),

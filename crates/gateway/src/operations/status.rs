@@ -13,7 +13,7 @@ use super::topology::{self, Topology};
 use super::versions::Versions;
 use crate::error::Error;
 use crate::operation::{Call, Scope, operation};
-use crate::types::Problem;
+use crate::types::{Copies, Problem};
 
 /// The state of a node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -104,6 +104,9 @@ pub struct WholeStatus {
     /// How others reach the node. A node of release 0.1.0 does not tell it.
     #[schemars(with = "Reach")]
     pub reach: Option<Reach>,
+    /// Where the claims and tasks of the mesh, and then of the node's region, are stored.
+    #[serde(default)]
+    pub copies: Vec<Copies>,
 }
 
 /// Another member.
@@ -187,7 +190,9 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let paths = paths::of(&call.node).await?.into_iter();
     let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
     let reach = Some(Reach::of(&call.node).await?);
-    Ok(WholeStatus { status, versions, health: Some((&health).into()), ephemeral, paths, reach })
+    let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
+    let health = Some((&health).into());
+    Ok(WholeStatus { status, versions, health, ephemeral, paths, reach, copies })
 }
 
 async fn state_of(

@@ -2,6 +2,7 @@
 //! beside its operation.
 
 mod agent;
+mod copies;
 mod data;
 pub mod faults;
 pub(crate) mod picture;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 pub use agent::Attach;
 pub(crate) use agent::StateName;
+pub use copies::{Copies, Recovery};
 pub use data::{Content, Data};
 
 /// The pattern for the names of agents, skills and summaries, as `is_name` accepts them.

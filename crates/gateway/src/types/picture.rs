@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::Copies;
 use super::Problem;
 use super::faults::InForce;
 
@@ -30,6 +31,8 @@ pub struct Picture {
     pub(crate) regions: Vec<PictureRegion>,
     /// The name of the last leader of the mesh.
     pub(crate) leader: Option<String>,
+    /// Where the claims and tasks of the mesh, and then of the viewer's region, are stored.
+    pub(crate) copies: Vec<Copies>,
     /// The links between places.
     pub(crate) links: Vec<PictureLink>,
     /// Some updates of the last seconds, the newest first.
@@ -54,7 +57,7 @@ pub(crate) struct PictureNode {
     /// `converged` (it has the records that most have), `differs`, `cut_off`, `silent`, `killed` or
     /// `not_asked`.
     pub(crate) state: &'static str,
-    /// `leader` or `voter`, if it is that in any group.
+    /// `leader`, `voter` or `learner`, if it is that in any group.
     pub(crate) role: Option<&'static str>,
     /// The number of its agents.
     pub(crate) agents: u32,

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use super::Mesh;
 use crate::error::Stopped;
 use crate::health::obstacle::Obstacle;
-use crate::leaders::{ClaimsCheck, FoundError};
+use crate::leaders::{ClaimsCheck, Copies, FoundError};
 use crate::protocol::Group;
 
 /// # Leaders
@@ -19,6 +19,15 @@ impl Mesh {
     #[must_use]
     pub fn leaders(&self) -> Vec<Group> {
         self.inner.leaders.groups()
+    }
+
+    /// Where the claims and tasks of the mesh, and then of this node's region, are stored.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn copies(&self) -> Result<Vec<Copies>, Stopped> {
+        let leaders = std::sync::Arc::clone(&self.inner.leaders);
+        self.query(move |view| leaders.copies(view)).await
     }
 
     /// Asks the leader of each group which voters are silent. The result is `None` for a group
@@ -51,14 +60,15 @@ impl Mesh {
     /// Replaces the group of the handle's scope, whose majority is gone for good, by a new one that
     /// begins with this node.
     ///
-    /// Only the claims in the log of this node are kept, so call it on a voter if one is left.
-    /// Other claims can be granted a second time, and so can all if the old majority still runs
-    /// somewhere, so this is refused while any member that answers has a working leader. New
-    /// fences are greater than all old ones.
+    /// It begins with the newest copy of the claims and tasks that this node has or reaches, and
+    /// [`Mesh::copies`] then tells what was kept. Other claims can be granted a second time, and so
+    /// can all if the old majority still runs somewhere, so this is refused while any member that
+    /// answers has a working leader. New fences are greater than all old ones. If another member
+    /// recovers the group at the same time, only one of the two starts it, and both succeed.
     ///
     /// # Errors
-    /// Fails while the group works for any member, if this node may not lead or lacks the key, or
-    /// if its disk fails.
+    /// Fails while the group works for any member, if this node may not lead or lacks the key, if
+    /// its disk fails, or if the transfer of the newest copy breaks off.
     pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
         self.inner.leaders.recover(self.scope, operator).await
     }

@@ -116,7 +116,9 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         ("live_log", encode(&Answer::LiveLog(logs))),
         ("of_orders_3", encode(&Answer::Outcomes(outcomes.into_iter().map(Some).collect()))),
     ]);
-    let entries = vec![("orders_3", encode(&batch(commands)))];
+    let op = TaskOp::Merge(table.tasks_of("eu").remove(0).1);
+    let merge = vec![Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op })];
+    let entries = vec![("orders_3", encode(&batch(commands))), ("merge", encode(&batch(merge)))];
     let tables = vec![("history", table.freeze().encode())];
     [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
 }

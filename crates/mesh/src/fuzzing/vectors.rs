@@ -16,6 +16,7 @@ use super::decode;
 use crate::agents::index_of;
 use crate::leaders::log::{Meta, Owner};
 use crate::leaders::table::Table;
+use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
 use crate::protocol::survey::{Arrival, Report};
 use crate::protocol::{
     Action, Agent, AgentState, Announcement, Answer, Batch, Command, Filter, GroupId, Holder,
@@ -175,7 +176,8 @@ fn answers() -> Samples {
     let report = Report { root: [1; 8], is_partitioned: true, links, arrivals: vec![arrival] };
     let mismatch = SnapshotMismatch { expect: ("a", 1).into(), got: ("b", 2).into() };
     let voted = VoteResponse { vote: vote(), vote_granted: false, last_log_id: Some(log_id(9)) };
-    let seat = |state, announced| Answer::Seat(Seat { state, is_handing_over: true, announced });
+    let seat =
+        |state, announced| Answer::Seat(Seat { state, is_handing_over: true, announced }.into());
     let all = [
         ("no", Answer::No),
         ("yes", Answer::Yes),
@@ -245,7 +247,27 @@ fn entries() -> Samples {
 
 fn announcement() -> Announcement {
     let voters = vec![(7, [1; 32]), (8, [2; 32])];
-    Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters }
+    let trailer = Trailer::default();
+    Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters, trailer }
+}
+
+fn of_copies() -> [(&'static str, Samples); 3] {
+    let copy = LogPosition::new(&group(), Some(LogId::new(CommittedLeaderId::new(3, 7), 9)));
+    let (in_sync, behind, overdue) = (vec![[2; 32]], vec![[3; 32]], Some([3; 32]));
+    let learners = Learners { revision: 5, in_sync, behind, overdue };
+    let origin = Some(Origin { founded_ms: 3, as_of_ms: 2, last_added_ms: 1, source: Some(copy) });
+    let announced = Announcement { trailer: Trailer { learners, origin }, ..announcement() };
+    let offer = Offer { goes_first: true, copy: Some(copy), announced: Some(announcement()) };
+    let requests = vec![
+        ("recover", encode(&Request::Recover("eu".into()))),
+        ("copy_part", encode(&Request::CopyPart("eu".into(), copy, 300))),
+    ];
+    let answers = vec![
+        ("offer", encode(&Answer::Offer(offer.into()))),
+        ("copy_part", encode(&Answer::CopyPart(vec![1, 2]))),
+    ];
+    let announcements = vec![("learners", encode(&announced))];
+    [("request", requests), ("answer", answers), ("announcement", announcements)]
 }
 
 fn samples() -> BTreeSet<String> {
@@ -267,6 +289,7 @@ fn samples() -> BTreeSet<String> {
         .into_iter()
         .chain(super::task_vectors::all())
         .chain(super::task_vectors::of_version_3())
+        .chain(of_copies())
     {
         for (name, bytes) in samples {
             lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));

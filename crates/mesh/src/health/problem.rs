@@ -2,6 +2,7 @@
 //! docs/TROUBLESHOOTING.md lists each name.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use knhk_mesh_core::WIRE_VERSION;
@@ -308,6 +309,41 @@ pub enum Problem {
         /// What to do.
         remedy: String,
     },
+    /// A member that is here has no copy of the claims and tasks, and neither has any other.
+    #[error(
+        "tasks and claims are stored only on {only}, although {other} is here and could keep a \
+         copy. If {other} does not catch up, check its disk and its link with {only}"
+    )]
+    #[non_exhaustive]
+    OneCopy {
+        /// The name of the only voter.
+        only: String,
+        /// The name of that member.
+        other: String,
+    },
+    /// The leaders were recovered from a copy that lacked some of what this node had.
+    #[error(
+        "the leaders were recovered without what only this node had accepted (tasks: {tasks}, \
+         results: {results}, done claims: {claims}). {}",
+        match file {
+            Some(file) => format!(
+                "{} lists them: add again what is still needed, and delete that file",
+                file.display()
+            ),
+            None => "Add again what is still needed; a restart ends this notice".into(),
+        }
+    )]
+    #[non_exhaustive]
+    Unmerged {
+        /// The number of tasks without a result.
+        tasks: usize,
+        /// The number of tasks that were done.
+        results: usize,
+        /// The number of claims that were done.
+        claims: usize,
+        /// The list, if the node has a data folder.
+        file: Option<PathBuf>,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -362,6 +398,8 @@ impl Problem {
             Problem::Ends(credential) => credential.kind.problem(),
             Problem::OtherRoom { .. } => "other_room",
             Problem::BackupFailed { .. } => "backup_failed",
+            Problem::OneCopy { .. } => "one_copy",
+            Problem::Unmerged { .. } => "unmerged",
             Problem::Retired => "retired",
             Problem::NotCounted(_) => "not_counted",
         }

@@ -2,26 +2,28 @@
 //!
 //! ```text
 //!   leader, or the own log ──backup, restore──> file `restored` ──`leaders recover`──> new group
-//!                                                    └── a leader ──> done claims that it lacks
+//!                                                    └── a leader ──> what it lacks
 //! ```
 //!
 //! The mesh may have issued further fences after the backup. So a group that starts from a backup
 //! skips some epochs, and takes the low bits of its first fence from the clock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Phase;
 use tokio::time::sleep;
 
 use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
+use crate::error::{Stopped, VersionError};
 use crate::fs::blocking;
-use crate::protocol::tasks::Part;
+use crate::protocol::copies::Origin;
+use crate::protocol::tasks::{Part, Task, TaskOp, TaskRequest};
 use crate::protocol::{
     Action, ClaimError, ClaimState, Holder, Lease, Name, Outcome, SavedClaims, typed,
 };
@@ -56,13 +58,103 @@ impl Context {
         }
     }
 
-    /// Marks the claims of `region` as done again that the leaders have forgotten, because they
-    /// were recovered from an older backup.
+    /// Those of `own` that the leaders of `region` lack, or that are further than theirs.
+    pub(super) async fn missing_tasks(
+        &self,
+        region: &str,
+        mut own: Vec<Part>,
+        origin: &Origin,
+    ) -> Result<Vec<Part>, ClaimError> {
+        if own.is_empty() {
+            return Ok(own);
+        }
+        let theirs = self.tasks(region).await?;
+        let known: BTreeMap<(&str, &str), &Task> = theirs
+            .iter()
+            .flat_map(|(queue, all)| all.iter().map(move |it| ((&*queue.text, &*it.spec.id), it)))
+            .collect();
+        for (queue, tasks) in &mut own {
+            tasks.retain(|task| {
+                // A task of version 2 has no time.
+                let added_ms = task.details.added_ms;
+                let is_later = added_ms == 0 || added_ms > origin.last_added_ms;
+                known.get(&(&*queue.text, &*task.spec.id)).map_or(is_later, |known| {
+                    task.ends_unfinished(known) || (is_later && task.reuses_id_of(known))
+                })
+            });
+        }
+        own.retain(|(_, tasks)| !tasks.is_empty());
+        Ok(own)
+    }
+
+    pub(super) async fn done_claims(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+        let all = self.leases(region, "").await?.into_iter();
+        Ok(all.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect())
+    }
+
+    /// Gives the leaders of `region` what only `saved` has, if they began with something older.
+    async fn merge_backup(&self, region: &str, saved: &SavedClaims) -> Option<()> {
+        let known = self.deciding(region)?;
+        if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.0.region == region)
+        {
+            // Tasks that were cleared could return.
+            let why = "the leaders do not tell what they began with";
+            tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
+        }
+        if let Some(origin) = known.trailer.origin {
+            let is_source = origin.as_of_ms == saved.taken && known.group.was_founded_by(self.me);
+            if is_source || !(origin.as_of_ms..=origin.founded_ms).contains(&saved.taken) {
+                return Some(());
+            }
+            loop {
+                match self.merge_tasks(region, saved, &origin).await {
+                    Err(ClaimError::Stopped(_)) => return None,
+                    Err(ClaimError::Version(VersionError::MeshNotSeen { .. })) => {}
+                    Err(error) if error.is_transient() => {}
+                    result => {
+                        result.or_warn("the tasks of the backup are not merged");
+                        break;
+                    }
+                }
+                self.pause_before_retry(4 * POLL_EVERY).await;
+            }
+        }
+        while self.repeat_done(region, saved).await.is_err() {
+            self.pause_before_retry(4 * POLL_EVERY).await;
+        }
+        Some(())
+    }
+
+    async fn merge_tasks(
+        &self,
+        region: &str,
+        saved: &SavedClaims,
+        origin: &Origin,
+    ) -> Result<(), ClaimError> {
+        let own = saved.tasks.iter().filter(|part| part.0.region == region).cloned().collect();
+        let missing = self.missing_tasks(region, own, origin).await?;
+        let me = NodeId(self.me);
+        let may_lead =
+            self.handle.read(move |view| view.node.may_lead(&me)).await.ok_or(Stopped)?;
+        for (name, tasks) in missing {
+            if !may_lead {
+                return Err(ClaimError::Invalid("the pass of this node does not allow it to lead"));
+            }
+            let holder = Holder { node: self.me, agent: String::new(), nonce: 0 };
+            match self.request(TaskRequest { name, holder, op: TaskOp::Merge(tasks) }).await? {
+                Outcome::Applied => {}
+                Outcome::Full => return Err(ClaimError::Full),
+                _ => return Err(ClaimError::Unavailable),
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the claims of `region` as done again that the leaders have forgotten, each for the
+    /// rest of its time.
     async fn repeat_done(&self, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
-        let known = self.leases(region, "").await?.into_iter();
         // A claim that an older backup has as held is done all the same, once it is free.
-        let known: BTreeSet<Name> =
-            known.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect();
+        let known = self.done_claims(region).await?;
         let age = Duration::from_millis(self.clock.now().0.saturating_sub(saved.taken));
         let mut result = Ok(());
         for Lease { name, holder, state, left, .. } in &saved.leases {
@@ -71,12 +163,19 @@ impl Context {
                 continue;
             }
             let holder = Holder { node: self.me, ..holder.clone() };
-            for action in [Action::Take(Duration::from_secs(60)), Action::Done] {
-                let query = typed::claim(name.clone(), holder.clone(), action);
-                if let Outcome::Taken(_) = self.ask(region, query).await? {
-                    result = Err(ClaimError::Unavailable);
-                    break;
+            let act = |action| self.ask(region, typed::claim(name.clone(), holder.clone(), action));
+            if let Outcome::Taken(_) = act(Action::Take(Duration::from_secs(60))).await? {
+                result = Err(ClaimError::Unavailable);
+                continue;
+            }
+            let op = TaskOp::DoneFor(left.saturating_sub(age).max(Duration::from_secs(1)));
+            match self.act_v2(name.clone(), holder.clone(), op).await {
+                // Version 1 has only one time.
+                Err(ClaimError::Version(VersionError::Outdated { .. })) => {
+                    act(Action::Done).await?;
                 }
+                Ok(_) | Err(ClaimError::Full) => {}
+                Err(error) => return Err(error),
             }
         }
         result
@@ -138,26 +237,28 @@ impl Leaders {
         if self.is_restored() { next.max(1).saturating_add(UNKNOWN_EPOCHS - 1) } else { next }
     }
 
-    /// Completes the table with which a new group begins, if the folder was restored.
-    pub(super) async fn add_backup_to(&self, table: &mut Table) -> io::Result<()> {
-        let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(()) };
+    /// Opens the table with which a new group begins, if it is no copy and the folder was restored.
+    /// Returns the time of the backup, if that has claims.
+    pub(super) async fn add_backup_to(&self, table: &mut Table) -> io::Result<Option<u64>> {
+        let Some(note) = self.note().await?.filter(|_| self.is_restored()) else { return Ok(None) };
         // Whoever recovers the leaders says that the others are gone.
         self.context.handle.end_recovery_if(|view| !view.has_links()).await;
+        let taken = note.claims.as_ref().map(|saved| saved.taken);
         let (leases, tasks) =
             note.claims.map(|saved| (saved.leases, saved.tasks)).unwrap_or_default();
         table.open_with(leases, tasks);
-        Ok(())
+        Ok(taken)
     }
 
     /// Completes the start of a node whose folder was restored, and then deletes `note`.
     pub(crate) async fn finish_restore(self: Arc<Self>, note: Note) {
         tokio::select! {
-            _ = self.restore_done_claims(note.claims.as_ref()) => {}
+            _ = self.restore_claims(note.claims.as_ref()) => {}
             () = self.stopped() => {}
         }
     }
 
-    async fn restore_done_claims(&self, saved: Option<&SavedClaims>) -> Option<()> {
+    async fn restore_claims(&self, saved: Option<&SavedClaims>) -> Option<()> {
         let context = &self.context;
         for scope in Scope::ALL {
             while context.leases(context.region_of(scope), "").await.is_err() {
@@ -166,10 +267,8 @@ impl Leaders {
             if scope == Scope::Region {
                 self.is_restored.store(false, std::sync::atomic::Ordering::Relaxed);
             }
-            while let Some(saved) = saved
-                && context.repeat_done(context.region_of(scope), saved).await.is_err()
-            {
-                context.pause_before_retry(4 * POLL_EVERY).await;
+            if let Some(saved) = saved {
+                context.merge_backup(context.region_of(scope), saved).await?;
             }
         }
         while context.handle.phase().await? == Phase::Recovering {

@@ -15,6 +15,7 @@ use super::duties::announcement;
 use super::table::Table;
 use crate::admission::FirstGroup;
 use crate::dropped::Dropped;
+use crate::protocol::copies::Origin;
 use crate::protocol::{GroupId, typed};
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -87,6 +88,8 @@ impl Leaders {
         table.skip_fences(group.epoch, self.context.clock.now().0);
         let parts = table.export_commands(None, group.epoch);
         let voter = self.join(group, table).await.or_warn("the first leader cannot start")?;
+        let founded_ms = self.context.clock.now().0;
+        voter.learners.origin.get_or_init(|| Origin { founded_ms, ..Origin::default() });
         for part in parts {
             voter.found(part).await?;
         }

@@ -32,6 +32,8 @@ pub(super) struct Candidate {
     pub(super) level: Level,
     pub(super) is_always_on: bool,
     pub(super) is_founder: bool,
+    /// Whether it may keep a copy as a learner.
+    pub(super) may_learn: bool,
     pub(super) relayed: Relayed,
     /// Its id, if it is a voter.
     pub(super) seat: Option<VoterId>,
@@ -133,6 +135,7 @@ mod tests {
             level: if text.contains('C') { Level::Coordinator } else { Level::Edge },
             is_always_on: text.contains('O'),
             is_founder: text.contains('F'),
+            may_learn: true,
             relayed: match text {
                 _ if text.contains('M') => Relayed::Mostly,
                 _ if text.contains('P') => Relayed::Partly,

@@ -90,6 +90,7 @@ pub(super) fn announcement(voter: &Voter) -> Option<Announcement> {
         index: members.log_id().map_or(0, |id| id.index),
         leader: voter.context.me,
         voters: members.voter_ids().filter_map(with_node).collect(),
+        trailer: voter.trailer(),
     })
 }
 

@@ -3,19 +3,22 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 
+use super::copies::{Recovery, RecoverySource};
 use super::duties::announcement;
-use super::log::Log;
 use super::members::label;
+use super::recovery::LogCopy;
 use super::repair::LogFault;
 use super::table::Table;
-use super::{Context, Leaders};
+use super::{Context, Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::Stopped;
-use crate::protocol::{Announcement, Group, GroupId, SeatState, typed};
+use crate::protocol::copies::Origin;
+use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, typed};
 
 /// Why no group was started.
 #[derive(Debug, thiserror::Error)]
@@ -53,9 +56,20 @@ pub enum FoundError {
         /// The name of that voter.
         member: String,
     },
+    /// A member has a newer copy than this node, but did not send all of it.
+    #[error("{member} has the newest copy of the claims and tasks, and stopped sending it")]
+    #[non_exhaustive]
+    CopyNotFetched {
+        /// The name of that member.
+        member: String,
+    },
 }
 
 impl Context {
+    pub(super) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
+        self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
+    }
+
     pub(crate) async fn silent_voters(&self, region: &str) -> Option<Vec<NodeId>> {
         let leader = self.announced(region)?.leader;
         let request = typed::silent_voters().for_group(region.into());
@@ -82,7 +96,7 @@ impl Leaders {
         if self.context.announced("").is_some() || self.voter(Scope::Mesh).is_some() {
             return Err(FoundError::Exists);
         }
-        self.found(Scope::Mesh, 0, operator).await
+        self.found(Scope::Mesh, 0, operator, None).await.map(drop)
     }
 
     /// Replaces the group of `scope`: see [`Mesh::recover_leaders`].
@@ -91,6 +105,8 @@ impl Leaders {
         scope: Scope,
         operator: Option<&Keypair>,
     ) -> Result<(), FoundError> {
+        let _alone = self.recoveries.running.lock().await;
+        let epoch = self.last_epoch();
         if self.context.claims_work(scope).await {
             // A leader still answers for a moment after it has lost its majority.
             tokio::time::sleep(self.context.settings.silence()).await;
@@ -108,26 +124,50 @@ impl Leaders {
             if member == self.context.me {
                 return Err(FoundError::Works);
             }
-            let member = self
-                .context
-                .handle
-                .read(move |view| label(view.node, member))
-                .await
-                .ok_or(Stopped)?;
-            return Err(FoundError::WorksElsewhere { member });
+            return Err(FoundError::WorksElsewhere { member: self.context.name_of(member).await? });
         }
-        if let Some(member) = self.voter_that_knows_more(scope).await {
-            return Err(FoundError::LogElsewhere { member });
-        }
-        let last = self.groups().iter().map(|group| group.epoch).max();
-        self.found(scope, last.unwrap_or(0).saturating_add(1), operator).await
+        let recovery = Box::pin(self.replace_group(scope, epoch, operator)).await?;
+        lock(&self.recoveries.last)[scope as usize] = Some(recovery);
+        Ok(())
     }
 
-    /// If this node of a fleet has no log: the name of a voter that has one. To the operator, a
-    /// node that has lost its disk looks like any other.
+    /// The greatest epoch among all groups.
+    pub(super) fn last_epoch(&self) -> Option<u16> {
+        self.context.groups.borrow().values().map(|known| known.group.epoch).max()
+    }
+
+    /// Starts a group from the newest copy, unless another node has done so since `epoch`.
+    async fn replace_group(
+        &self,
+        scope: Scope,
+        epoch: Option<u16>,
+        operator: Option<&Keypair>,
+    ) -> Result<Recovery, FoundError> {
+        let context = &self.context;
+        let Some((_turn, offers)) = self.take_turn(scope, epoch).await? else {
+            let leader = context.announced(context.region_of(scope)).ok_or(Stopped)?.leader;
+            let source = RecoverySource::OtherRecovery(context.name_of(leader).await?);
+            return Ok(Recovery::of(&Table::default(), source, Vec::new()));
+        };
+        let newest = self.newest_copy(scope, &offers).await?;
+        if newest.is_none()
+            && let Some(member) = self.voter_that_knows_more(scope).await
+        {
+            return Err(FoundError::LogElsewhere { member });
+        }
+        let epoch = self.last_epoch().unwrap_or(0).saturating_add(1);
+        let mut recovery = self.found(scope, epoch, operator, newest).await?;
+        for node in offers.unreached {
+            recovery.unreached.push(context.name_of(node).await?);
+        }
+        recovery.unreached.sort_unstable();
+        Ok(recovery)
+    }
+
+    /// If this node of a fleet has found no copy: the name of a voter that has one, and is too old
+    /// to send it. To the operator, a node that has lost its disk looks like any other.
     async fn voter_that_knows_more(&self, scope: Scope) -> Option<String> {
-        let has_nothing = !self.is_restored() && !self.last_table(scope).await.ok()?.is_open;
-        if !has_nothing || !self.is_of_fleet.load(Relaxed) {
+        if self.is_restored() || !self.is_of_fleet.load(Relaxed) {
             return None;
         }
         let context = Arc::clone(&self.context);
@@ -146,7 +186,8 @@ impl Leaders {
         scope: Scope,
         epoch: u16,
         operator: Option<&Keypair>,
-    ) -> Result<(), FoundError> {
+        newest: Option<(LogCopy, NodeKey)>,
+    ) -> Result<Recovery, FoundError> {
         let context = &self.context;
         let own = context
             .handle
@@ -155,14 +196,15 @@ impl Leaders {
         if !may_lead {
             return Err(FoundError::MayNotLead);
         }
-        let mut table = self.last_table(scope).await?;
-        let mut source = scope;
-        if !table.is_open {
+        let position = newest.as_ref().map(|(copy, _)| copy.position);
+        let (mut table, holder, source) = match newest {
+            Some((copy, holder)) => (copy.table, holder, scope),
             // The claims of a region may never have left the group of the mesh.
-            (table, source) = (self.last_table(Scope::Mesh).await?, Scope::Mesh);
-        }
+            None => (self.last_table(Scope::Mesh).await?, context.me, Scope::Mesh),
+        };
         // A restored log may be of a later epoch than all announcements that this node has.
-        let epoch = if table.is_open { epoch.max(table.epoch().saturating_add(1)) } else { epoch };
+        let last = table.epoch().max(position.map_or(0, |position| position.group.0));
+        let epoch = if table.is_open { epoch.max(last.saturating_add(1)) } else { epoch };
         let epoch = self.epoch_after_backup(epoch);
         let may_have_forgotten = self.is_restored() || self.is_of_fleet.load(Relaxed);
         if may_have_forgotten || matches!(self.log_fault(source), Some(LogFault::Copy)) {
@@ -178,27 +220,41 @@ impl Leaders {
         }
         // The operator says that no node with a disk will return.
         context.handle.end_recovery_if(|view| view.node.recovers_silently()).await;
-        self.add_backup_to(&mut table).await?;
+        if epoch > 0 {
+            table.start_fences(&group);
+        }
+        let (source, as_of_ms) = self.complete(&mut table, &group.region, holder).await?;
+        let as_of_ms = position.and(table.unix_ms(Duration::ZERO)).unwrap_or(as_of_ms);
+        let (founded_ms, last_added_ms) = (context.clock.now().0, table.tasks.last_added_ms());
+        let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
         let parts = table.export_commands((scope == Scope::Region).then_some(&group.region), epoch);
         let voter = self.join(group, table).await?;
+        voter.learners.origin.get_or_init(|| origin);
         for part in parts {
             voter.found(part).await.ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))?;
         }
         announcement(&voter).into_iter().for_each(|own| context.learn(own));
-        Ok(())
+        Ok(Recovery::of(&voter.log.state().table, source, Vec::new()))
     }
 
-    /// What this node knows of the claims of `scope`, also from the copy of a log.
+    /// Falls back on the backup if `table` is no copy from `holder`. Returns where the claims of
+    /// `region` come from, and the time of the backup or 0.
+    async fn complete(
+        &self,
+        table: &mut Table,
+        region: &str,
+        holder: NodeKey,
+    ) -> Result<(RecoverySource, u64), FoundError> {
+        let (was_open, is_copy) = (table.is_open, table.decides(region));
+        Ok(match self.add_backup_to(table).await? {
+            _ if is_copy => (RecoverySource::Copy(self.context.name_of(holder).await?), 0),
+            Some(taken) if !was_open => (RecoverySource::Backup, taken),
+            _ => (RecoverySource::Nothing, 0),
+        })
+    }
+
+    /// What this node knows of the claims of `scope`; a table that is not open if nothing.
     pub(super) async fn last_table(&self, scope: Scope) -> io::Result<Table> {
-        // Only one task at a time can open the file.
-        let _tasks = self.tasks[scope as usize].lock().await;
-        let log = match (self.voter(scope), &self.folder) {
-            (Some(voter), _) => Some(voter.log.clone()),
-            (None, Some(folder)) => {
-                Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
-            }
-            (None, None) => None,
-        };
-        Ok(log.map(|log| log.state().newest_table()).unwrap_or_default())
+        Ok(self.own_copy(scope).await?.map(|copy| copy.table).unwrap_or_default())
     }
 }

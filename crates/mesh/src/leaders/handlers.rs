@@ -10,7 +10,7 @@ use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock, task_client};
 use crate::dropped::Dropped;
-use crate::protocol::tasks::TaskRequest;
+use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{
     Action, Answer, Command, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId,
 };
@@ -24,6 +24,17 @@ impl Leaders {
         query: Query,
     ) -> Option<Answer> {
         let voter = self.find_voter(|owner| owner.group.region == region)?;
+        let is_probe = matches!(query, Query::Silent | Query::Quota(..) | Query::Changes(_, None));
+        let answer = self.answer_query(&voter, from, query).await?;
+        if !is_probe {
+            // Reads wait too, so that nobody sees a result that one disk could take with it.
+            voter.until_copied().await?;
+        }
+        Some(answer)
+    }
+
+    async fn answer_query(&self, voter: &Voter, from: &Caller, query: Query) -> Option<Answer> {
+        let region = &voter.log.owner.group.region[..];
         if let Query::Claims(all) = query {
             // One action that is refused must not hold up the others.
             let commands = all.into_iter().map(|(name, holder, action)| {
@@ -35,6 +46,7 @@ impl Leaders {
         if let Query::TaskRequests(all) = query {
             let is_allowed = |request: &TaskRequest| {
                 request.holder.node == from.node.0
+                    && (from.may_lead || !matches!(request.op, TaskOp::Merge(_)))
                     && task_client::check(request).is_ok()
                     && self.allows_name(from, region, &request.name)
             };

@@ -90,6 +90,10 @@ impl State {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
 
+    pub(super) const fn last_applied(&self) -> Option<LogId<VoterId>> {
+        self.applied.last_log_id
+    }
+
     /// The table after all entries, also those that are not known to be committed.
     pub(super) fn newest_table(&self) -> Table {
         let mut table = self.table.clone();

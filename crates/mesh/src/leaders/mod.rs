@@ -4,7 +4,7 @@
 //!
 //! A voter's membership in its group is called its *seat*, and a member that could take one is a
 //! *spare*. A voter that stops *hands over*: it gives up its seat, and transfers the leadership if
-//! it has it.
+//! it has it. A single voter has up to two *learners*, which keep copies of its log.
 //!
 //! ```text
 //!   Mesh::claim ─► the announced leader ─► voter ─► log, on a majority ─► table ─► Claim
@@ -20,21 +20,25 @@ mod bootstrap;
 mod check;
 mod choice;
 mod claims;
+mod copies;
 mod duties;
 mod groups;
 mod hand_over;
 mod handlers;
 mod holds;
+mod learners;
 pub(crate) mod log;
 mod members;
 pub(crate) mod probe;
 mod queue_service;
 mod queue_stats;
 mod reconfigurer;
+mod recovery;
 mod recovery_check;
 mod remote;
 mod repair;
 mod snapshots;
+mod superseded;
 pub(crate) mod table;
 pub(crate) mod task_client;
 mod tasks;
@@ -61,6 +65,7 @@ use crate::clock::WallClock;
 use crate::dropped::Dropped;
 use crate::fs::StoreError;
 use crate::node_task::NodeHandle;
+use crate::protocol::copies::Learners;
 use crate::protocol::{Announcement, GroupId, NodeKey};
 use log::Log;
 use repair::LogFault;
@@ -73,6 +78,7 @@ pub use crate::lease::Deadline;
 pub use crate::protocol::{Action, ClaimError, ClaimInfo, ClaimState, Group};
 pub use check::ClaimsCheck;
 pub use claims::{Claim, ClaimChanges};
+pub use copies::{Copies, Recovery, RecoverySource};
 pub use groups::FoundError;
 pub use hand_over::{KeptSeat, WhyKept};
 pub(crate) use log::inspect as inspect_log;
@@ -262,6 +268,7 @@ pub(crate) struct Logs {
     /// Each log, and whether its file is the original and not a copy.
     logs: Vec<(Log, bool)>,
     restored: Option<crate::storage::restored::Note>,
+    superseded: superseded::Superseded,
 }
 
 impl Logs {
@@ -271,7 +278,9 @@ impl Logs {
             logs.extend(Log::open(folder, scope).await?);
         }
         let restored = crate::storage::restored::Note::read(folder)?;
-        Ok(Logs { folder: Some(folder.to_owned()), logs, restored })
+        let path = folder.to_owned();
+        let superseded = crate::fs::blocking(move || superseded::Superseded::read(&path)).await;
+        Ok(Logs { folder: Some(folder.to_owned()), logs, restored, superseded })
     }
 }
 
@@ -284,6 +293,8 @@ pub(crate) struct Leaders {
     log_faults: Mutex<[Option<LogFault>; 2]>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
+    recoveries: recovery::Recoveries,
+    superseded: superseded::Superseded,
     has_stopped: watch::Sender<bool>,
     is_restored: std::sync::atomic::AtomicBool,
     /// Whether the node was started from a secret. It then returns as itself after a lost disk.
@@ -294,7 +305,7 @@ impl Leaders {
     /// Resumes the voters of the logs. Nothing else happens before [`Leaders::run`].
     pub(crate) async fn start(
         context: Context,
-        Logs { folder, logs, restored }: Logs,
+        Logs { folder, logs, restored, superseded }: Logs,
     ) -> Arc<Leaders> {
         let leaders = Arc::new(Leaders {
             context: Arc::new(context),
@@ -302,6 +313,8 @@ impl Leaders {
             voters: Mutex::default(),
             log_faults: Mutex::default(),
             tasks: Default::default(),
+            recoveries: recovery::Recoveries::default(),
+            superseded,
             has_stopped: watch::Sender::new(false),
             is_of_fleet: false.into(),
             is_restored: restored.is_some().into(),
@@ -328,6 +341,7 @@ impl Leaders {
             () = serving => {}
             () = self.follow_announcements(&announced) => {}
             () = self.repair_voters() => {}
+            () = self.review_superseded() => {}
             () = self.context.ask_voters() => {}
         }
         for scope in Scope::ALL {
@@ -359,6 +373,7 @@ impl Leaders {
             tasks.spawn(boxed(Arc::clone(&voter).write_batches(proposed)));
             tasks.spawn(boxed(duties::announce_and_tick(Arc::clone(&voter))));
             tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), stops)));
+            tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
             tasks.spawn(boxed(snapshots::take_when_due(Arc::clone(&voter))));
             tasks.spawn(boxed(repair::watch(Arc::clone(&voter))));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
@@ -392,7 +407,14 @@ impl Leaders {
             // The group may need this log for its majority.
             return Err(io::Error::other("the log waits for its disk"));
         }
+        let replaced = self.own_log(scope).await?;
         self.stop_voter(scope, &mut tasks).await;
+        if let Some(log) = replaced {
+            log.close().await;
+            if log.owner.group != group {
+                self.set_aside(&log).await?;
+            }
+        }
         let log =
             Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
         self.set_log_fault(scope, None);
@@ -429,12 +451,21 @@ impl Leaders {
         let members = voter.members();
         let may_be_needed = members.membership().get_node(&owner.id).is_some()
             && members.log_id().is_some_and(|own| own.index >= known.index);
+        // The log of a learner that was asleep may be the only one that a recovery finds.
+        let Learners { in_sync, behind, .. } = &known.trailer.learners;
+        let is_spare_copy = !voter.is_voter()
+            && (known.voters.len() + in_sync.len() < learners::COPIES
+                || in_sync.iter().chain(behind).any(|node| *node == self.context.me));
         let is_replaced = known.group == owner.group
             && known.voters.iter().all(|(id, _)| *id != owner.id)
             && !may_be_needed
+            && !is_spare_copy
             && voter.silence_of_leader() >= RETIRE_AFTER;
         if is_replaced || known.group > owner.group {
             self.stop_voter(scope, &mut tasks).await;
+            if !is_replaced {
+                self.set_aside(&voter.log).await.or_warn("a superseded log cannot be saved")?;
+            }
             let file = self.folder.as_ref()?.join(log::FILES[scope as usize]);
             std::fs::remove_file(file).or_warn("the log of a former voter cannot be deleted")?;
         }

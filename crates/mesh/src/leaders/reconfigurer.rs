@@ -1,6 +1,8 @@
 //! Membership changes: the leader adds and replaces the voters of its group, and founds the groups
 //! of regions. One task makes all changes, so they never overlap. A step that fails is retried.
 
+mod placement;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::choice::{Candidate, State, plan};
 use super::duties::{CHECK_EVERY, announce, until_leading};
-use super::members::{has_stopped, is_gone, reaches, until_unlinked};
+use super::lock;
+use super::members::{has_stopped, is_gone, reaches, reads_version, until_unlinked};
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
 use crate::dropped::Dropped;
@@ -42,8 +45,8 @@ pub(super) struct Stop {
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
 pub(super) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
-    let (paused, imports) = (BTreeMap::new(), BTreeMap::new());
-    let mut reconfigurer = Reconfigurer { voter, paused, imports, knows_founder: None };
+    let (paused, imports, placement) = Default::default();
+    let mut reconfigurer = Reconfigurer { voter, paused, imports, placement, knows_founder: None };
     loop {
         let routine = async {
             until_leading(&reconfigurer.voter).await?;
@@ -72,6 +75,7 @@ struct Reconfigurer {
     paused: BTreeMap<NodeKey, Instant>,
     /// The chunks of the initial table that the founder of each region still lacks.
     imports: BTreeMap<String, VecDeque<Command>>,
+    placement: placement::Placement,
     /// Whether the group's id names a known node as its founder. It is cached, because that scans
     /// all members.
     knows_founder: Option<bool>,
@@ -88,6 +92,7 @@ impl Reconfigurer {
             self.voter.resign(&[]).await;
             return Some(());
         }
+        self.place_learners(&all).await;
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
         self.forget_moved_tasks().await;
@@ -335,6 +340,7 @@ impl Reconfigurer {
             let context = Arc::clone(&self.voter.context);
             let extend_timeouts = || is_hand_over.then(|| context.begin_hand_over());
             extend_timeouts();
+            lock(&self.voter.learners.standing).retain(|id| !wanted.contains_key(id));
             let added = self.change(ChangeMembers::AddNodes(wanted.clone())).await?;
             self.until_caught_up(&wanted, &old, added).await?;
             extend_timeouts();
@@ -344,7 +350,8 @@ impl Reconfigurer {
         let members = self.voter.members();
         let learners = members.membership().learner_ids();
         let unwanted = BTreeSet::from_iter(learners.filter(|id| *id != self.voter.log.owner.id));
-        if !unwanted.is_empty() {
+        // The learners of a single voter are its copies.
+        if !unwanted.is_empty() && members.voter_ids().count() > 1 {
             self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
         }
         Some(())
@@ -458,6 +465,7 @@ fn candidates(view: &NodeView<'_>, voter: &Voter, knows_founder: bool) -> Vec<Ca
                 level,
                 is_always_on,
                 is_founder,
+                may_learn: reads_version(node, key, 3) && !node.is_ephemeral(&NodeId(key)),
                 relayed,
                 seat,
                 state,

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::tasks::Tasks;
 use crate::protocol::tasks::Part;
 use crate::protocol::{
-    Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
-    VoterId,
+    Action, Batch, ClaimState, Command, GroupId, Holder, Import, Lease, Name, NodeKey, Outcome,
+    PAGE, VoterId,
 };
 
 /// How long nobody gets a claim that is done.
@@ -241,6 +241,19 @@ impl Table {
         // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
         let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
         self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
+    }
+
+    /// Starts the fences of `group` at a number that grows with its id. If two recoveries cannot
+    /// reach each other, the group that remains then has the greater fences. The number is below
+    /// those of [`Table::skip_fences`].
+    pub(crate) fn start_fences(&mut self, group: &GroupId) {
+        let by_id = (group.random >> 54) << 30;
+        self.last_fence = self.last_fence.max(u64::from(group.epoch) << 48 | by_id);
+    }
+
+    /// The numbers of held and of done claims.
+    pub(crate) fn held_and_done(&self) -> (u64, u64) {
+        ((self.leases.len() - self.done) as u64, self.done as u64)
     }
 
     pub(crate) fn leases_of(&self, region: &str) -> Vec<Lease> {

@@ -125,6 +125,12 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
                 check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
             })
         }
+        TaskOp::Merge(tasks) => {
+            require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
+            tasks.iter().try_for_each(|Task { spec, result, .. }| {
+                check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
+            })
+        }
         TaskOp::TakeAs(take) => require(take.others.len() <= MAX_OTHERS, "too many workers"),
         TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
             check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::learners::LearnerState;
 use super::log::{BYTES_PER_REQUEST, Log};
 use super::reconfigurer::Stop;
 use super::remote::{Peers, Remote};
@@ -43,6 +44,7 @@ pub(super) struct Voter {
     /// heartbeats.
     postponed: Notify,
     pub(super) workers: Mutex<Workers>,
+    pub(super) learners: LearnerState,
 }
 
 struct Timers {
@@ -101,8 +103,9 @@ impl Voter {
             resigned: None,
             rng: Rng::new(context.random()),
         });
-        let (postponed, workers) = Default::default();
-        let voter = Voter { context, raft, log, proposals, stops, timers, postponed, workers };
+        let (postponed, workers, learners) = Default::default();
+        let voter =
+            Voter { context, raft, log, proposals, stops, timers, postponed, workers, learners };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))
     }
@@ -131,6 +134,7 @@ impl Voter {
     fn others(&self) -> Vec<Remote> {
         let members = self.members();
         let others = members.nodes().filter(|(id, _)| **id != self.log.owner.id);
+        let others = others.filter(|(id, _)| self.needs_heartbeats(**id));
         others.map(|(id, node)| Remote::new(&self.context.handle, *id, *node)).collect()
     }
 

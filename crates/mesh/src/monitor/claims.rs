@@ -67,5 +67,7 @@ pub(super) fn assess(
     let claims = if failure.is_some() { Claims::Fail } else { Claims::Work };
     // The others may vote without this node, but the next failure would stop them.
     let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.own_disk(scope));
-    (claims, Vec::from_iter(failure.or_else(|| own_disk().map(Problem::Voters))))
+    let problem = failure.or_else(|| own_disk().map(Problem::Voters));
+    let problem = problem.or_else(|| leaders.one_copy(view.node));
+    (claims, problem.into_iter().chain(leaders.unmerged()).collect())
 }

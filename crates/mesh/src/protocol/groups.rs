@@ -31,6 +31,9 @@ pub(crate) struct Announcement {
     pub(crate) index: u64,
     pub(crate) leader: NodeKey,
     pub(crate) voters: Vec<(VoterId, NodeKey)>,
+    /// Since version 3. Because of it, an announcement has to be the last field of its message.
+    #[serde(with = "super::copies::trailer")]
+    pub(crate) trailer: super::copies::Trailer,
 }
 
 /// A call from one voter to another of the same group.

@@ -8,6 +8,7 @@
 mod agents;
 pub(crate) mod attempts;
 mod claims;
+pub(crate) mod copies;
 mod groups;
 mod inbox;
 pub(crate) mod survey;
@@ -85,6 +86,10 @@ pub(crate) enum Request {
     /// From any member to the node of a worker: the output of the attempt with this fence in this
     /// queue, from these positions on. Since version 3.
     LiveLog(Name, u64, [u64; 2]),
+    /// From a node that wants to recover the group of a region to any member that may lead.
+    Recover(String),
+    /// From the same node: the table of the copy that was offered, from this byte on.
+    CopyPart(String, copies::LogPosition, u64),
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -134,7 +139,7 @@ pub(crate) enum Answer {
     Survey(Report),
     /// The number of claims of a node, and its limit.
     Quota(u32, u32),
-    Seat(Seat),
+    Seat(Box<Seat>),
     StopOutcome(StopOutcome),
     Holdings(Holdings),
     /// What an agent has answered to a question, or why none will.
@@ -145,4 +150,6 @@ pub(crate) enum Answer {
     Outcomes(Vec<Option<Outcome>>),
     TaskReply(tasks::TaskReply),
     LiveLog(Box<attempts::Logs>),
+    Offer(Box<copies::Offer>),
+    CopyPart(Vec<u8>),
 }

@@ -184,6 +184,26 @@ impl Task {
         FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
     }
 
+    /// Whether this is another copy of the task `known`, and has an end that `known` lacks. A
+    /// result outweighs a failure, and a failure counts unless there was a later attempt.
+    pub(crate) fn ends_unfinished(&self, known: &Task) -> bool {
+        let is_further = match (self.state, known.state) {
+            (_, TaskState::Done | TaskState::Cancelled) => false,
+            (TaskState::Done, _) => true,
+            (own, theirs) => {
+                own.is_finished() && !theirs.is_finished() && known.fence <= self.fence
+            }
+        };
+        is_further
+            && self.details.added_ms == known.details.added_ms
+            && self.spec.body.fingerprint() == known.spec.body.fingerprint()
+    }
+
+    /// Whether this task was added after `known` had been cleared.
+    pub(crate) const fn reuses_id_of(&self, known: &Task) -> bool {
+        known.state.is_finished() && known.details.added_ms < self.details.added_ms
+    }
+
     /// The contents that nodes store for its body, its result and its logs.
     pub(crate) fn stored(&self) -> impl Iterator<Item = StoredName> {
         let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
@@ -230,12 +250,16 @@ pub(crate) enum TaskOp {
     TakeAs(TakeRequest),
     /// Keeps the output of the attempt with this fence at the task with this id.
     Log(String, u64, Box<Logs>),
+    /// Adds the tasks of a backup that the queue lacks, and finishes those that are further there.
+    /// Only a node that may lead can ask for it.
+    Merge(Vec<Task>),
 }
 
 impl TaskOp {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
-        if matches!(self, TaskOp::Submit(_) | TaskOp::TakeAs(_) | TaskOp::Log(..)) { 3 } else { 2 }
+        use TaskOp::{Log, Merge, Submit, TakeAs};
+        if matches!(self, Submit(_) | TakeAs(_) | Log(..) | Merge(_)) { 3 } else { 2 }
     }
 }
 
@@ -269,6 +293,7 @@ impl TaskRequest {
             TaskOp::Submit(tasks) => tasks.iter().map(|(spec, _)| spec.weight() + 16).sum(),
             TaskOp::TakeAs(take) => 32 + 10 * take.others.len(),
             TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
+            TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };

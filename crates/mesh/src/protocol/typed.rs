@@ -11,6 +11,7 @@ use openraft::raft::{
 use openraft::{LogId, Vote};
 
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
+use super::copies::{LogPosition, Offer};
 use super::survey::Report;
 use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -125,7 +126,7 @@ pub(crate) fn join(group: GroupId) -> Typed<VoterId> {
 }
 
 pub(crate) fn seat(region: String, id: VoterId) -> Typed<Seat> {
-    typed!(Request::Seat(region, id), Answer::Seat(seat) => seat)
+    typed!(Request::Seat(region, id), Answer::Seat(seat) => *seat)
 }
 
 pub(crate) fn has_leader(region: String) -> Typed<()> {
@@ -138,6 +139,14 @@ pub(crate) fn knows_no_group() -> Typed<()> {
 
 pub(crate) fn stop(region: String, for_good: bool) -> Typed<StopOutcome> {
     typed!(Request::Stop { region, for_good }, Answer::StopOutcome(outcome) => outcome)
+}
+
+pub(crate) fn recover(region: String) -> Typed<Offer> {
+    typed!(Request::Recover(region), Answer::Offer(offer) => *offer)
+}
+
+pub(crate) fn copy_part(region: String, copy: LogPosition, offset: u64) -> Typed<Vec<u8>> {
+    typed!(Request::CopyPart(region, copy, offset), Answer::CopyPart(bytes) => bytes)
 }
 
 // Calls between voters.

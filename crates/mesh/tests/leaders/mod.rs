@@ -2,6 +2,7 @@
 
 mod attempts;
 mod cluster;
+mod copies;
 mod histories;
 mod recovery;
 mod tasks;

@@ -1,6 +1,7 @@
 //! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
+mod recover;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use crate::flags::InScope;
 use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
-    twice:\n  - Claims and tasks that this node does not know are forgotten, done ones too. A \
-    voter knows the most.\n  - If the old majority still runs somewhere, it grants claims \
-    until it meets this node.";
+    twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \
+    only others have is forgotten, so wake them first.\n  - If the old majority still runs \
+    somewhere, it grants claims until it meets this node.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -124,8 +125,7 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
     let Some(action) = action else {
         return show(&Link::in_scope(&at)?, ListLeaders::new(), json, text).await;
     };
-    let recover = action == Action::Recover;
-    if recover && !yes {
+    if action == Action::Recover && !yes {
         let help = "if more than half of the voters are gone for good, add --yes";
         return Err(Failure::new(Code::Usage, &RISKS, help));
     }
@@ -133,7 +133,10 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
     let own_input = PathBuf::from(format!("/proc/{}/fd/0", std::process::id()));
     let key = key.map(|key| if key.as_os_str() == "/dev/stdin" { own_input } else { key });
     let key = key.as_deref().map(absolute_path).transpose()?;
-    let found = StartLeaders::new(Founding { recover, key });
+    if action == Action::Recover {
+        return recover::run(key, at, json).await;
+    }
+    let found = StartLeaders::new(Founding { recover: false, key });
     show(&Link::in_scope(&at)?, found, json, text).await
 }
 

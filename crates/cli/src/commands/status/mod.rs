@@ -10,7 +10,7 @@ use knhk_mesh::in_words;
 use knhk_mesh_core::RELEASE;
 use knhk_mesh_gateway::health::Health;
 use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetStatus};
-use knhk_mesh_gateway::{Digest, Path, Status, Versions, WholeStatus};
+use knhk_mesh_gateway::{Copies, Digest, Path, Status, Versions, WholeStatus};
 
 use super::{print_json, show, without_controls};
 use crate::control::link::Link;
@@ -79,7 +79,7 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
 /// wrong.
-fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) -> String {
+fn status(WholeStatus { status, versions, ephemeral, paths, copies, .. }: &WholeStatus) -> String {
     let versions = versions.as_ref();
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
@@ -113,6 +113,9 @@ fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) 
         let why = "because it is the only leader";
         let _ = writeln!(out, "claims stop while {only} is off or asleep, {why}");
     }
+    for copies in copies.iter().filter(|_| !others.is_empty()) {
+        out.push_str(&copies_in_words(copies));
+    }
     for problem in problems {
         let _ = writeln!(out, "PROBLEM: {}", problem.message);
     }
@@ -120,6 +123,18 @@ fn status(WholeStatus { status, versions, ephemeral, paths, .. }: &WholeStatus) 
         out.push_str("no problems\n");
     }
     out
+}
+
+fn copies_in_words(Copies { region, current, behind, warning, .. }: &Copies) -> String {
+    if let Some(warning) = warning {
+        return format!("WARNING: {warning}\n");
+    }
+    let of = region.as_ref().map(|region| format!(" of region {region}")).unwrap_or_default();
+    let behind = match &behind[..] {
+        [] => String::new(),
+        names => format!(" (behind: {})", names.join(", ")),
+    };
+    format!("tasks and claims{of} are stored on {}{behind}\n", current.join(", "))
 }
 
 /// `versions` is `None` for a node of an older release than this command.
@@ -202,6 +217,10 @@ mod tests {
             ],
             "problems": [{ "code": "wrong_clock", "message": "the clock is wrong: set it" }],
             "release": "0.2.0", "protocol": 2, "mesh_version": 1, "upgrade": "upgrade bob",
+            "copies": [
+                { "current": ["ada", "bob"], "behind": ["cat"] },
+                { "region": "local", "current": ["ada"], "behind": [], "warning": "only one" },
+            ],
             "paths": { "bob": { "path": "relayed", "relay": "vm" } },
             "releases": {
                 "bob": { "release": "0.1.0", "protocol": 1 },
@@ -213,6 +232,8 @@ mod tests {
                      asleep: cat for 10 min\n\
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\
+                     tasks and claims are stored on ada, bob (behind: cat)\n\
+                     WARNING: only one\n\
                      PROBLEM: the clock is wrong: set it\n";
         assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
         let mut older = whole.clone();

@@ -58,7 +58,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
                     name: member.name.clone(),
                     number: survey.numbers.get(&member.id).copied(),
                     region: member.region.clone(),
-                    role: role_of(&groups, &member.id),
+                    role: role_of(&groups, &member.id).or_else(|| learner(survey, member)),
                     release,
                     state,
                     agents,
@@ -81,6 +81,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         nodes,
         regions,
         leader: leader_of(None),
+        copies: survey.copies.iter().cloned().map(Into::into).collect(),
         links: links(&places),
         updates: updates(&places),
         problems: survey.problems.iter().map(Problem::from).collect(),
@@ -117,6 +118,11 @@ fn role_of(groups: &[Group], id: &NodeId) -> Option<&'static str> {
         return Some("leader");
     }
     groups.iter().any(|group| group.voters.contains(id)).then_some("voter")
+}
+
+fn learner(survey: &Survey, member: &Member) -> Option<&'static str> {
+    let mut names = survey.copies.iter().flat_map(|it| it.current.iter().chain(&it.behind));
+    names.any(|name| *name == member.name).then_some("learner")
 }
 
 /// Adds a member and its agents to a region. Returns the number of its agents.

@@ -25,6 +25,7 @@ pub(super) struct Survey {
     pub(super) reports: Reports,
     pub(super) problems: Vec<Problem>,
     pub(super) versions: Versions,
+    pub(super) copies: Vec<knhk_mesh::leaders::Copies>,
     pub(super) faults: Option<InForce>,
     /// How the viewer reaches its peers.
     pub(super) paths: BTreeMap<NodeId, Path>,
@@ -54,7 +55,19 @@ pub(super) async fn survey(nodes: &Nodes, faults: Option<InForce>) -> Result<Sur
         } else {
             follow_links(&viewer, &members).await
         };
-        return Ok(Survey { viewer, members, numbers, reports, problems, versions, faults, paths });
+        // A viewer that has just been killed shows none.
+        let copies = viewer.copies().await.unwrap_or_default();
+        return Ok(Survey {
+            viewer,
+            members,
+            numbers,
+            reports,
+            problems,
+            versions,
+            copies,
+            faults,
+            paths,
+        });
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod attempts;
 mod batch;
+mod merge;
 mod queue;
 mod queue_mut;
 mod select;
@@ -116,8 +117,8 @@ impl Tasks {
         fence: &mut u64,
     ) -> Outcome {
         let TaskRequest { name, holder, op } = request;
-        let is_new =
-            matches!(op, TaskOp::Add(_) | TaskOp::Submit(_)) && !self.queues.contains_key(&name);
+        let adds = matches!(op, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_));
+        let is_new = adds && !self.queues.contains_key(&name);
         if is_new && self.queues.len() >= MAX_QUEUES {
             return Outcome::Full;
         }
@@ -138,6 +139,7 @@ impl Tasks {
             ),
             TaskOp::TakeAs(take) => edit.take(holder, &take, Detail::NoHistory, fence),
             TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
+            TaskOp::Merge(tasks) => edit.merge(tasks),
             TaskOp::GiveBack => edit.give_back(&holder),
             TaskOp::Act(id, action) => edit.act(id, &holder, action),
             TaskOp::Clear => edit.clear(),
@@ -172,6 +174,12 @@ impl Tasks {
 
     pub(super) fn unix_ms(&self, clock: Duration) -> Option<u64> {
         self.totals.unix_ms(clock)
+    }
+
+    /// When the newest task was added, in milliseconds since 1970.
+    pub(super) fn last_added_ms(&self) -> u64 {
+        let all = self.queues.values().flat_map(|queue| queue.tasks.values());
+        all.map(|task| task.details.added_ms).max().unwrap_or(0)
     }
 
     pub(super) fn version_3(&self) -> Option<Version3> {

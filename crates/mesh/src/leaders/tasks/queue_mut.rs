@@ -36,7 +36,7 @@ fn size_of_spec(spec: &TaskSpec) -> usize {
     BYTES_PER_TASK + spec.weight() + BYTES_PER_DEPENDENCY * spec.after.len()
 }
 
-fn size_of_task(task: &Task) -> usize {
+pub(super) fn size_of_task(task: &Task) -> usize {
     let result = task.result.as_ref().map_or(0, |result| result.weight());
     size_of_spec(&task.spec) + task.error.len() + result + task.details.weight()
 }

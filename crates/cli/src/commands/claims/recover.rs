@@ -1,0 +1,68 @@
+//! `leaders recover`: starts a new group, and prints what it has kept.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knhk_mesh_gateway::claims::{Founding, Group};
+use knhk_mesh_gateway::operations::{GetStatus, StartLeaders};
+use knhk_mesh_gateway::{Copies, Recovery, WholeStatus};
+use serde_json::json;
+
+use super::groups;
+use crate::commands::without_controls;
+use crate::control::link::Link;
+use crate::failure::Failure;
+use crate::flags::{InScope, ScopeFlag};
+use crate::output::stdout;
+
+/// The default of `--timeout`. The newest copy may have to come over a slow line.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Result<(), Failure> {
+    at.connection.timeout.get_or_insert(TIMEOUT);
+    let link = Link::in_scope(&at)?;
+    let all = link.json(StartLeaders::new(Founding { recover: true, key })).await?;
+    let status: WholeStatus = without_controls(&link.json(GetStatus::new()).await?)?;
+    // The group of the mesh is the first, and stands for a region that has none.
+    let copies = match at.scope {
+        ScopeFlag::Mesh => status.copies.first(),
+        ScopeFlag::Region => status.copies.last(),
+    };
+    // A node of an older release tells nothing.
+    let recovery = copies.and_then(|copies| copies.recovery.as_ref());
+    let all: Vec<Group> = without_controls(&all)?;
+    if !json {
+        return stdout::print(&(recovery.map(kept).unwrap_or_default() + &groups(&all)));
+    }
+    let with_recovery = |group: &Group| {
+        let is_recovered = copies.is_some_and(|Copies { region, .. }| *region == group.region);
+        let mut object = json!(group);
+        object["recovery"] = json!(recovery.filter(|_| is_recovered));
+        object
+    };
+    stdout::print_line(&all.iter().map(with_recovery).collect::<serde_json::Value>())
+}
+
+fn kept(recovery: &Recovery) -> String {
+    let Recovery { tasks, done_tasks, held_claims, done_claims, unreached, .. } = recovery;
+    let from = recovery.from.as_deref().unwrap_or_default();
+    let count = |all: u64, noun: &str, done: &u64| {
+        format!("{all} {noun}{} ({done} done)", if all == 1 { "" } else { "s" })
+    };
+    let tasks = count(*tasks, "task", done_tasks);
+    let claims = count(held_claims + done_claims, "claim", done_claims);
+    let first = match &recovery.source[..] {
+        "copy" => format!("kept {tasks} and {claims}, from the copy on {from}\n"),
+        "backup" => format!("kept {tasks} and {claims}, from the backup\n"),
+        "other_recovery" => format!("{from} has recovered the leaders at the same time\n"),
+        _ => "kept NO tasks and claims, because no member within reach has a copy\n".into(),
+    };
+    if unreached.is_empty() {
+        return first;
+    }
+    format!(
+        "{first}not reached: {}. What only they have was not kept; each reports that when it \
+         returns\n",
+        unreached.join(", ")
+    )
+}

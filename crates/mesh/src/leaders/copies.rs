@@ -1,0 +1,144 @@
+//! Reports where the claims and tasks are stored, and what a recovery has kept.
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Node;
+
+use super::members::{is_outdated, label, reaches};
+use super::table::Table;
+use super::{Leaders, lock};
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::health::Problem;
+use crate::node_task::NodeView;
+use crate::protocol::{Announcement, NodeKey};
+
+/// The machines that store the claims and tasks of one group, as its leader announced last:
+/// [`Mesh::copies`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Copies {
+    /// The region of the group; `None` for the mesh.
+    pub region: Option<String>,
+    /// The names of the voters, and then of the learners for which acknowledgements wait.
+    pub current: Vec<String>,
+    /// The names of the learners that are catching up, or have just fallen asleep.
+    pub behind: Vec<String>,
+    /// Why there is only one copy, if another member may keep a second.
+    pub warning: Option<String>,
+    /// The result of the last [`Mesh::recover_leaders`] since this node started.
+    pub recovery: Option<Recovery>,
+}
+
+/// What a recovery has kept.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// Where the claims and tasks came from.
+    pub source: RecoverySource,
+    /// The number of all tasks.
+    pub tasks: u64,
+    /// The number of those that are done.
+    pub done_tasks: u64,
+    /// The number of claims that are held.
+    pub held_claims: u64,
+    /// The number of claims that are done.
+    pub done_claims: u64,
+    /// The names of the voters and learners that offered no copy, and may have a newer one.
+    pub unreached: Vec<String>,
+}
+
+/// What a recovered group began with.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum RecoverySource {
+    /// The copy on the member with this name.
+    Copy(String),
+    /// The backup from which this node was restored.
+    Backup,
+    /// No copy was found.
+    Nothing,
+    /// The member with this name recovered the group at the same time, and has the numbers.
+    OtherRecovery(String),
+}
+
+impl Recovery {
+    pub(super) fn of(table: &Table, source: RecoverySource, unreached: Vec<String>) -> Self {
+        let (mut tasks, mut done_tasks) = (0, 0);
+        for (_, counts) in table.queues() {
+            (tasks, done_tasks) = (tasks + counts.total(), done_tasks + counts.done);
+        }
+        let (held_claims, done_claims) = table.held_and_done();
+        Recovery { source, tasks, done_tasks, held_claims, done_claims, unreached }
+    }
+}
+
+impl Leaders {
+    /// The copies of the groups of the mesh and of the own region.
+    pub(crate) fn copies(&self, view: &NodeView<'_>) -> Vec<Copies> {
+        let names = |nodes: &[NodeKey]| {
+            let mut names = Vec::from_iter(nodes.iter().map(|node| label(view.node, *node)));
+            names.sort_unstable();
+            names
+        };
+        let of = |scope| {
+            let known = self.context.announced(self.context.region_of(scope))?;
+            let voters = Vec::from_iter(known.voters.iter().map(|(_, node)| *node));
+            let learners = &known.trailer.learners;
+            let current = [names(&voters), names(&learners.in_sync)].concat();
+            let warning = match &current[..] {
+                [only] => why_only_one(view, &known)
+                    .map(|why| format!("{} have only one copy, on {only}: {why}", subject(&known))),
+                _ => None,
+            };
+            Some(Copies {
+                region: Some(known.group.region.clone()).filter(|region| !region.is_empty()),
+                current,
+                behind: names(&learners.behind),
+                warning,
+                recovery: lock(&self.recoveries.last)[scope as usize].clone(),
+            })
+        };
+        Scope::ALL.into_iter().filter_map(of).collect()
+    }
+
+    /// The problem if a member that is here has had no copy for a while, and neither has another.
+    pub(crate) fn one_copy(&self, node: &Node) -> Option<Problem> {
+        Scope::ALL.into_iter().find_map(|scope| {
+            let known = self.context.announced(self.context.region_of(scope))?;
+            let other = label(node, known.trailer.learners.overdue?);
+            Some(Problem::OneCopy { only: label(node, known.leader), other })
+        })
+    }
+}
+
+fn subject(known: &Announcement) -> String {
+    match &known.group.region[..] {
+        "" => "tasks and claims".into(),
+        region => format!("the tasks and claims of region {region}"),
+    }
+}
+
+/// Returns `None` if no other member may keep a copy.
+fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
+    let (node, region) = (view.node, &known.group.region);
+    let is_in_scope = |id: &NodeId| {
+        region.is_empty() || node.member(id).is_some_and(|member| member.region == *region)
+    };
+    let all = node.announced_by_members().map(|(id, _)| id).chain([node.id()]);
+    let may_keep = all.filter(|id| {
+        id.0 != known.leader && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
+    });
+    // The lowest rank is the member that will have a copy first.
+    let rank = |id: NodeId| (is_outdated(node, id.0, 3), reaches(view, id.0) == Some(false), id.0);
+    let (is_old, is_asleep, best) = may_keep.map(rank).min()?;
+    let name = label(node, best);
+    Some(if is_outdated(node, known.leader, 3) {
+        "upgrade knhk-mesh there, so that other members keep copies".into()
+    } else if is_old {
+        format!("upgrade knhk-mesh on {name}, so that it keeps a second")
+    } else if is_asleep {
+        format!("{name} gets a second when it is back")
+    } else {
+        format!("{name} has not caught up yet")
+    })
+}

@@ -1,0 +1,239 @@
+//! The second copy of a group with one voter (ADR 0090). Learners get the log and do not vote. The
+//! leader commits alone, but delays each answer until the learners that are *in sync* have it.
+//!
+//! ```text
+//!   commit ─► until_copied ─► answer        in sync: here, and at most two failovers behind
+//!                  ▲
+//!   track ─► the learners in sync ─► announcement ─► `status` at every member
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::duties::CHECK_EVERY;
+use super::lock;
+use super::members::{has_stopped, is_gone, reaches};
+use super::voter::{Voter, has_entry};
+use crate::protocol::copies::{Learners, Origin, Trailer};
+use crate::protocol::{NodeKey, VoterId};
+
+/// Voters and learners together, unless there are more voters.
+pub(super) const COPIES: usize = 3;
+/// How often the learners are checked while one of them lacks an entry.
+const CHECK_BEHIND_EVERY: Duration = Duration::from_millis(100);
+/// A learner that keeps advancing stays in sync up to this multiple of the usual lag.
+const LAG_WHILE_ADVANCING: u32 = 4;
+
+/// What a leader knows about its learners.
+#[derive(Default)]
+pub(super) struct LearnerState {
+    /// Those that are not about to become voters. They get no heartbeats, so a laptop stays quiet.
+    pub(super) standing: Mutex<BTreeSet<VoterId>>,
+    pub(super) in_sync: watch::Sender<BTreeSet<VoterId>>,
+    announced: Mutex<Learners>,
+    /// Set if this node has founded the group.
+    pub(super) origin: OnceLock<Origin>,
+}
+
+impl Voter {
+    /// Delays an answer until the learners in sync have all that was applied. A recovery may reach
+    /// only one of them, so it waits for both, but not long for the slower one. Returns `None` if
+    /// the voter has stopped.
+    pub(super) async fn until_copied(&self) -> Option<()> {
+        if self.learners.in_sync.borrow().is_empty() {
+            return Some(());
+        }
+        let (mut in_sync, mut metrics) = (self.learners.in_sync.subscribe(), self.raft.metrics());
+        let (entry, failover) = (self.log.state().last_applied(), self.context.settings.failover);
+        let began = Instant::now();
+        let mut next = began + failover / 4;
+        loop {
+            let (copies, wanted) = {
+                let (now, ids) = (metrics.borrow_and_update(), in_sync.borrow_and_update());
+                (ids.iter().filter(|id| has_entry(&now, **id, entry)).count(), ids.len())
+            };
+            if copies == wanted || (copies > 0 && began.elapsed() >= failover / 2) {
+                return Some(());
+            }
+            tokio::select! {
+                changed = metrics.changed() => changed.ok()?,
+                changed = in_sync.changed() => changed.ok()?,
+                () = sleep_until(next) => {
+                    // The answer will come, so clients of any release have to keep waiting.
+                    self.context.begin_hand_over();
+                    next = Instant::now() + failover / 4;
+                }
+            }
+        }
+    }
+
+    /// Whether the member with this id gets heartbeats.
+    pub(super) fn needs_heartbeats(&self, id: VoterId) -> bool {
+        !lock(&self.learners.standing).contains(&id)
+            || self.members().voter_ids().any(|voter| voter == id)
+    }
+
+    /// Changes what the next announcement says about the learners.
+    pub(super) fn change_learners(&self, change: impl FnOnce(&mut Learners)) {
+        let mut announced = lock(&self.learners.announced);
+        let before = announced.clone();
+        change(&mut announced);
+        if *announced != before {
+            // The clock keeps it rising across a restart.
+            announced.revision = self.context.clock.now().0.max(before.revision + 1);
+        }
+    }
+
+    /// The end of the announcement. Each leader passes on the origin that it has heard.
+    pub(super) fn trailer(&self) -> Trailer {
+        let group = &self.log.owner.group;
+        let known = self.context.announced(&group.region).filter(|known| known.group == *group);
+        let origin = self.learners.origin.get().copied().or(known.and_then(|it| it.trailer.origin));
+        Trailer { learners: lock(&self.learners.announced).clone(), origin }
+    }
+}
+
+/// Keeps the set of learners in sync up to date, until the voter stops.
+pub(super) async fn track(voter: Arc<Voter>) {
+    let (mut server, mut metrics) = (voter.raft.server_metrics(), voter.raft.metrics());
+    let mut tracker = Tracker::default();
+    loop {
+        let learners: BTreeMap<VoterId, NodeKey> = {
+            let now = server.borrow_and_update();
+            let members = now.membership_config.membership();
+            let decides_alone = now.state.is_leader() && members.voter_ids().eq([now.id]);
+            let others = members.nodes().filter(|(id, _)| decides_alone && **id != now.id);
+            others.map(|(id, node)| (*id, *node)).collect()
+        };
+        if learners.is_empty() {
+            tracker = Tracker::default();
+            publish(&voter, &learners, BTreeSet::new());
+            if server.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        let Some(here) = present(&voter, learners.clone()).await else { return };
+        let (applied, reports) = {
+            let now = metrics.borrow_and_update();
+            let report = |id: &VoterId| Report {
+                id: *id,
+                matched: now.replication.as_ref().and_then(|all| Some((*all.get(id)?)?.index)),
+                is_here: here.contains(id),
+            };
+            (now.last_applied.map(|last| last.index), Vec::from_iter(learners.keys().map(report)))
+        };
+        let max_lag = 2 * voter.context.settings.failover;
+        publish(&voter, &learners, tracker.update(Instant::now(), applied, &reports, max_lag));
+        let is_behind = reports.iter().any(|report| report.matched < applied);
+        if is_behind || timeout(CHECK_EVERY, metrics.changed()).await.is_ok() {
+            sleep(CHECK_BEHIND_EVERY).await;
+        }
+    }
+}
+
+/// The learners that answer, according to the failure detector.
+async fn present(voter: &Voter, mut all: BTreeMap<VoterId, NodeKey>) -> Option<BTreeSet<VoterId>> {
+    let here = voter.context.handle.read(move |view| {
+        all.retain(|_, node| {
+            reaches(view, *node) == Some(true)
+                && !has_stopped(view.node, *node)
+                && !is_gone(view.node, *node)
+        });
+        all.into_keys().collect()
+    });
+    here.await
+}
+
+fn publish(voter: &Voter, all: &BTreeMap<VoterId, NodeKey>, in_sync: BTreeSet<VoterId>) {
+    let nodes = |wanted: bool| {
+        all.iter().filter(|(id, _)| in_sync.contains(id) == wanted).map(|(_, node)| *node).collect()
+    };
+    voter.change_learners(|it| (it.in_sync, it.behind) = (nodes(true), nodes(false)));
+    voter.learners.in_sync.send_if_modified(|old| std::mem::replace(old, in_sync) != *old);
+}
+
+/// The state of a learner at one moment.
+struct Report {
+    id: VoterId,
+    /// The index of the last entry that it has stored.
+    matched: Option<u64>,
+    is_here: bool,
+}
+
+/// Decides which learners are in sync, from the age of the oldest entry that each one lacks.
+#[derive(Default)]
+struct Tracker {
+    /// The last applied index at some moments. The first one has no time, and counts as old.
+    applied: VecDeque<(Option<u64>, Option<Instant>)>,
+    /// The index of each learner in sync, and when it last rose.
+    in_sync: BTreeMap<VoterId, (Option<u64>, Instant)>,
+}
+
+impl Tracker {
+    fn update(
+        &mut self,
+        now: Instant,
+        applied: Option<u64>,
+        reports: &[Report],
+        max_lag: Duration,
+    ) -> BTreeSet<VoterId> {
+        let age = |time: Option<Instant>| time.map_or(Duration::MAX, |time| now - time);
+        let longest = LAG_WHILE_ADVANCING * max_lag;
+        if self.applied.back().is_none_or(|last| last.0 < applied) {
+            self.applied.push_back((applied, self.applied.back().map(|_| now)));
+        }
+        while self.applied.get(1).is_some_and(|second| age(second.1) > longest) {
+            self.applied.pop_front();
+        }
+        let before = std::mem::take(&mut self.in_sync);
+        for &Report { id, matched, is_here } in reports {
+            let lacking = self.applied.iter().find(|(index, _)| *index > matched);
+            let lag = lacking.map_or(Duration::ZERO, |(_, time)| age(*time));
+            let advanced = before.get(&id).map(|&(old, at)| if matched > old { now } else { at });
+            let is_advancing = advanced.is_some_and(|at| now - at < max_lag);
+            if is_here && (lag < max_lag || (is_advancing && lag < longest)) {
+                self.in_sync.insert(id, (matched, advanced.unwrap_or(now)));
+            }
+        }
+        self.in_sync.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step is a second, with the leader's index and the learner's. The result has a `+` for
+    /// each one in which the learner is in sync.
+    fn in_sync(steps: impl IntoIterator<Item = (u64, u64)>) -> String {
+        let (mut tracker, began) = (Tracker::default(), Instant::now());
+        let step = |((applied, matched), second)| {
+            let report = Report { id: 1, matched: Some(matched), is_here: true };
+            let now = began + Duration::from_secs(second);
+            let ids = tracker.update(now, Some(applied), &[report], Duration::from_secs(2));
+            if ids.is_empty() { '-' } else { '+' }
+        };
+        steps.into_iter().zip(0..).map(step).collect()
+    }
+
+    #[test]
+    fn a_new_learner_delays_nothing_until_it_has_nearly_caught_up() {
+        assert_eq!(in_sync([(90, 0), (91, 40), (92, 80), (93, 92)]), "---+");
+    }
+
+    #[test]
+    fn a_learner_that_stalls_leaves_the_set_and_returns_when_it_has_caught_up() {
+        assert_eq!(in_sync([(5, 5), (6, 5), (6, 5), (7, 5), (8, 5), (9, 6), (9, 9)]), "+++---+");
+    }
+
+    #[test]
+    fn a_slow_learner_is_waited_for_while_it_advances_but_not_for_ever() {
+        let slow = (0..11).map(|second| (100 * second, second));
+        assert_eq!(in_sync(slow), "+++++++++--");
+    }
+}

@@ -1,0 +1,83 @@
+//! What protocol version 3 adds to Raft groups: their learners, their origin, and the copies that
+//! members offer to a recovery.
+
+use openraft::LogId;
+use serde::{Deserialize, Serialize};
+
+use super::{Announcement, GroupId, NodeKey, VoterId};
+
+/// The end of an [`Announcement`], which a node of version 2 neither writes nor reads.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Trailer {
+    pub(crate) learners: Learners,
+    pub(crate) origin: Option<Origin>,
+}
+
+/// The members that follow the log of a single voter.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Learners {
+    /// Rises with each change, so that the newer of two announcements is the greater one.
+    pub(crate) revision: u64,
+    /// Those for which acknowledgements wait.
+    pub(crate) in_sync: Vec<NodeKey>,
+    pub(crate) behind: Vec<NodeKey>,
+    /// A member that is here and should have a copy, if none has been in sync for a while.
+    pub(crate) overdue: Option<NodeKey>,
+}
+
+/// What a group began with. Times are in milliseconds since 1970.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) founded_ms: u64,
+    /// The time of the copy or the backup; 0 if that is not known, or if there was none.
+    pub(crate) as_of_ms: u64,
+    /// When its newest task was added. An older task that the group lacks was cleared.
+    pub(crate) last_added_ms: u64,
+    /// The copy, if it was a log.
+    pub(crate) source: Option<LogPosition>,
+}
+
+/// The group of a log, and its last entry. Of two copies, the greater one is the newer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct LogPosition {
+    /// The epoch and the random number of the group's id.
+    pub(crate) group: (u16, u64),
+    pub(crate) last: Option<LogId<VoterId>>,
+}
+
+impl LogPosition {
+    pub(crate) const fn new(group: &GroupId, last: Option<LogId<VoterId>>) -> Self {
+        LogPosition { group: (group.epoch, group.random), last }
+    }
+
+    /// Whether this log has all that was committed in `other`.
+    pub(crate) fn covers(&self, other: &LogPosition) -> bool {
+        self.group == other.group && self.last >= other.last
+    }
+}
+
+/// The answer of a member to a node that wants to recover a group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    /// Whether the member recovers this group itself, and goes first.
+    pub(crate) goes_first: bool,
+    pub(crate) copy: Option<LogPosition>,
+    /// The newest announcement of the group that it knows.
+    pub(crate) announced: Option<Announcement>,
+}
+
+/// Encodes an empty [`Trailer`] as no bytes, and decodes missing bytes as an empty one. That works
+/// only at the end of a message.
+pub(super) mod trailer {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Trailer;
+
+    pub(crate) fn serialize<S: Serializer>(trailer: &Trailer, to: S) -> Result<S::Ok, S::Error> {
+        if *trailer == Trailer::default() { to.serialize_unit() } else { trailer.serialize(to) }
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Trailer, D::Error> {
+        Ok(Trailer::deserialize(from).unwrap_or_default())
+    }
+}
