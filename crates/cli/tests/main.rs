@@ -39,6 +39,7 @@ mod once;
 mod operations;
 mod options;
 mod partition;
+mod recovery_guide;
 mod run;
 #[cfg(feature = "s3")]
 mod s3;

@@ -6,6 +6,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod admins;
 mod admission;
 mod agents;
 mod backups;

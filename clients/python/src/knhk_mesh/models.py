@@ -298,3 +298,5 @@ class Status(BaseModel, extra="allow"):
     partition: str
     problems: list[Problem]
     copies: list[Copies] = []
+    admin: bool = False
+    admins: list[str] = []

@@ -1,5 +1,6 @@
 //! The id of a Raft group. It is here because a node's secret holds the id of the first group.
 
+use knhk_mesh_core::admission::Pass;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +18,8 @@ pub struct GroupId {
     pub random: u64,
     /// The region; empty for the mesh-wide group.
     pub region: String,
-    /// The operator's signature, if the mesh has an operator. Regional groups inherit the signature
-    /// of the mesh-wide group that founds them.
+    /// If the mesh has an operator: its signature, or that of an admin followed by its pass.
+    /// Regional groups inherit the signature of the mesh-wide group that founds them.
     pub signature: Vec<u8>,
 }
 
@@ -54,10 +55,30 @@ impl GroupId {
         self.signature = operator.sign(&self.signed_bytes(mesh, &self.region)).to_vec();
     }
 
-    /// Whether `operator` signed this id, or that of the mesh-wide group that founded it.
+    /// Signs the id with the `key` of an admin, whose pass is `own`. Since protocol version 3.
+    pub fn sign_as_admin(&mut self, mesh: &MeshId, key: &Keypair, own: &Pass) {
+        let signature = own.sign_as_admin(key, &self.signed_bytes(mesh, &self.region));
+        self.signature = [&signature[..], &own.encode()].concat();
+    }
+
+    /// Whether the signature claims to be that of an admin.
+    pub fn is_by_admin(&self) -> bool {
+        self.signature.len() > 64
+    }
+
+    /// Whether `operator` or an admin signed this id, or that of the mesh-wide group that founded
+    /// it. A group outlives the admin that started it, so denials do not matter.
     pub fn is_signed(&self, mesh: &MeshId, operator: &NodeId) -> bool {
-        let Ok(signature) = self.signature[..].try_into() else { return false };
-        let covers = |region| operator.has_signed(&self.signed_bytes(mesh, region), signature);
+        let Some((signature, pass)) = self.signature.split_first_chunk() else { return false };
+        let covers = |region| {
+            let statement = self.signed_bytes(mesh, region);
+            if pass.is_empty() {
+                return operator.has_signed(&statement, signature);
+            }
+            Pass::decode(pass)
+                .and_then(|pass| pass.check_admin_signature(operator, mesh, &statement, signature))
+                .is_ok()
+        };
         covers("") || covers(&self.region)
     }
 }

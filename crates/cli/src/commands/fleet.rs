@@ -48,7 +48,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Nodes {
-    /// The folder with the operator's key
+    /// The folder with the operator's key, or the data folder of an admin
     dir: PathBuf,
     /// The names of the nodes, such as mesh-0 mesh-1 mesh-2
     #[arg(required = true, value_name = "NAME")]
@@ -66,7 +66,7 @@ pub(crate) struct Found {
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
-    /// The folder of `fleet found`, or the data folder of the node that has founded the mesh
+    /// The folder of `fleet found`, or the data folder of the founder or of an admin
     dir: PathBuf,
     /// How long it can be used, such as 90d [default: until it is revoked]
     #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration)]
@@ -133,8 +133,11 @@ fn found(Found { nodes: Nodes { dir, names }, within }: &Found, json: bool) -> R
 }
 
 fn add(Nodes { dir, names }: &Nodes, json: bool) -> Result<(), Failure> {
-    let (operator, genesis) = open(dir)?;
-    let secrets = names.iter().map(|name| NodeSecret::sign(&operator, &genesis, name));
+    let authority = open(dir)?;
+    let secrets = names.iter().map(|name| match &authority {
+        Authority::Operator(key, genesis) => NodeSecret::sign(key, genesis, name),
+        Authority::Admin(key, own) => NodeSecret::sign_as_admin(key, own, name),
+    });
     let secrets = secrets.collect::<Result<Vec<_>, _>>().map_err(|why| not_made(&why))?;
     if let Some(name) = names.iter().find(|name| dir.join(NODES).join(name).exists()) {
         let message = format!("{name} has a secret already");
@@ -169,11 +172,27 @@ fn write_secrets(dir: &Path, secrets: &[NodeSecret], json: bool) -> Result<(), F
     }
 }
 
-/// The operator's key in `dir`, and the genesis of its mesh.
-fn open(dir: &Path) -> Result<(Keypair, Genesis), Failure> {
-    let help = "name the folder of `knhk-mesh fleet found`, or the data folder of the founder";
+/// The key that signs secrets and standing invitations.
+enum Authority {
+    Operator(Keypair, Genesis),
+    Admin(Keypair, Box<Membership>),
+}
+
+/// The operator's key in `dir`, or else the key of the admin whose data folder it is.
+fn open(dir: &Path) -> Result<Authority, Failure> {
+    let help = "name the folder of `knhk-mesh fleet found`, or the data folder of the founder or \
+                of an admin";
     let kept = Membership::read(dir).map_err(|why| Failure::new(Local::Membership, &why, help))?;
     let path = dir.join(OPERATOR_FILE);
+    if let Some(own) = kept.clone().filter(|own| own.pass.is_admin() && !path.exists()) {
+        let key = key::load(&dir.join(key_file::KEY_FILE))?;
+        if key.node_id() != own.pass.terms().node {
+            let message = format!("the key in {} is not that of its admin", dir.display());
+            return Err(Failure::new(Code::Conflict, &message, help));
+        }
+        eprint("An admin signs this, so all members need release 0.1.2 or later.\n");
+        return Ok(Authority::Admin(key, Box::new(own)));
+    }
     let Some(Membership { genesis, .. }) = kept.filter(|_| path.exists()) else {
         let message = format!("{} lacks {OPERATOR_FILE} or the file membership", dir.display());
         return Err(Failure::new(Code::NotFound, &message, help));
@@ -183,16 +202,24 @@ fn open(dir: &Path) -> Result<(Keypair, Genesis), Failure> {
         let message = format!("{} is the key of another mesh than its folder", path.display());
         return Err(Failure::new(Code::Conflict, &message, help));
     }
-    Ok((operator, genesis))
+    Ok(Authority::Operator(operator, genesis))
 }
 
 fn invite(options: Invite, json: bool) -> Result<(), Failure> {
-    let (operator, genesis) = open(&options.dir)?;
+    let authority = open(&options.dir)?;
     let until = options.within.map(after);
     let mut terms = StandingTerms::default();
     (terms.until, terms.region) = (until.unwrap_or(NEVER), options.region);
     (terms.may_lead, terms.ephemeral) = (!options.no_lead, options.ephemeral);
-    let signed = StandingInvitation::sign(&operator, genesis.mesh_id(), terms, key::now());
+    let signed = match authority {
+        Authority::Operator(key, genesis) => {
+            StandingInvitation::sign(&key, genesis.mesh_id(), terms, key::now())
+        }
+        Authority::Admin(key, own) => {
+            let mesh = own.mesh_id();
+            StandingInvitation::sign_as_admin(&key, own.pass, mesh, terms, key::now())
+        }
+    };
     let invitation = signed.map_err(|why| match why {
         InviteError::Randomness(why) => keygen::unusable(&why),
         _ => Failure::new(Code::Usage, &"a region has a name of 1 to 64 bytes", "check --region"),

@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use knhk_mesh::Host;
 use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
 use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
-use knhk_mesh_gateway::operations::{self, GetAuthor, GetNode, GetStatus, ListDenials};
-use knhk_mesh_gateway::{Excluded, Grant, Status, WholeGrant, WholeInvited};
+use knhk_mesh_gateway::operations::admission::Exclusion;
+use knhk_mesh_gateway::operations::{self, DenyNode, GetAuthor, GetNode, GetStatus, ListDenials};
+use knhk_mesh_gateway::{Denied, Excluded, Grant, Status, WholeGrant, WholeInvited};
 
 use super::{absolute_path, print_json, show, until_interrupted, without_controls};
 use crate::control::link::Link;
@@ -47,15 +49,14 @@ pub(crate) enum Command {
     Retire(Retire),
     /// Exclude a node from the mesh for good, and delete what it wrote
     ///
-    /// Signs a denial with the admission key and passes it to a running node, which sends it to the
-    /// whole mesh. This is for a machine that was stolen or does harm, and cannot be undone: the
-    /// machine needs a new key to return.
+    /// Run this on an admin, or with the operator's key. It is for a machine that was stolen or
+    /// does harm, which needs a new key to return. A denial with the operator's key is final. If it
+    /// excludes an admin, it also revokes that admin's denials.
     Deny(Deny),
     /// Delete what a node wrote until now
     ///
-    /// Signs with the admission key that everything the node wrote until now is void, and passes
-    /// this to a running node, which sends it to the whole mesh. The node no longer counts as a
-    /// member. If it starts again, it is a new member. `retire` keeps what a node wrote.
+    /// Run this on an admin, or with the operator's key. The node no longer counts as a member. If
+    /// it starts again, it is a new member. `retire` keeps what a node wrote.
     Forget(Deny),
     /// List the nodes that are denied or forgotten
     Denied(ConnectionFlags),
@@ -91,7 +92,7 @@ pub(crate) struct Retire {
 pub(crate) struct Deny {
     /// Name or id of the node, or the first characters of its id
     node: String,
-    /// File of the operator's key [default: operator.key in the data folder of the node]
+    /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// Do not ask on a terminal
@@ -103,7 +104,7 @@ pub(crate) struct Deny {
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
-    /// How many machines can use it [default: any number]
+    /// How many machines can use it [default: any number; with --admin, 1]
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
     /// How long it can be used, such as 30m or 1h
@@ -115,6 +116,12 @@ pub(crate) struct Invite {
     /// Let the machines invite others, too
     #[arg(long)]
     inviter: bool,
+    /// Let the machines do all that needs the operator's key: invite, deny, recover the leaders
+    #[arg(long, conflicts_with_all = ["region", "no_lead", "ephemeral"])]
+    admin: bool,
+    /// Dial the new machine at its public name or address, because it cannot reach a member
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
+    via: Vec<Host>,
     /// Never let the machines become leaders, which are trusted with claims
     #[arg(long, conflicts_with = "inviter")]
     no_lead: bool,
@@ -138,12 +145,25 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
-    let Invite { uses, within, region, inviter, no_lead, ephemeral, connection } = options;
+    let Invite { uses, within, region, inviter, admin, via, no_lead, ephemeral, connection } =
+        options;
     let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
-    let invite = operations::Invite::new(WholeGrant::new(grant, ephemeral));
+    let via: Vec<_> = via.iter().map(ToString::to_string).collect();
+    let mut grant = WholeGrant::new(grant, ephemeral);
+    (grant.admin, grant.via) = (admin, via.clone());
+    let invite = operations::Invite::new(grant);
     let text = |whole: WholeInvited| {
         // Standard output is the invitation alone, so that it can be given to `join`.
-        eprint(&up::describe_addresses(&whole.addresses, whole.advice.as_deref()));
+        if via.is_empty() {
+            eprint(&up::describe_addresses(&whole.addresses, whole.advice.as_deref()));
+        } else {
+            let hosts = via.join(", ");
+            eprint(&format!("This node dials {hosts} for an hour: run `knhk-mesh join` there.\n"));
+        }
+        if admin {
+            let admins = counted(uses.unwrap_or(1) as usize, "admin");
+            eprint(&format!("It admits {admins}. An admin can remove any member and its data.\n"));
+        }
         whole.invited.invitation + "\n"
     };
     show(&Link::to(&connection)?, invite, json, text).await
@@ -152,7 +172,8 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
 async fn list_denied(connection: &ConnectionFlags, json: bool) -> Result<(), Failure> {
     let line = |one: Excluded| {
         let what = if one.up_to.is_none() { "denied" } else { "forgotten" };
-        format!("{what:<9}  {}\n", one.node)
+        let by = one.by.map(|admin| format!("  by the admin {admin}")).unwrap_or_default();
+        format!("{what:<9}  {}{by}\n", one.node)
     };
     let text = |all: Vec<Excluded>| all.into_iter().map(line).collect();
     show(&Link::to(connection)?, ListDenials::new(), json, text).await
@@ -255,16 +276,17 @@ fn retired(retired: Retired) -> String {
 async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
     let link = Link::to(&options.connection)?;
     let own_key = link.socket.with_file_name("operator.key");
-    if options.key.is_none() && !own_key.exists() {
-        // If no node runs, report that and not the missing key.
-        link.call(GetStatus::new()).await?;
-        let help = "run the command on the machine that founded the mesh, or name a copy of its \
-                    operator.key: --key FILE";
-        let message = "only the operator's key removes nodes, and this node does not have it";
+    let whole = link.call(GetStatus::new()).await?;
+    let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
+    if key.is_none() && !whole.admin {
+        let help = "run the command on an admin or on the machine that founded the mesh, or name a \
+                    copy of its operator.key: --key FILE";
+        let message =
+            "only an admin or the operator's key removes nodes, and this node has neither";
         return Err(Failure::new(Code::Denied, &message, help));
     }
-    let Status { mesh, node: own, .. } = link.call(GetStatus::new()).await?.status;
-    let key = operator::key::load(options.key.as_ref().unwrap_or(&own_key))?;
+    let Status { mesh, node: own, .. } = whole.status;
+    let key = key.map(|file| operator::key::load(file)).transpose()?;
     let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
     let node = node_id(&link, &options.node).await?;
     // A node of an older release cannot count the records.
@@ -272,29 +294,57 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let records = link.call(author).await.ok().map(|author| author.records);
     let records = records.map_or("the records".into(), |count| counted(count, "record"));
     let what = format!("{records} of {}", escaped(&options.node));
+    let is_of_admin =
+        for_ever && link.call(GetNode::new(node.to_string())).await.is_ok_and(|peer| peer.admin);
+    let invited =
+        if is_of_admin { " The machines that this admin invited are excluded too." } else { "" };
     let question = format!(
         "This deletes {what} on all machines, and cannot be undone. Values that they replaced or \
-         deleted can come back.\n`knhk-mesh retire` removes a machine that is gone, and keeps what \
-         it wrote.\nDelete them?"
+         deleted can come back.{invited}\n`knhk-mesh retire` removes a machine that is gone, and \
+         keeps what it wrote.\nDelete them?"
     );
     // The node refuses to remove itself, so there is nothing to confirm.
     confirm(&question, options.yes || own == node.to_string())?;
-    let now = operator::key::now();
-    // Incarnations follow the clock, so a later start of the node has a higher one.
-    let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
-    let denial = Denial::up_to(&key, &mesh, node, up_to, now).encode();
-    let answer = link.json(operations::Deny::new(denial)).await?;
+    let answer = match &key {
+        Some(key) => {
+            let now = operator::key::now();
+            // Incarnations follow the clock, so a later start of the node has a higher one.
+            let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
+            let denial = Denial::up_to(key, &mesh, node, up_to, now).encode();
+            link.json(operations::Deny::new(denial)).await?
+        }
+        None => link.json(DenyNode::new(node.to_string(), Exclusion::new(!for_ever))).await?,
+    };
     if json {
         return print_json(&answer);
     }
-    eprint(&format!("Deleted {what}.\n"));
-    if answer.parse()?.invitations_ended {
-        eprint(
-            "The invitations of this node ended, because the removed one could come back with \
-             them.\n`knhk-mesh invite` makes a new one.\n",
-        );
+    eprint(&format!("Deleted {what}.\n{}", side_effects(&without_controls(&answer)?)));
+    if is_of_admin && key.is_none() {
+        eprint(&format!(
+            "It was an admin. Only the operator's key revokes the denials that it signs:\n  \
+             knhk-mesh deny {node} --key operator.key\n"
+        ));
     }
     Ok(())
+}
+
+/// What a denial has changed besides the denied node.
+fn side_effects(denied: &Denied) -> String {
+    let mut text = String::new();
+    if !denied.also_excluded.is_empty() {
+        let names = denied.also_excluded.join(", ");
+        text += &format!("Excluded too, because it admitted them: {names}.\n");
+    }
+    if !denied.revoked.is_empty() {
+        text += "Its denials of these nodes are revoked. Restart each to bring it back, or deny it \
+                 again:\n";
+        text.extend(denied.revoked.iter().map(|node| format!("  {node}\n")));
+    }
+    if denied.invitations_ended {
+        text += "The invitations of this node ended, because the removed one could come back with \
+                 them.\n`knhk-mesh invite` makes a new one.\n";
+    }
+    text
 }
 
 /// The id of the node to deny. A complete id need not be known to the running node.

@@ -12,7 +12,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 use crate::output::stdout;
 
-const TITLES: [&str; 10] = [
+const TITLES: [&str; 11] = [
     "name",
     "state",
     "address",
@@ -23,6 +23,7 @@ const TITLES: [&str; 10] = [
     "release",
     "mesh_version",
     "path",
+    "role",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -103,20 +104,20 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
 fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     let mut out = String::new();
     let width = if on_terminal { 9 } else { 12 };
-    let row = |out: &mut String, cells: [&str; 10]| {
-        let [name, state, address, region, rtt, link, id, release, mesh, path] = cells;
+    let row = |out: &mut String, cells: [&str; 11]| {
+        let [name, state, address, region, rtt, link, id, release, mesh, path, role] = cells;
         let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
             true => writeln!(out, "{path:<8} {release}"),
-            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {id}"),
+            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {role:<6} {id}"),
         };
     };
     row(&mut out, TITLES);
-    for PeerRow { peer, release, mesh_version, path, .. } in peers {
+    for PeerRow { peer, release, mesh_version, path, admin, .. } in peers {
         let relay = path.relay.as_deref();
         let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
         let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
-        let cells = [
+        let cells: [&str; 11] = [
             &peer.name,
             &peer.state,
             by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
@@ -127,8 +128,13 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
             release.as_deref().unwrap_or("-"),
             &mesh_version.map_or("-".into(), |version| version.to_string()),
             joined.as_deref().or(path.path.as_deref()).unwrap_or("-"),
+            if *admin { "admin" } else { "member" },
         ];
         row(&mut out, cells);
+    }
+    let admins: Vec<_> = peers.iter().filter(|row| row.admin).map(|row| &*row.peer.name).collect();
+    if on_terminal && !admins.is_empty() {
+        let _ = writeln!(out, "admins among them: {}", admins.join(", "));
     }
     if let Some(version) = peers.first().and_then(|row| row.mesh_version).filter(|_| on_terminal) {
         let _ = writeln!(out, "the mesh speaks protocol version {version}");
@@ -200,7 +206,7 @@ fn reasons(reputation: f64, peer: &Explained) -> Vec<String> {
         ));
     }
     if peer.denied {
-        all.push("denied by the operator".into());
+        all.push("denied by the operator or an admin".into());
     } else if let Some(up_to) = peer.void_up_to {
         all.push(format!("forgotten by the operator: records up to incarnation {up_to} are void"));
     }
@@ -227,17 +233,19 @@ mod tests {
         assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
         assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
         assert!(
-            peers(&all, false).ends_with(&format!(" 0.1.1   1            direct           {id}\n"))
+            peers(&all, false)
+                .ends_with(&format!(" 0.1.1   1            direct           member {id}\n"))
         );
 
         assert!(round_trip(&all[0]).is_err(), "it is asleep");
         let mut peer = peer;
         (peer["path"], peer["relay"]) = ("relayed".into(), "vm".into());
-        peer["state"] = "here".into();
+        (peer["state"], peer["admin"]) = ("here".into(), true.into());
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
         assert!(shown.contains(" here   by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
-        assert!(peers(&all, false).ends_with(&format!(" relayed:vm       {id}\n")));
+        assert!(peers(&all, false).ends_with(&format!(" relayed:vm       admin  {id}\n")));
+        assert!(shown.contains("\nadmins among them: adas-macbook-2\n"), "{shown}");
         assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));
         peer["path"] = serde_json::Value::Null;
         assert!(round_trip(&from_value(peer).unwrap()).is_err(), "its relay is gone");

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use data_encoding::HEXLOWER;
 use knhk_mesh_gateway::{Method, Request};
-use knhk_mesh_testkit::{Folder, Node, TIMEOUT, command, until};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, text, until};
 use serde_json::json;
 
 use super::{Binary, last_release};
@@ -64,4 +64,31 @@ fn a_joiner_catches_up_and_files_pass_between_the_releases() {
             });
         }
     }
+}
+
+#[test]
+#[ignore = "make compat"]
+fn an_old_node_works_beside_admins_until_one_has_acted_and_is_refused_then() {
+    let folder = Folder::new();
+    let invite = |node: &Node, args: &[&str]| node.tell(&[&["invite"], args].concat());
+    let join = |name, line: String, binary| start(&folder, name, &["join", line.trim()], binary).0;
+    let refusal = |node: &Node, args: &[&str]| text(&node.ask(args).stderr);
+    let (cloud, _) = start(&folder, "cloud", &["up"], command);
+    let ada = join("ada", invite(&cloud, &["--admin"]), command);
+    let eve = join("eve", invite(&ada, &[]), command);
+    let old = join("old", invite(&ada, &[]), last_release);
+    ada.tell(&["set", "by", "admin"]);
+    old.await_value("by", "admin");
+    old.await_members(4);
+    ada.await_members(4);
+    for args in [&["deny", "eve"][..], &["invite", "--admin"], &["invite", "--inviter"]] {
+        assert!(refusal(&ada, args).contains("needs an upgrade of knhk-mesh on old"), "{args:?}");
+    }
+    ada.tell(&["deny", "old"]);
+    eve.await_members(3);
+
+    let mut late = last_release();
+    late.args(["join", invite(&ada, &[]).trim(), "--bind", "127.0.0.1:0", "--data-dir"]);
+    let refused = text(&late.arg(folder.path("late")).finish().stderr);
+    assert!(refused.contains("use the same version on both machines"), "{refused}");
 }

@@ -1,5 +1,6 @@
-//! Denials exclude a node for ever, or make some of its records void. They cannot be revoked, so
-//! two machines with the operator's key cannot undo each other's denials.
+//! Denials exclude a node for ever, or make some of its records void. The operator's cannot be
+//! revoked, so two machines with the operator's key cannot undo each other's denials. An admin's
+//! have the same effect, until the operator denies that admin.
 //!
 //! ```text
 //!   by the operator, for ever              no links, no membership, no records
@@ -21,21 +22,21 @@ use crate::time::WallMs;
 const DOMAIN: &[u8] = b"knhk-mesh denial v2\0";
 const LEFT_DOMAIN: &[u8] = b"knhk-mesh left v1\0";
 
-/// A statement that certain incarnations of a node are void. The operator signs it, or the node
-/// itself when it leaves. A node that is denied for ever needs a new key to join again.
+/// A statement that certain incarnations of a node are void. The operator or an admin signs it,
+/// or the node itself when it leaves. A node that is denied for ever needs a new key to join again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Denial {
     /// The node.
     pub node: NodeId,
-    /// The first incarnation whose records are void: 0 in a denial by the operator.
+    /// The first incarnation whose records are void: 0 unless the node denies itself.
     pub from: Incarnation,
     /// The last incarnation whose records are void.
     pub up_to: Incarnation,
     /// When it was signed, for display.
     pub at: WallMs,
     signature: [u8; 64],
-    /// The pass of a node that denies itself. It proves that the node was a member, so that nobody
-    /// can fill the state with denials of invented nodes.
+    /// The pass of the signer, unless that is the operator. For a node that denies itself, it
+    /// proves that the node was a member, so that nobody can fill the state with invented ones.
     pass: Option<Box<Pass>>,
 }
 
@@ -64,6 +65,23 @@ impl Denial {
     ) -> Self {
         let from = Incarnation(0);
         Denial { node, from, up_to, at, signature: [0; 64], pass: None }.signed(operator, mesh)
+    }
+
+    /// Signs a denial of the incarnations up to `up_to` with the `key` of an admin, whose pass is
+    /// `own`. Only nodes of protocol version 3 accept it.
+    #[must_use]
+    pub fn by_admin(
+        key: &impl Signer,
+        own: Pass,
+        mesh: &MeshId,
+        node: NodeId,
+        up_to: Incarnation,
+        at: WallMs,
+    ) -> Self {
+        let unsigned =
+            Denial { node, from: Incarnation(0), up_to, at, signature: [0; 64], pass: None };
+        let signature = own.sign_as_admin(key, &unsigned.statement(mesh));
+        Denial { signature, pass: Some(Box::new(own)), ..unsigned }
     }
 
     /// Signs the denial with which the node of `key` leaves. Its records up to the incarnation
@@ -103,13 +121,22 @@ impl Denial {
         w.bytes(&self.node.0).u64(incarnation).u64(self.at.0);
     }
 
-    /// Checks that the operator of `mesh` signed the denial, or the node itself, which had a pass.
+    /// Checks that the operator of `mesh` or an admin signed the denial, or the node itself, which
+    /// had a pass.
     ///
     /// # Errors
-    /// Returns the reason if neither did.
+    /// Returns the reason if none of them did.
     pub fn check(&self, operator: &NodeId, mesh: &MeshId) -> Result<(), NotAdmitted> {
         let signer = match &self.pass {
             None => operator,
+            // The encoding could not be told from that of a node that leaves.
+            Some(pass) if !self.is_of_itself() && pass.terms().node == self.node => {
+                return Err(NotAdmitted::OtherNode);
+            }
+            Some(pass) if !self.is_of_itself() => {
+                let statement = self.statement(mesh);
+                return pass.check_admin_signature(operator, mesh, &statement, &self.signature);
+            }
             Some(pass) => {
                 pass.check(&self.node, operator, mesh, self.at)?;
                 &self.node
@@ -121,7 +148,7 @@ impl Denial {
     /// Encodes the denial.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::with_capacity(Self::MAX_LEN);
+        let mut w = Writer::with_capacity(512);
         self.write_fields(&mut w);
         w.bytes(&self.signature);
         if let Some(pass) = &self.pass {
@@ -140,11 +167,11 @@ impl Denial {
         let incarnation = Incarnation(r.u64()?);
         let at = WallMs(r.u64()?);
         let signature = r.array()?;
-        if r.remaining() == 0 {
+        let pass = (r.remaining() > 0).then(|| Pass::decode(r.rest()).map(Box::new)).transpose()?;
+        if pass.as_ref().is_none_or(|pass| pass.terms().node != node) {
             let from = Incarnation(0);
-            return Ok(Denial { node, from, up_to: incarnation, at, signature, pass: None });
+            return Ok(Denial { node, from, up_to: incarnation, at, signature, pass });
         }
-        let pass = Some(Box::new(Pass::decode(r.rest())?));
         let from = Incarnation(incarnation.0.checked_add(1).ok_or(NotAdmitted::Malformed)?);
         Ok(Denial { node, from, up_to: Self::FOR_EVER, at, signature, pass })
     }
@@ -164,25 +191,53 @@ impl Denial {
     /// Whether the node signed it when it left.
     #[must_use]
     pub const fn is_of_itself(&self) -> bool {
-        self.pass.is_some()
+        self.pass.is_some() && self.from.0 > 0
+    }
+
+    /// The pass of the admin that signed it, if one did.
+    #[must_use]
+    pub fn admin(&self) -> Option<&Pass> {
+        self.pass.as_deref().filter(|_| !self.is_of_itself())
+    }
+
+    /// The admin that signed it, and those that appointed that one.
+    pub(crate) fn admins(&self) -> impl Iterator<Item = NodeId> {
+        let chain = |pass| Pass::inviters(pass).chain([Pass::terms(pass).node]);
+        self.admin().into_iter().flat_map(chain)
+    }
+
+    /// Whether the operator signed it, for ever. No other denial changes its effect.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        self.pass.is_none() && self.is_for_ever()
+    }
+
+    /// Whether this denial revokes `other`, because it is the operator's denial of an admin on whom
+    /// that one depends. Admins cannot do that to each other: two that deny each other would leave
+    /// replicas with different results.
+    #[must_use]
+    pub fn revokes(&self, other: &Denial) -> bool {
+        self.is_final() && other.admins().any(|admin| admin == self.node)
     }
 
     /// Whether this denial invalidates `pass`, given that the denied node is one of its inviters.
-    /// If that node left voluntarily, the passes that it signed stay valid until they expire.
+    /// If that node left voluntarily, the passes that it signed stay valid until they expire,
+    /// and the inviters and admins that it appointed stay too.
     #[must_use]
     pub fn voids(&self, pass: &Pass) -> bool {
         let last = self.at.0.saturating_add(Pass::LASTS.as_millis() as u64);
-        let is_late = pass.inviter() == Some(self.node) && pass.terms().until.0 > last;
+        let terms = pass.terms();
+        let is_late = pass.inviter() == Some(self.node) && terms.until.0 > last && !terms.inviter;
         self.is_for_ever() && (is_late || !self.is_of_itself())
     }
 
     /// Whether this denial replaces `held`, another denial of the same node. The order is total, so
-    /// that all nodes keep the same one: the higher `up_to` wins, then the operator's, then the one
-    /// that leaves fewer records valid. A thief of a departed node's key can thus void its records,
-    /// but cannot make the key valid again.
+    /// that all nodes keep the same one: the higher `up_to` wins, then the operator's, then an
+    /// admin's, then the one that leaves fewer records valid. A thief of a departed node's key can
+    /// thus void its records, but cannot make the key valid again.
     #[must_use]
     pub fn supersedes(&self, held: &Denial) -> bool {
-        let rank = |d: &Denial| (Reverse(d.up_to), d.is_of_itself(), d.from, d.at, d.signature);
+        let rank = |d: &Denial| (Reverse(d.up_to), d.pass.is_some(), d.from, d.at, d.signature);
         rank(self) < rank(held)
     }
 }
@@ -206,15 +261,22 @@ mod tests {
         };
         let left =
             |last: u64| Denial::of_itself(&node, &MESH, Incarnation(last), pass.clone(), WallMs(1));
+        let admin = Keypair::from_secret(&[3; 32]);
+        let own = Pass::for_admin(&operator, None, &MESH, admin.node_id());
+        let by_admin = |up_to: u64| {
+            Denial::by_admin(&admin, own.clone(), &MESH, id, Incarnation(up_to), WallMs(0))
+        };
         // From the strongest to the weakest.
         let all = [
             up_to(u64::MAX, 2),
             up_to(u64::MAX, 3),
+            by_admin(u64::MAX),
             left(3),
             left(7),
             left(u64::MAX - 1),
             up_to(9, 2),
             up_to(9, 3),
+            by_admin(9),
             up_to(5, 1),
         ];
         for (at, strong) in all.iter().enumerate() {

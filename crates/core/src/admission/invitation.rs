@@ -5,6 +5,10 @@
 //!   knhk1 + base32 of:  mesh id (32)  inviter (32)  secret (16)  expiry in seconds (4)
 //!                       for many (1)  addresses (4 or 6, ip, port)*  checksum (4)
 //! ```
+//!
+//! The secret of an invitation that needs protocol version 3 begins with a tag, and the text has
+//! the mesh id inverted. An older release then fails in the handshake, and reports that another
+//! version answers, instead of joining a mesh in which it cannot work.
 
 use core::fmt;
 use core::str::FromStr;
@@ -24,6 +28,9 @@ const CHECKSUM_BYTES: usize = 4;
 const MAX_TEXT: usize = 512;
 /// The maximum number of occurrences of [`PREFIX`] in a text that are tried as an invitation.
 const MAX_CANDIDATES: usize = 16;
+/// The tags at the start of a secret. They leave 96 random bits, and grant nothing by themselves.
+const FOR_ADMIN: [u8; 4] = *b"adm3";
+const FOR_VERSION_3: [u8; 4] = *b"mem3";
 
 /// A bearer token for joining a mesh; the node that issued it limits its uses and its lifetime.
 /// [`fmt::Display`] shows the secret, and [`fmt::Debug`] does not.
@@ -60,6 +67,25 @@ impl Invitation {
     /// The maximum number of addresses.
     pub const MAX_ADDRESSES: usize = 8;
 
+    /// Whether it says that it makes the node an admin.
+    #[must_use]
+    pub fn is_for_admin(&self) -> bool {
+        self.secret.starts_with(&FOR_ADMIN)
+    }
+
+    /// Tags a new invitation as one that needs protocol version 3, and perhaps makes an `admin`.
+    #[doc(hidden)]
+    pub fn require_version_3(&mut self, admin: bool) {
+        let tag = if admin { FOR_ADMIN } else { FOR_VERSION_3 };
+        self.secret[..tag.len()].copy_from_slice(&tag);
+    }
+
+    /// Converts a mesh id to the one in the text, and back.
+    fn masked(mesh: MeshId, secret: &[u8; 16]) -> MeshId {
+        let is_tagged = secret.starts_with(&FOR_ADMIN) || secret.starts_with(&FOR_VERSION_3);
+        if is_tagged { MeshId(mesh.0.map(|byte| !byte)) } else { mesh }
+    }
+
     fn decode(bytes: &[u8]) -> Result<Self, NotAnInvitation> {
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(NotAnInvitation)?;
         if *sum != checksum(content) {
@@ -69,6 +95,7 @@ impl Invitation {
         let mesh = MeshId(r.array()?);
         let inviter = NodeId(r.array()?);
         let secret = r.array()?;
+        let mesh = Self::masked(mesh, &secret);
         let until = WallMs(u64::from(r.u32()?) * 1_000);
         let for_many = r.u8()? != 0;
         let mut addresses = Vec::new();
@@ -95,7 +122,8 @@ fn checksum(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
 impl fmt::Display for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut w = Writer::with_capacity(128);
-        w.bytes(&self.mesh.0).bytes(&self.inviter.0).bytes(&self.secret);
+        w.bytes(&Self::masked(self.mesh, &self.secret).0);
+        w.bytes(&self.inviter.0).bytes(&self.secret);
         w.u32(u32::try_from(self.until.0 / 1_000).unwrap_or(u32::MAX)).u8(self.for_many.into());
         for address in self.addresses.iter().take(Self::MAX_ADDRESSES) {
             match address.ip() {

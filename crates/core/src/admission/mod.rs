@@ -6,6 +6,7 @@
 //!   operator's key ──signs──► pass of an inviter, without an end
 //!                                └──signs──► pass of a node, for 90 days, renewed by any inviter
 //!                  ──signs──► denial of a node
+//!                  ──signs──► pass of an admin, which signs all of these in the key's place
 //! ```
 //!
 //! A pass embeds its inviter's pass, like a certificate chain. It can therefore be verified with
@@ -47,7 +48,7 @@ pub enum NotAdmitted {
     /// The pass is for another region.
     #[error("it is for another region")]
     Region,
-    /// The operator excluded the node or its inviter, or the node left for good.
+    /// The node or its inviter was excluded, or the node left for good.
     #[error("the node was excluded, or it left for good")]
     Denied,
 }

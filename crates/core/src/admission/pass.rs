@@ -25,6 +25,11 @@ const NO_LEAD: u8 = 16;
 /// and so agree with newer nodes on whose records count.
 const EPHEMERAL: u64 = 0b10 << 62;
 const HIGHEST_BITS: u64 = 0b11 << 62;
+/// The expiry time that marks an admin. Older nodes read its pass as that of an inviter, and so
+/// accept the admin and the members that it invites.
+const ADMIN: u64 = NEVER.0 - 1;
+/// The length of one signed link of the chain, without a region.
+const LINK_LEN: usize = 32 + 8 + 1 + 64;
 
 /// What a pass allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,8 +38,8 @@ pub struct Terms {
     pub node: NodeId,
     /// The only region in which the node is a member; `None` for any region.
     pub region: Option<String>,
-    /// Whether the node may invite others and renew their passes. Only the operator's key allows
-    /// that.
+    /// Whether the node may invite others and renew their passes. Only the operator's key or an
+    /// admin allows that.
     pub inviter: bool,
     /// Whether the node may be one of the leaders, which are trusted with claims.
     pub may_lead: bool,
@@ -52,6 +57,7 @@ pub struct Pass {
     /// The pass with which the node joined, if this one renews it. It shows who invited the node.
     first: Option<Box<Pass>>,
     ephemeral: bool,
+    admin: bool,
 }
 
 impl Pass {
@@ -61,7 +67,10 @@ impl Pass {
     /// The lifetime of an ephemeral member's pass, which is renewed in the same way.
     pub const LASTS_EPHEMERAL: Duration = Duration::from_secs(7 * 24 * 3_600);
     /// The longest encoding in bytes.
-    pub const MAX_LEN: usize = 4 * (32 + 8 + 1 + 1 + Self::MAX_REGION + 64);
+    pub const MAX_LEN: usize =
+        4 * (LINK_LEN + 1 + Self::MAX_REGION) + 2 * Self::MAX_ADMINS * LINK_LEN;
+    /// The most admins in one chain, each appointed by the one before it.
+    pub const MAX_ADMINS: usize = 4;
     /// The longest name of a region in bytes.
     pub const MAX_REGION: usize = 64;
 
@@ -93,14 +102,26 @@ impl Pass {
         let first = first.filter(|first| own.is_some() || first.inviter.is_some());
         let first = first.cloned().map(Box::new);
         let inviter = own.map(Box::new);
-        Pass { terms, signature: [0; 64], inviter, first, ephemeral: false }.signed(signer, mesh)
+        let signature = [0; 64];
+        Pass { terms, signature, inviter, first, ephemeral: false, admin: false }
+            .signed(signer, mesh)
+    }
+
+    /// Signs the pass of an admin with the operator's key, or with the key of an admin whose own
+    /// pass is `own`. An admin is an inviter for all regions. This checks nothing.
+    #[must_use]
+    pub fn for_admin(signer: &impl Signer, own: Option<Pass>, mesh: &MeshId, node: NodeId) -> Self {
+        let terms = Terms { node, region: None, inviter: true, may_lead: true, until: NEVER };
+        let (inviter, signature) = (own.map(Box::new), [0; 64]);
+        Pass { terms, signature, inviter, first: None, ephemeral: false, admin: true }
+            .signed(signer, mesh)
     }
 
     /// Makes this the pass of an ephemeral member, which may neither invite nor lead. `signer` has
     /// to be the one that signed it.
     #[must_use]
     pub fn into_ephemeral(mut self, signer: &impl Signer, mesh: &MeshId) -> Self {
-        self.ephemeral = true;
+        (self.ephemeral, self.admin) = (true, false);
         (self.terms.inviter, self.terms.may_lead) = (false, false);
         self.terms.until.0 &= !HIGHEST_BITS;
         self.signed(signer, mesh)
@@ -116,6 +137,58 @@ impl Pass {
     #[must_use]
     pub const fn is_ephemeral(&self) -> bool {
         self.ephemeral
+    }
+
+    /// Whether it admits an admin, which may sign in place of the operator's key.
+    #[must_use]
+    pub const fn is_admin(&self) -> bool {
+        self.admin
+    }
+
+    /// Whether this is the pass of an admin whose chain has room for a further one.
+    #[must_use]
+    pub fn may_appoint_admins(&self) -> bool {
+        self.admin && self.chain().count() < Self::MAX_ADMINS
+    }
+
+    /// Whether only nodes of protocol version 3 accept it, because an admin has appointed the node
+    /// or one of its inviters.
+    #[must_use]
+    pub fn needs_version_3(&self) -> bool {
+        let first = self.first.iter().flat_map(|first| first.chain());
+        self.chain().chain(first).any(|pass| pass.terms.inviter && pass.inviter.is_some())
+    }
+
+    /// This pass, that of its signer, and so on up to the one that the operator's key signed.
+    fn chain(&self) -> impl Iterator<Item = &Pass> {
+        core::iter::successors(Some(self), |pass| pass.inviter.as_deref())
+    }
+
+    /// Signs `statement` in place of the operator's key. This is the pass of the admin with `key`,
+    /// and has to accompany the signature.
+    #[must_use]
+    pub fn sign_as_admin(&self, key: &impl Signer, statement: &[u8]) -> [u8; 64] {
+        key.sign(&[statement, &self.encode()].concat())
+    }
+
+    /// Checks a signature of [`Pass::sign_as_admin`], and that this is the pass of an admin of
+    /// `mesh`. It does not know whether the admin was denied since.
+    ///
+    /// # Errors
+    /// Returns the reason if the signature does not count.
+    pub fn check_admin_signature(
+        &self,
+        operator: &NodeId,
+        mesh: &MeshId,
+        statement: &[u8],
+        signature: &[u8; 64],
+    ) -> Result<(), NotAdmitted> {
+        if !self.admin {
+            return Err(NotAdmitted::Signature);
+        }
+        // The pass of an admin never expires.
+        self.check(&self.terms.node, operator, mesh, WallMs(0))?;
+        check_signature(&self.terms.node, &[statement, &self.encode()].concat(), signature)
     }
 
     /// The terms, unverified.
@@ -136,11 +209,11 @@ impl Pass {
         self.inviter.as_ref().map(|pass| pass.terms.node)
     }
 
-    /// The inviters on which the pass depends: the one that signed it, and the one that invited the
-    /// node.
+    /// The inviters on which the pass depends: the one that signed it, the one that invited the
+    /// node, and the admins that appointed these.
     pub fn inviters(&self) -> impl Iterator<Item = NodeId> {
-        let first = self.first.as_ref().and_then(|first| first.inviter());
-        self.inviter().into_iter().chain(first)
+        let first = self.first.iter().flat_map(|first| first.chain().skip(1));
+        self.chain().skip(1).chain(first).map(|pass| pass.terms.node)
     }
 
     /// Whether half of its lifetime has passed, so that it should be renewed.
@@ -152,7 +225,7 @@ impl Pass {
     }
 
     /// Checks whether the pass admits `node` to `mesh` at `now`. This verifies at most four
-    /// signatures.
+    /// signatures, and one more for each admin above an inviter.
     ///
     /// # Errors
     /// Returns the reason if it does not.
@@ -174,7 +247,11 @@ impl Pass {
             None => *operator,
             Some(own) => {
                 let signer = own.terms.node;
-                let may_sign = own.terms.inviter && own.inviter.is_none() && !self.terms.inviter;
+                let may_sign = match (self.admin, self.terms.inviter) {
+                    (true, _) => own.may_appoint_admins(),
+                    (false, true) => own.admin,
+                    (false, false) => own.terms.inviter,
+                };
                 if !may_sign {
                     return Err(NotAdmitted::Signature);
                 }
@@ -197,7 +274,7 @@ impl Pass {
     /// Encodes the pass.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::with_capacity(Self::MAX_LEN);
+        let mut w = Writer::with_capacity(4 * LINK_LEN);
         self.write(&mut w);
         w.into_vec()
     }
@@ -219,7 +296,8 @@ impl Pass {
             | flag(!may_lead, NO_LEAD)
             | flag(region.is_some(), REGION)
             | flag(self.first.is_some(), RENEWED);
-        w.bytes(&node.0).u64(until.0 | if self.ephemeral { EPHEMERAL } else { 0 }).u8(flags);
+        let until = if self.admin { ADMIN } else { until.0 };
+        w.bytes(&node.0).u64(until | if self.ephemeral { EPHEMERAL } else { 0 }).u8(flags);
         if let Some(region) = region {
             w.u8(region.len() as u8).bytes(region.as_bytes());
         }
@@ -242,19 +320,22 @@ impl Pass {
     /// Returns [`NotAdmitted::Malformed`] if the bytes are not a pass.
     pub fn decode(bytes: &[u8]) -> Result<Self, NotAdmitted> {
         let mut r = Reader::new(bytes);
-        let pass = Self::read(&mut r, BY_INVITER | RENEWED)?;
+        let pass = Self::read(&mut r, RENEWED, Self::MAX_ADMINS + 1)?;
         r.end()?;
         Ok(pass)
     }
 
-    /// Reads a pass and the passes nested in it. `allowed` has the flags for nesting that it may
-    /// use: an inviter's pass has no inviter, and a first pass is no renewal.
-    fn read(r: &mut Reader<'_>, allowed: u8) -> Result<Self, Refused> {
+    /// Reads a pass and the passes nested in it. Only the outermost may have the flag `renewed`,
+    /// and at most `signers` passes may be above it.
+    fn read(r: &mut Reader<'_>, renewed: u8, signers: usize) -> Result<Self, Refused> {
+        let allowed = renewed | if signers > 0 { BY_INVITER } else { 0 };
         let node = NodeId(r.array()?);
         let until = r.u64()?;
         let flags = r.u8()?;
         let ephemeral = until & HIGHEST_BITS == EPHEMERAL && flags & (INVITER | NO_LEAD) == NO_LEAD;
+        let admin = until == ADMIN && flags & !BY_INVITER == INVITER;
         let until = WallMs(if ephemeral { until & !HIGHEST_BITS } else { until });
+        let until = if admin { NEVER } else { until };
         if flags & !(INVITER | REGION | NO_LEAD | allowed) != 0 {
             return Err(Refused::Malformed);
         }
@@ -267,12 +348,14 @@ impl Pass {
             until,
         };
         let signature = r.array()?;
-        let mut other = |flag: u8, allowed: u8| {
-            (flags & flag != 0).then(|| Self::read(r, allowed).map(Box::new)).transpose()
+        let mut other = |flag: u8, signers: usize| {
+            (flags & flag != 0).then(|| Self::read(r, 0, signers).map(Box::new)).transpose()
         };
-        let inviter = other(BY_INVITER, 0)?;
-        let first = other(RENEWED, BY_INVITER)?;
-        Ok(Pass { terms, signature, inviter, first, ephemeral })
+        let inviter = other(BY_INVITER, signers.saturating_sub(1))?;
+        let first = other(RENEWED, signers)?;
+        let pass = Pass { terms, signature, inviter, first, ephemeral, admin };
+        let has_only_admins_above_its_inviter = pass.chain().skip(2).all(Pass::is_admin);
+        if has_only_admins_above_its_inviter { Ok(pass) } else { Err(Refused::Malformed) }
     }
 }
 

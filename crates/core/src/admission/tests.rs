@@ -53,7 +53,7 @@ fn a_pass_admits_its_node_to_its_mesh_until_it_ends() {
 }
 
 #[test]
-fn only_inviters_admit_others_and_only_the_operator_makes_inviters() {
+fn only_inviters_admit_others_and_an_inviter_makes_no_inviters() {
     let signed = |signer: u8, own: Pass, terms: Terms| {
         check(&Pass::by_inviter(&pair(signer), own, &MESH, terms), &MESH, 0)
     };
@@ -115,9 +115,8 @@ fn altered_and_truncated_passes_are_refused() {
     let own = of_inviter(2, region.as_deref());
     let terms_3 = Terms { region, ..terms(3) };
     let first = Pass::by_inviter(&pair(2), own.clone(), &MESH, terms_3.clone());
-    let longest = Pass::sign(&pair(2), Some(own), &MESH, terms_3, Some(&first));
-    assert_eq!(longest.encode().len(), Pass::MAX_LEN);
-    for pass in [Pass::by_operator(&pair(1), &MESH, terms(3)), longest] {
+    let renewed = Pass::sign(&pair(2), Some(own), &MESH, terms_3, Some(&first));
+    for pass in [Pass::by_operator(&pair(1), &MESH, terms(3)), admins(2), renewed] {
         let bytes = pass.encode();
         assert_eq!(Pass::decode(&bytes), Ok(pass));
         for bit in 0..8 * bytes.len() {
@@ -130,6 +129,64 @@ fn altered_and_truncated_passes_are_refused() {
             assert!(Pass::decode(&bytes[..cut]).is_err());
         }
         assert!(Pass::decode(&[&bytes[..], &[0]].concat()).is_err());
+    }
+}
+
+/// The pass of the last of `count` admins, 11, 12 and so on, of which each appointed the next.
+fn admins(count: u8) -> Pass {
+    let first = Pass::for_admin(&pair(1), None, &MESH, id(11));
+    (12..11 + count).fold(first, |own, n| Pass::for_admin(&pair(n - 1), Some(own), &MESH, id(n)))
+}
+
+#[test]
+fn admins_appoint_admins_and_inviters_in_a_chain_of_bounded_length() {
+    assert!(!admins(1).needs_version_3() && admins(2).needs_version_3());
+    let invited = Pass::by_inviter(&pair(11), admins(1), &MESH, terms(3));
+    assert!(check(&invited, &MESH, 0).is_ok() && !invited.needs_version_3());
+    assert_eq!(check(&admins(4), &MESH, 0), Ok(()));
+    assert_eq!(check(&admins(5), &MESH, 0), Err(NotAdmitted::Signature));
+    assert_eq!(Pass::decode(&admins(7).encode()), Err(NotAdmitted::Malformed));
+    let by_inviter = Pass::for_admin(&pair(2), Some(of_inviter(2, None)), &MESH, id(3));
+    assert_eq!(check(&by_inviter, &MESH, 0), Err(NotAdmitted::Signature));
+
+    let region = Some("r".repeat(Pass::MAX_REGION));
+    let inviter = Terms { region: region.clone(), inviter: true, until: NEVER, ..terms(2) };
+    let own = Pass::by_inviter(&pair(14), admins(4), &MESH, inviter);
+    let member = Terms { region, ..terms(3) };
+    let first = Pass::by_inviter(&pair(2), own.clone(), &MESH, member.clone());
+    let longest = Pass::sign(&pair(2), Some(own), &MESH, member, Some(&first));
+    assert_eq!(longest.encode().len(), Pass::MAX_LEN);
+    assert_eq!(check(&longest, &MESH, 0), Ok(()));
+    assert_eq!(Pass::decode(&longest.encode()).as_ref(), Ok(&longest));
+    assert!(first.inviters().eq([2, 14, 13, 12, 11].map(id)));
+    let left = Denial::of_itself(&pair(11), &MESH, Incarnation(1), admins(1), NOW);
+    assert!(!left.voids(&admins(2)), "the admins that it appointed stay");
+}
+
+#[test]
+fn an_admin_signs_denials_which_only_the_operator_revokes() {
+    let by =
+        |key, own, node| Denial::by_admin(&pair(key), own, &MESH, id(node), Denial::FOR_EVER, NOW);
+    let denial = by(12, admins(2), 3);
+    assert_eq!(denial.check(&id(1), &MESH), Ok(()));
+    assert_eq!(Denial::decode(&denial.encode()).as_ref(), Ok(&denial));
+    for bad in [by(2, of_inviter(2, None), 3), by(2, admins(1), 3), by(11, admins(1), 11)] {
+        assert!(bad.check(&id(1), &MESH).is_err());
+    }
+    assert!(denial.check(&id(1), &OTHER).is_err());
+    let of_operator = |node| Denial::sign(&pair(1), &MESH, id(node), NOW);
+    assert_eq!([11, 12, 13].map(|node| of_operator(node).revokes(&denial)), [true, true, false]);
+    assert!(!by(11, admins(1), 12).revokes(&denial));
+}
+
+#[test]
+fn an_invitation_for_version_3_keeps_its_mesh_and_its_kind_in_its_text() {
+    for admin in [false, true] {
+        let mut tagged = invitation();
+        tagged.require_version_3(admin);
+        assert_eq!(tagged.is_for_admin(), admin);
+        assert_ne!(tagged.to_string()[..50], invitation().to_string()[..50]);
+        assert_eq!(tagged.to_string().parse(), Ok(tagged));
     }
 }
 

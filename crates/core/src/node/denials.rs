@@ -7,6 +7,9 @@
 //!   up to an incarnation  records are dropped; a running process starts a higher incarnation
 //!   by itself             links close; nobody can go on with the key of a node that left
 //! ```
+//!
+//! The operator's denial of an admin revokes that admin's denials. The nodes that they excluded
+//! are members again after a restart, and bring back the records on their disks.
 
 use bytes::Bytes;
 
@@ -17,7 +20,7 @@ use crate::error::{Refused, WriteError};
 use crate::frame::Slot;
 use crate::frame::header::MAX_AHEAD;
 use crate::identity::PeerIx;
-use crate::membership::Member;
+use crate::membership::{Member, Presence};
 use crate::messages::sink::Stored;
 use crate::messages::{Close, Message, Sink};
 use crate::telemetry::Event;
@@ -55,6 +58,22 @@ impl Node {
         self.store(Scope::Mesh).denies(node)
     }
 
+    /// Whether `node` is an admin, and neither gone nor appointed by one that was denied.
+    #[must_use]
+    pub fn is_admin(&self, node: &NodeId) -> bool {
+        self.pass_of(node).is_some_and(|pass| pass.is_admin() && !self.is_of_denied(&pass))
+            && self.presence(node).is_some_and(|presence| presence != Presence::Gone)
+    }
+
+    /// Whether the state has denials or passes by admins, which only protocol version 3 accepts.
+    #[must_use]
+    pub fn holds_acts_of_admins(&self) -> bool {
+        let store = self.store(Scope::Mesh);
+        let mut passes = store.authors().filter_map(|author| self.pass_of(author));
+        store.denials().any(|denial| denial.admin().is_some())
+            || passes.any(|pass| pass.needs_version_3())
+    }
+
     pub(super) fn on_denial(
         &mut self,
         now: Now,
@@ -89,6 +108,9 @@ impl Node {
         sink: &mut impl Sink,
     ) {
         let void_before = self.store(Scope::Mesh).voids(&denial.node, denial.up_to);
+        let was_final =
+            self.store(Scope::Mesh).denial_of(&denial.node).is_some_and(|it| it.is_final());
+        let revoked = self.store(Scope::Mesh).revoked_by(denial);
         let [mesh, region] = &mut self.replicas;
         let entry = mesh.store.deny(denial, &mut |f, key| sink.changed(Scope::Mesh, f, key));
         let Some(entry) = entry else { return };
@@ -96,14 +118,37 @@ impl Node {
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.note_changes(&mut context, &[entry]);
         gossip.push(&mut context, &Message::Denial(denial.clone()), via);
-        self.store_denial(denial, sink);
+        self.store_denial(denial, &revoked, sink);
+        let excludes = denial.is_for_ever() && !denial.is_of_itself();
         if !void_before {
             self.make_void(denial, sink);
+        } else if excludes && !was_final {
+            // The signer has changed, on which the passes and denials of the node depend.
+            sink.emit(Event::Denied(denial.node));
         }
         if denial.is_for_ever() {
             self.forget_invited(&denial.node, sink);
         }
         self.retirements_changed(now, &denial.node, sink);
+        if excludes {
+            for node in self.invited_by(&[denial.node]) {
+                self.retirements_changed(now, &node, sink);
+            }
+        }
+        for node in self.invited_by(&revoked) {
+            self.retirements_changed(now, &node, sink);
+            self.member_changed(now, &node, sink);
+        }
+    }
+
+    /// The authors whose passes depend on one of `inviters`.
+    fn invited_by(&self, inviters: &[NodeId]) -> Vec<NodeId> {
+        if inviters.is_empty() {
+            return Vec::new();
+        }
+        let depends = |pass: Pass| pass.inviters().any(|node| inviters.contains(&node));
+        let authors = self.store(Scope::Mesh).authors().copied();
+        authors.filter(|author| self.pass_of(author).is_some_and(depends)).collect()
     }
 
     /// Forgets the members whose inviter was denied.
@@ -125,14 +170,22 @@ impl Node {
         }
     }
 
-    fn store_denial(&mut self, denial: &Denial, sink: &mut impl Sink) {
-        let key = Bytes::copy_from_slice(&denial.node.0);
+    /// Stores `denial`, and deletes the stored denials of the `revoked` nodes.
+    fn store_denial(&mut self, denial: &Denial, revoked: &[NodeId], sink: &mut impl Sink) {
+        if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
+            // A denied node has no link over which it could hear of a revocation. So it asks its
+            // peers again after each start.
+            return;
+        }
+        let key = |node: &NodeId| Bytes::copy_from_slice(&node.0);
         let bytes = Message::Denial(denial.clone()).encode();
         if denial.is_of_itself() && denial.node != self.id() {
             // Departures accumulate, so store them with the records of others, which are compacted.
             return sink.keep(&bytes);
         }
-        self.persist(Vec::new(), vec![Stored { key, bytes }], sink);
+        let deleted = revoked.iter().map(|node| Stored { key: key(node), bytes: Bytes::new() });
+        let records = deleted.chain([Stored { key: key(&denial.node), bytes }]).collect();
+        self.persist(Vec::new(), records, sink);
     }
 
     fn make_void(&mut self, denial: &Denial, sink: &mut impl Sink) {

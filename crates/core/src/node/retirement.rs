@@ -140,7 +140,7 @@ impl Node {
         // The node's own pass arrives as an input, so at the start only its member record has it.
         let recorded = || crate::admission::Pass::decode(&self.member(author)?.proof).ok();
         let pass = self.pass_of(author).or_else(|| (*author == self.id()).then(recorded)?)?;
-        pass.terms().inviter.then(|| pass.terms().region.clone())
+        (pass.terms().inviter && !self.is_of_denied(&pass)).then(|| pass.terms().region.clone())
     }
 
     fn list_of(&self, author: &NodeId) -> Option<List> {

@@ -1,15 +1,22 @@
-//! `/v1/invitations` makes invitations. `/v1/denials` has the nodes that the operator denied or
-//! removed.
+//! `/v1/invitations` makes invitations. `/v1/denials` has the nodes that were denied or forgotten.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hyper::body::Bytes;
+use knhk_mesh::Host;
 use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, operation};
+
+/// The most hosts that an invitation has the node dial.
+const MAX_HOSTS: usize = 16;
+/// What to do if outdated members keep an admin from acting.
+pub(super) const BESIDE_OUTDATED: &str = "upgrade these machines, retire those that are gone, or \
+                                          name a copy of operator.key: --key FILE";
 
 /// What an invitation grants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -42,6 +49,15 @@ pub struct WholeGrant {
     /// Whether the nodes are ephemeral: they never count for a quorum, and are gone when they stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
+    /// Whether the nodes are admins, which may do what needs the operator's key. Such an invitation
+    /// admits one node if `uses` is absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admin: bool,
+    /// The public hosts of the nodes. This node dials them for an hour, so that they need not reach
+    /// a member. Each is a name or an IP address, with a port unless that is 9000.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_HOSTS))]
+    pub via: Vec<String>,
 }
 
 /// An invitation.
@@ -84,6 +100,29 @@ pub struct Denied {
     /// The number of records of the node that this one has deleted.
     #[serde(default)]
     pub records: usize,
+    /// The names of the members that are excluded too, because their passes depend on the node.
+    #[serde(default)]
+    pub also_excluded: Vec<String>,
+    /// The ids of the nodes whose denials are revoked, because they depend on this former admin.
+    #[serde(default)]
+    pub revoked: Vec<String>,
+}
+
+/// How an admin denies a node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Exclusion {
+    /// Whether only what the node wrote until now is void, so that it can start again.
+    pub forget: bool,
+}
+
+impl Exclusion {
+    /// Returns an exclusion for ever, unless `forget` is set.
+    #[must_use]
+    pub fn new(forget: bool) -> Self {
+        Exclusion { forget }
+    }
 }
 
 /// A node that is denied or forgotten.
@@ -92,17 +131,20 @@ pub struct Denied {
 pub struct Excluded {
     /// Its id.
     pub node: String,
-    /// When the operator decided it, in milliseconds since 1970.
+    /// When it was decided, in milliseconds since 1970.
     pub at_ms: u64,
     /// The last incarnation that was forgotten; null if the node is denied.
     pub up_to: Option<u64>,
+    /// The id of the admin that signed it; null if the operator's key did.
+    #[serde(default)]
+    pub by: Option<String>,
 }
 
 impl WholeGrant {
     /// Returns a grant for lasting nodes, or for `ephemeral` ones.
     #[must_use]
     pub fn new(grant: Grant, ephemeral: bool) -> Self {
-        WholeGrant { grant, ephemeral }
+        WholeGrant { grant, ephemeral, admin: false, via: Vec::new() }
     }
 }
 
@@ -120,14 +162,22 @@ operation! {
 }
 
 async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
-    let WholeGrant { grant, ephemeral } = grant;
+    let WholeGrant { grant, ephemeral, admin, via } = grant;
+    if via.len() > MAX_HOSTS {
+        let message = format!("there are more than {MAX_HOSTS} hosts");
+        return Err(Error::with_code(Code::Usage, message, "name fewer"));
+    }
+    let hosts: Result<Vec<Host>, _> = via.iter().map(|host| host.parse()).collect();
+    let hosts = hosts.map_err(|why| Error::with_code(Code::Usage, why, "correct the host"))?;
     let Grant { uses, within_ms, region, inviter, no_lead } = grant;
     let defaults = admission::Grant::default();
     let within = within_ms.map_or(defaults.within, Duration::from_millis);
     let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
-    let made = match ephemeral {
-        true => call.node.invite_ephemeral(grant).await,
-        false => call.node.invite(grant).await,
+    let made = match (ephemeral, admin) {
+        (true, true) => Err(InviteError::EphemeralInviter),
+        (true, false) => call.node.invite_ephemeral(grant).await,
+        (false, true) => call.node.invite_admin(grant).await,
+        (false, false) => call.node.invite(grant).await,
     };
     let made = made.map_err(|error| {
         let (code, help) = match error {
@@ -141,7 +191,14 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
             ),
             InviteError::Denied => (Code::Denied, "run the command on a machine that is a member"),
             InviteError::Region(_) => (Code::Denied, "name this region, or ask another inviter"),
-            InviteError::OutOfRange => (Code::Usage, "choose other limits"),
+            InviteError::ChainTooLong => (
+                Code::Denied,
+                "use an earlier admin, or --inviter. Or copy operator.key into the data folder of \
+                 this node, and restart it",
+            ),
+            InviteError::OutOfRange | InviteError::LimitedAdmin => {
+                (Code::Usage, "choose other limits")
+            }
             InviteError::EphemeralInviter => (Code::Usage, "choose one of the two"),
             InviteError::Version(_) => (
                 Code::Conflict,
@@ -153,7 +210,9 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
     })?;
     let line = call.node.invitation_line(made).await?;
     let invited = Invited { invitation: line.to_string(), until_ms: line.invitation.until.0 };
-    Ok(WholeInvited { invited, addresses: line.addresses(), advice: line.advice() })
+    let advice = line.advice().filter(|_| hosts.is_empty());
+    call.node.dial_invited(hosts);
+    Ok(WholeInvited { invited, addresses: line.addresses(), advice })
 }
 
 operation! {
@@ -167,13 +226,37 @@ operation! {
     }
 }
 
-/// A permanent denial also ends the invitations of this node, because the denied one may know them.
 async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
     let denial =
         Denial::decode(&signed).map_err(|_| Error::usage("the body is not a signed denial"))?;
+    apply(denial, &call).await
+}
+
+impl JsonBody for Exclusion {}
+
+operation! {
+    /// Denies the node with this name or id. The node that is asked has to be an admin.
+    DenyNode {
+        route: post("/v1/denials/{name}").socket_only().optional_body(),
+        path: { name: String },
+        body: { how: Exclusion },
+        answer: Denied,
+        errors: [Ambiguous, Conflict, NotStored],
+        handler: deny_node,
+    }
+}
+
+async fn deny_node(DenyNode { name, how }: DenyNode, call: Call) -> Result<Denied, Error> {
+    let node = super::life::find(&call.node, &name).await?;
+    let denial = call.node.sign_denial(node, !how.forget).await.map_err(|error| failed(&error))?;
+    apply(denial, &call).await
+}
+
+/// A permanent denial also ends the invitations of this node, because the denied one may know them.
+async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
     if denial.node == call.node.node_id() {
-        let help = "run the command on another machine, with a copy of the operator's key: --key \
-                    FILE";
+        let help = "run the command on another admin, or on another machine with a copy of the \
+                    operator's key: --key FILE";
         let message = "a node does not remove itself: everything that it wrote would be deleted";
         return Err(Error::with_code(Code::Conflict, message, help));
     }
@@ -181,11 +264,18 @@ async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
     let is_permanent = denial.is_for_ever();
     let node = denial.node;
     let held = call.node.records_of(node).await?;
+    let revoked = call.node.denials().await?.into_iter().filter(|other| denial.revokes(other));
+    let revoked = revoked.map(|other| other.node.to_string()).collect();
+    let mut excluded = call.node.member_states().await?;
     let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
+    let remaining = call.node.member_states().await?;
+    let remaining: BTreeSet<_> = remaining.iter().map(|member| member.id).chain([node]).collect();
+    excluded.retain(|member| !remaining.contains(&member.id));
+    let also_excluded = excluded.into_iter().map(|member| member.name).collect();
     let records = held.saturating_sub(call.node.records_of(node).await?);
     let ended =
         is_permanent && call.node.end_invitations().await.map_err(|error| failed(&error))?;
-    Ok(Denied { node: denied, new, invitations_ended: ended, records })
+    Ok(Denied { node: denied, new, invitations_ended: ended, records, also_excluded, revoked })
 }
 
 operation! {
@@ -208,7 +298,8 @@ async fn list_denials(wanted: ListDenials, call: Call) -> Result<Vec<Excluded>, 
     let all = call.node.denials().await?;
     let one = |denial: &Denial| {
         let up_to = (!denial.is_for_ever()).then_some(denial.up_to.0);
-        Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to }
+        let by = denial.admin().map(|pass| pass.terms().node.to_string());
+        Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to, by }
     };
     let page = (wanted.limit, wanted.after.as_deref());
     call.answer.page(all.iter().map(one).collect(), page, |one| Vec::from(&*one.node))
@@ -224,6 +315,18 @@ fn failed(error: &AdmissionError) -> Error {
         AdmissionError::Refused(NotAdmitted::Signature) => {
             failed(Code::Denied, "use the key whose id is mesh.admission_key")
         }
+        AdmissionError::NotAnAdmin => failed(Code::Denied, "`knhk-mesh status` lists the admins"),
+        AdmissionError::OwnInviter => failed(
+            Code::Conflict,
+            "use another admin, or `retire` the machine if it is only gone. To keep this node, \
+             first let it join with another admin's `invite --admin`",
+        ),
+        AdmissionError::Refused(NotAdmitted::Denied) => Error::with_code(
+            Code::Denied,
+            "the admin that signed this was excluded",
+            "nothing was changed",
+        ),
+        AdmissionError::Version(_) => failed(Code::Conflict, BESIDE_OUTDATED),
         AdmissionError::Io { .. } | AdmissionError::NotStored(_) => {
             failed(Code::NotStored, "check the disk of the node")
         }

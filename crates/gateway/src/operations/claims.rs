@@ -371,7 +371,11 @@ async fn start_leaders(
             FoundError::CopyNotFetched { .. } => {
                 (Code::Failed, "nothing was changed. Try again, or run the command on that node")
             }
-            FoundError::NoOperatorKey => (Code::Denied, "name a copy of operator.key: --key FILE"),
+            FoundError::NoOperatorKey => (
+                Code::Denied,
+                "run the command on an admin, or name a copy of operator.key: --key FILE",
+            ),
+            FoundError::Version(_) => (Code::Conflict, super::admission::BESIDE_OUTDATED),
             FoundError::MayNotLead => (Code::Denied, "run the command on another node"),
             _ => (Code::Failed, "check the node and its disk, and try again"),
         };

@@ -66,7 +66,7 @@ table! {
     peers: ListNodes, GetNode;
     contacts: AddContacts;
     backup: BackUp;
-    admission: Invite, ListDenials, Deny;
+    admission: Invite, ListDenials, Deny, DenyNode;
     life: GetAuthor, Leave, Retire;
     picture: GetPage, GetPicture, GetPictureClaims;
     faults: GetFaults, MakeFault, Heal;

@@ -52,13 +52,21 @@ pub struct PeerRow {
     pub protocol: Option<u8>,
     /// The protocol version of the mesh, which is the same in all rows.
     pub mesh_version: Option<u8>,
+    /// Whether it is an admin, which may do what needs the operator's key.
+    #[serde(default)]
+    pub admin: bool,
     /// How it is reached. A node of release 0.1.0 does not tell it.
     #[serde(flatten)]
     pub path: Path,
 }
 
 impl PeerRow {
-    fn new(peer: Peer, versions: &Versions, paths: &BTreeMap<NodeId, Path>) -> Self {
+    fn new(
+        peer: Peer,
+        versions: &Versions,
+        paths: &BTreeMap<NodeId, Path>,
+        admins: &[NodeId],
+    ) -> Self {
         let id: Option<NodeId> = peer.node.parse().ok();
         let member = id.and_then(|id| versions.members.get(&id));
         PeerRow {
@@ -66,6 +74,7 @@ impl PeerRow {
             release: member.map(|member| member.release.clone()),
             protocol: member.map(|member| member.protocol),
             mesh_version: Some(versions.mesh),
+            admin: id.is_some_and(|id| admins.contains(&id)),
             path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
         }
     }
@@ -159,7 +168,8 @@ async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error
     let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
-    Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions, &paths)).collect())
+    let admins = call.node.admins().await?;
+    Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions, &paths, &admins)).collect())
 }
 
 operation! {
@@ -196,7 +206,8 @@ async fn get_node(
     let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
-    listed.or(gone).map(|peer| PeerRow::new(peer, &versions, &paths)).ok_or_else(|| {
+    let admins = call.node.admins().await?;
+    listed.or(gone).map(|peer| PeerRow::new(peer, &versions, &paths, &admins)).ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)
     })

@@ -98,6 +98,12 @@ pub struct WholeStatus {
     /// Whether the node leaves the mesh when it stops.
     #[serde(default)]
     pub ephemeral: bool,
+    /// Whether the node is an admin, which may do what needs the operator's key.
+    #[serde(default)]
+    pub admin: bool,
+    /// The names of all admins, sorted.
+    #[serde(default)]
+    pub admins: Vec<String>,
     /// How each member with a link is reached, by its name.
     #[serde(default)]
     pub paths: BTreeMap<String, Path>,
@@ -190,9 +196,13 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let paths = paths::of(&call.node).await?.into_iter();
     let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
     let reach = Some(Reach::of(&call.node).await?);
+    let admins = call.node.admins().await?;
+    let admin = admins.contains(&call.node.node_id());
+    let mut admins: Vec<_> = admins.iter().filter_map(|id| names.get(id).cloned()).collect();
+    admins.sort_unstable();
     let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
     let health = Some((&health).into());
-    Ok(WholeStatus { status, versions, health, ephemeral, paths, reach, copies })
+    Ok(WholeStatus { status, versions, health, ephemeral, admin, admins, paths, reach, copies })
 }
 
 async fn state_of(

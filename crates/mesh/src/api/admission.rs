@@ -13,7 +13,17 @@ use crate::admission::{
 };
 use crate::error::Stopped;
 use crate::fs::key_file;
+use crate::host::Host;
+use crate::members::require_version_of_all;
 use crate::transport::BindError;
+
+/// The kinds of members that a [`Grant`] cannot express.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Ordinary,
+    Ephemeral,
+    Admin,
+}
 
 impl Mesh {
     /// Makes an invitation, which this node exchanges for passes. So it works while this node runs,
@@ -33,7 +43,7 @@ impl Mesh {
     /// # Errors
     /// [`InviteError`] says which node can make it.
     pub async fn invite(&self, grant: Grant) -> Result<Invitation, InviteError> {
-        self.invitation(grant, false).await
+        self.invitation(grant, Role::Ordinary).await
     }
 
     /// Makes an invitation for short-lived machines, such as those of CI. They never count for a
@@ -47,18 +57,27 @@ impl Mesh {
         if grant.inviter {
             return Err(InviteError::EphemeralInviter);
         }
-        self.invitation(grant, true).await
+        self.invitation(grant, Role::Ephemeral).await
     }
 
-    async fn invitation(
+    /// Dials `hosts` and those of [`MeshBuilder::via`](crate::MeshBuilder::via) for an hour, each
+    /// until it has a link there. A machine at such a host can then join with an invitation of this
+    /// node although it cannot reach any member. The default port is 9000.
+    pub fn dial_invited(&self, hosts: impl IntoIterator<Item = Host>) {
+        let discovery = &self.inner.discovery;
+        discovery.invited.add(hosts.into_iter().chain(discovery.via.given.clone()).collect());
+    }
+
+    pub(super) async fn invitation(
         &self,
         mut grant: Grant,
-        ephemeral: bool,
+        role: Role,
     ) -> Result<Invitation, InviteError> {
         let own = self.handle().read(|view| {
-            (view.trust(), view.node.presence(&view.node.id()) == Some(Presence::Gone))
+            let is_gone = view.node.presence(&view.node.id()) == Some(Presence::Gone);
+            (view.trust(), is_gone, view.node.holds_acts_of_admins())
         });
-        let (trust, is_gone) = own.await.ok_or(AdmissionError::Stopped)?;
+        let (trust, is_gone, has_acts_of_admins) = own.await.ok_or(AdmissionError::Stopped)?;
         let addresses =
             self.handle().invitation_addresses().await.ok_or(AdmissionError::Stopped)?;
         if is_gone {
@@ -68,8 +87,12 @@ impl Mesh {
         if !pass.terms().inviter {
             return Err(InviteError::NotAnInviter);
         }
-        if grant.inviter && trust.operator.is_none() {
+        let as_admin = grant.inviter && trust.operator.is_none();
+        if as_admin && trust.admin_pass().is_none() {
             return Err(InviteError::NoOperatorKey);
+        }
+        if as_admin && role == Role::Admin && !pass.may_appoint_admins() {
+            return Err(InviteError::ChainTooLong);
         }
         if let Some(own) = &pass.terms().region
             && *grant.region.get_or_insert_with(|| own.clone()) != *own
@@ -83,8 +106,14 @@ impl Mesh {
         {
             return Err(InviteError::OutOfRange);
         }
-        if ephemeral {
-            self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(2)?;
+        let needs_admins = as_admin || role == Role::Admin;
+        if needs_admins {
+            let checked = self.handle().read(|view| require_version_of_all(view.node, 3));
+            checked.await.ok_or(AdmissionError::Stopped)??;
+        }
+        if role != Role::Ordinary {
+            let needed = if role == Role::Admin { 3 } else { 2 };
+            self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(needed)?;
         }
         let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
         let within = u64::try_from(grant.within.as_millis()).unwrap_or(u64::MAX);
@@ -92,14 +121,20 @@ impl Mesh {
         let seconds = trust.now().0.saturating_add(within) / 1_000;
         let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
         let for_many = grant.uses.is_none();
-        trust.lock().invitations.add(&secret, grant, until);
-        if ephemeral {
-            trust.lock().invitations.make_ephemeral(&secret);
+        let (mesh, inviter) = (self.mesh_id(), self.node_id());
+        let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
+        let has_group_of_admin = self.inner.leaders.context.has_group_of_admin();
+        if needs_admins || has_acts_of_admins || has_group_of_admin || pass.needs_version_3() {
+            made.require_version_3(role == Role::Admin);
+        }
+        trust.lock().invitations.add(&made.secret, grant, until);
+        match role {
+            Role::Ordinary => {}
+            Role::Ephemeral => trust.lock().invitations.make_ephemeral(&made.secret),
+            Role::Admin => trust.lock().invitations.make_admin(&made.secret),
         }
         trust.save_invitations().await?;
-        let mesh = self.mesh_id();
-        let inviter = self.node_id();
-        Ok(Invitation { mesh, inviter, secret, until, for_many, addresses })
+        Ok(made)
     }
 
     /// Adds host names to an invitation: those that this node advertises, or, for another node's
@@ -139,6 +174,9 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
+        if denial.admin().is_some() {
+            self.check_admins_are_accepted(denial.node).await?;
+        }
         self.handle().deny(denial).await
     }
 
@@ -154,7 +192,7 @@ impl Mesh {
         Ok(ended != Invitations::default())
     }
 
-    /// The operator's denials that this node knows.
+    /// The denials by the operator and by admins that this node knows.
     ///
     /// # Errors
     /// Fails only if the node has stopped.

@@ -48,7 +48,7 @@ impl Mesh {
 
     /// Makes this node the first leader of a mesh without a founder: an open one, or one with
     /// certificates. Call it once in the life of the mesh, on one node. `operator` is needed if the
-    /// mesh has an operator's key and this node does not hold it.
+    /// mesh has an operator's key and this node neither holds it nor is an admin.
     ///
     /// # Errors
     /// Fails if the mesh has leaders already, if this node may not lead or lacks the key, or if its

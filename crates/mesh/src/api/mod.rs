@@ -9,6 +9,7 @@
 //! ```
 
 pub(crate) mod address;
+mod admins;
 mod admission;
 pub(crate) mod agents;
 mod backup;

@@ -5,8 +5,10 @@
 //!   advertised.rs  the names of this node ── lookup ──┐
 //!   seen.rs        where peers see this node ─────────┴─► node_task/addresses.rs ─► member record
 //!   via.rs         hosts of the mesh ── lookup ─► dialled while this node misses its members
+//!   invited.rs     hosts of new machines ── lookup ─► dialled until they have joined
 //! ```
 
 pub(crate) mod advertised;
+pub(crate) mod invited;
 pub(crate) mod seen;
 pub(crate) mod via;

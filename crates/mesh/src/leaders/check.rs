@@ -160,10 +160,11 @@ impl Leaders {
         let recover = |at: &VoterView| {
             let scope = if scope == Scope::Region { " --scope region" } else { "" };
             let key = match (self.context.node.genesis.admission_key, at.is_self) {
+                (Some(_), true) if view.node.is_admin(&view.node.id()) => "",
                 (Some(_), true) if view.trust().operator.is_none() => {
                     ", with `--key` and a copy of operator.key"
                 }
-                (Some(_), false) => ", with `--key` if operator.key is not in its folder",
+                (Some(_), false) => ", with `--key` unless it is an admin or has operator.key",
                 _ => "",
             };
             format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)

@@ -16,7 +16,7 @@ use super::table::Table;
 use super::{Context, Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::error::Stopped;
+use crate::error::{Stopped, VersionError};
 use crate::protocol::copies::Origin;
 use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, typed};
 
@@ -30,8 +30,8 @@ pub enum FoundError {
     /// A majority of the voters works.
     #[error("the leaders work, so there is nothing to recover")]
     Works,
-    /// The mesh has an operator's key, and it was not given.
-    #[error("only the operator's key of this mesh starts a group of leaders")]
+    /// The mesh has an operator's key, it was not given, and this node is no admin.
+    #[error("only an admin or the operator's key of this mesh starts a group of leaders")]
     NoOperatorKey,
     /// The pass of this node does not allow it to lead.
     #[error("the pass of this node does not allow it to lead")]
@@ -63,6 +63,9 @@ pub enum FoundError {
         /// The name of that member.
         member: String,
     },
+    /// Some members would not follow a group that an admin starts.
+    #[error("older releases do not accept what an admin signs: {0}")]
+    Version(#[from] VersionError),
 }
 
 impl Context {
@@ -126,6 +129,7 @@ impl Leaders {
             }
             return Err(FoundError::WorksElsewhere { member: self.context.name_of(member).await? });
         }
+        self.context.check_may_found(operator).await?;
         let recovery = Box::pin(self.replace_group(scope, epoch, operator)).await?;
         lock(&self.recoveries.last)[scope as usize] = Some(recovery);
         Ok(())
@@ -189,11 +193,8 @@ impl Leaders {
         newest: Option<(LogCopy, NodeKey)>,
     ) -> Result<Recovery, FoundError> {
         let context = &self.context;
-        let own = context
-            .handle
-            .read(|view| (view.trust().operator.clone(), view.node.may_lead(&view.node.id())));
-        let (own_key, may_lead) = own.await.ok_or(Stopped)?;
-        if !may_lead {
+        let may_lead = context.handle.read(|view| view.node.may_lead(&view.node.id()));
+        if !may_lead.await.ok_or(Stopped)? {
             return Err(FoundError::MayNotLead);
         }
         let position = newest.as_ref().map(|(copy, _)| copy.position);
@@ -212,12 +213,7 @@ impl Leaders {
         }
         let region = context.region_of(scope).to_owned();
         let mut group = GroupId::new(epoch, region, context.me, context.random());
-        if let Some(operator) = operator.or(own_key.as_deref()) {
-            group.sign(&context.node.mesh, operator);
-        }
-        if !context.accepts(&group) {
-            return Err(FoundError::NoOperatorKey);
-        }
+        context.sign_group(&mut group, operator).await?;
         // The operator says that no node with a disk will return.
         context.handle.end_recovery_if(|view| view.node.recovers_silently()).await;
         if epoch > 0 {

@@ -37,6 +37,7 @@ mod recovery;
 mod recovery_check;
 mod remote;
 mod repair;
+mod signing;
 mod snapshots;
 mod superseded;
 pub(crate) mod table;

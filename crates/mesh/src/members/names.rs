@@ -9,7 +9,7 @@ use knhk_mesh_core::node::Node;
 
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::error::Stopped;
+use crate::error::{Stopped, VersionError};
 
 /// The shortest prefix of an id that is accepted or shown.
 const MIN_ID_PREFIX: usize = 4;
@@ -50,6 +50,17 @@ pub enum FindError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+}
+
+/// Fails with the labels of the members that do not read the protocol version `needed`. They may
+/// have joined after the mesh has moved to it.
+pub(crate) fn require_version_of_all(node: &Node, needed: u8) -> Result<(), VersionError> {
+    let labels = labels(&members(node));
+    let outdated = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
+    let label = |(id, _)| labels.get(&id).cloned().unwrap_or_else(|| NodeId::short(&id));
+    let mut machines: Vec<String> = outdated.map(label).collect();
+    machines.sort_unstable();
+    if machines.is_empty() { Ok(()) } else { Err(VersionError::Outdated { needed, machines }) }
 }
 
 /// The one node that `text` means: see [`Mesh::find_node`].

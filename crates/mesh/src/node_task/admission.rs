@@ -9,7 +9,7 @@ use knhk_mesh_core::messages::Input;
 use tokio::sync::oneshot;
 
 use super::NodeTask;
-use crate::admission::{AdmissionError, Denial, Trust, inviters};
+use crate::admission::{AdmissionError, Denial, NotAdmitted, Trust, inviters};
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::transport::quic::ask::{Answer, Asker, Question};
@@ -19,7 +19,7 @@ use crate::transport::{Link, Target};
 const MAX_INVITERS: usize = 8;
 
 impl NodeTask {
-    /// Checks the operator's denial, gives it to the node, and replies when it is on disk.
+    /// Checks a signed denial, gives it to the node, and replies when it is on disk.
     pub(super) fn deny(
         &mut self,
         denial: &Denial,
@@ -28,6 +28,9 @@ impl NodeTask {
         let genesis = &self.node.settings().genesis;
         let checked = match &genesis.admission_key {
             None => Err(AdmissionError::NoKey),
+            Some(_) if denial.admin().is_some_and(|admin| self.trust.excludes(admin)) => {
+                Err(AdmissionError::Refused(NotAdmitted::Denied))
+            }
             Some(key) => {
                 denial.check(key, &self.node.settings().mesh).map_err(AdmissionError::Refused)
             }

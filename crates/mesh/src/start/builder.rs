@@ -221,8 +221,8 @@ impl MeshBuilder {
     }
 
     /// Founds a mesh, unless the data folder holds a membership. The operator's key is created in
-    /// the file `operator.key` of the data folder. Keep a copy of it: only with this key, inviters
-    /// can be added and nodes be excluded.
+    /// the file `operator.key` of the data folder. Keep a copy of it: only this key and the admins
+    /// that it appoints can add inviters and exclude nodes.
     pub fn found(mut self) -> Self {
         self.found = true;
         self
@@ -233,7 +233,9 @@ impl MeshBuilder {
     /// mesh. It also waits for those of its region that peers have announced by then. After five
     /// seconds it returns in any case, and the rest arrives in the background.
     ///
-    /// A node that is a member already looks for the others at the addresses of the invitation.
+    /// A node that is a member already looks for the others at the addresses of the invitation,
+    /// and becomes an admin if the invitation says so. If the inviter does not answer at once, the
+    /// node also waits to be dialled: see [`Mesh::dial_invited`].
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.invitation = Some(invitation);
         self

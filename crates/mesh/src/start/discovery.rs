@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use super::MeshBuilder;
 use crate::clock::Clock;
 use crate::discovery::advertised::Advertised;
+use crate::discovery::invited::Invited;
 use crate::discovery::seen;
 use crate::discovery::via::Via;
 use crate::host::Host;
@@ -21,6 +22,7 @@ pub(crate) struct Discovery {
     pub(crate) names: Vec<Host>,
     pub(crate) learned: Learned,
     pub(crate) via: Arc<Via>,
+    pub(crate) invited: Arc<Invited>,
     _tasks: JoinSet<Option<()>>,
 }
 
@@ -56,7 +58,8 @@ impl Discovery {
         // A node that is told its addresses asks too, so that `doctor` can show a wrong one.
         let asks = is_on_a_network.then_some(bound.port());
         let via = Via::new(options.via.clone(), options.hints.clone());
-        let discovery = Discovery { names, learned, via, _tasks: JoinSet::new() };
+        let invited = Arc::default();
+        let discovery = Discovery { names, learned, via, invited, _tasks: JoinSet::new() };
         (Prepared { discovery, advertised, asks }, addresses)
     }
 }
@@ -67,6 +70,7 @@ impl Prepared {
         let mut tasks = JoinSet::new();
         tasks.spawn(boxed(advertised.follow()));
         tasks.spawn(boxed(Arc::clone(&discovery.via).follow(handle.clone())));
+        tasks.spawn(boxed(Arc::clone(&discovery.invited).follow(handle.clone())));
         if let Some(port) = asks {
             tasks.spawn(boxed(seen::follow(handle.clone(), discovery.learned.clone(), port)));
         }

@@ -5,6 +5,7 @@
 //!   data folder holds a membership ──────────────────────────────► that one
 //!   invitation ──► all its addresses at once ──► the inviter ────► pass, stored
 //!                                            └─► another member ─► addresses of the inviter ─► ...
+//!              ◄── the inviter dials this node ──────────────────► pass, stored
 //!   found ───────► operator's key, pass of the founder ──────────► stored
 //! ```
 
@@ -14,8 +15,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::admission::Invitation;
+use knhk_mesh_core::admission::{Invitation, Pass};
+use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
+use knhk_mesh_core::time::WallMs;
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,12 +34,15 @@ use crate::host::Host;
 use crate::node_task::{NodeHandle, PeerCache};
 use crate::storage::{Age, age_of_state};
 use crate::transport::quic::ask::{Answer, Asker, Question};
+use crate::transport::quic::reverse::Listener;
 use crate::transport::{DialError, Settings, Target};
 
 /// How long a node tries to reach the inviter.
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
+/// How long a node only dials, before it also listens for an inviter that it may not reach.
+const LISTEN_AFTER: Duration = Duration::from_millis(500);
 /// The most addresses that are asked for one invitation.
 pub(super) const MAX_ASKED: usize = 32;
 
@@ -78,11 +84,10 @@ pub(crate) async fn become_member(
     // An earlier start may have failed after it stored the membership, because its port was taken.
     let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
     let own = keypair.node_id();
-    let now = options.clock.now();
     let membership = match (stored, invitation) {
         // A new invitation replaces a pass that has ended.
         (Some(stored), None) => Some(unless_ended(stored, options, keypair).await?),
-        (Some(stored), Some(_)) if stored.check(&own, now).is_ok() => Some(stored),
+        (Some(stored), Some(new)) if keeps(&stored, &new, options, own)? => Some(stored),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
@@ -132,8 +137,38 @@ pub(crate) async fn become_member(
     Ok(joined)
 }
 
+/// Whether a member keeps its `stored` pass although it was given an `invitation`.
+fn keeps(
+    stored: &Membership,
+    invitation: &Invitation,
+    options: &MeshBuilder,
+    own: NodeId,
+) -> Result<bool, JoinError> {
+    let now = options.clock.now();
+    if stored.check(&own, now).is_err() {
+        return Ok(false);
+    }
+    if !promotes(invitation, &stored.pass, now) {
+        return Ok(true);
+    }
+    // The pass of an admin names no region, so the node would move to the configured one.
+    if stored.pass.terms().region.as_ref().is_some_and(|own| *own != options.config.region) {
+        let allowed = "the region of the present pass, so that the node stays there as an admin";
+        let value = options.config.region.clone();
+        return Err(OutOfRange { key: "node.region", value, allowed }.into());
+    }
+    Ok(false)
+}
+
+/// Whether `invitation` makes the holder of `pass` an admin, or appoints it anew because its
+/// appointer may have been denied. A service may pass the same invitation at every start.
+fn promotes(invitation: &Invitation, pass: &Pass, now: WallMs) -> bool {
+    let is_by_another = pass.inviter().is_some_and(|signer| signer != invitation.inviter);
+    invitation.is_for_admin() && (!pass.is_admin() || (is_by_another && now < invitation.until))
+}
+
 /// The operator's key in `folder`, if it is that of the mesh. If somebody copied it there, because
-/// the founder is lost, it makes this node an inviter.
+/// the founder is lost, it makes this node an inviter that depends on no other node.
 fn operator_of(
     folder: &Path,
     membership: &mut Membership,
@@ -147,7 +182,11 @@ fn operator_of(
     if membership.genesis.admission_key != Some(operator.node_id()) {
         return Ok(None);
     }
-    if !membership.pass.terms().inviter {
+    let is_appointed = membership.pass.inviter().is_some();
+    if membership.pass.is_admin() && is_appointed {
+        membership.pass = Pass::for_admin(&operator, None, &membership.mesh_id(), own);
+        membership.write(folder)?;
+    } else if !membership.pass.terms().inviter || is_appointed {
         *membership = Membership::found(&operator, membership.genesis.clone(), own);
         membership.write(folder)?;
     }
@@ -178,9 +217,45 @@ fn operator_key(folder: Option<&Path>) -> Result<Keypair, JoinError> {
     Ok(key)
 }
 
-/// Exchanges `invitation` for a membership. The seeds and further hosts of `options` are asked as
-/// well. Also returns the addresses at which members have answered.
+/// Exchanges `invitation` for a membership, whichever end reaches the other. Also returns the
+/// addresses at which members have answered.
 async fn redeem(
+    settings: Settings,
+    invitation: &Invitation,
+    options: &MeshBuilder,
+) -> Result<(Membership, Vec<SocketAddr>), JoinError> {
+    let settings = Settings { folder: None, ..settings };
+    let mut listener = None;
+    let listening = async {
+        sleep(LISTEN_AFTER).await;
+        // Nobody could know a port that the system chooses.
+        if settings.bind.port() != 0 {
+            let opened = Listener::open(settings.clone(), &options.tcp, invitation.clone());
+            listener = opened.or_debug("the node cannot listen for its inviter");
+        }
+        let Some(listener) = &mut listener else { return std::future::pending().await };
+        listener.redeemed().await.map_err(AdmissionError::from)
+    };
+    let redeemed = tokio::select! {
+        biased;
+        dialled = Box::pin(dial_inviter(settings.clone(), invitation, options)) => dialled,
+        given = listening => given.map(|given| (given, Vec::new())).map_err(JoinError::from),
+    };
+    if let Some(listener) = listener {
+        Box::pin(listener.close()).await;
+    }
+    let (given, answered) = redeemed?;
+    // A membership of another mesh is refused before it is stored.
+    if given.mesh_id() != invitation.mesh {
+        return Err(AdmissionError::from(InvitationRefused::Ended).into());
+    }
+    let checked = given.check(&settings.keypair.node_id(), settings.clock.now());
+    checked.map_err(AdmissionError::from)?;
+    Ok((given, answered))
+}
+
+/// Asks at the addresses of `invitation`, and at the seeds and further hosts of `options`.
+async fn dial_inviter(
     settings: Settings,
     invitation: &Invitation,
     options: &MeshBuilder,
@@ -199,7 +274,7 @@ async fn redeem(
         }
     }
     let bind = SocketAddr::new(settings.bind.ip(), 0);
-    let settings = Settings { bind, folder: None, ..settings };
+    let settings = Settings { bind, ..settings };
     let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
     let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
@@ -223,14 +298,7 @@ async fn redeem(
             sleep(PAUSE).await;
             continue;
         }
-        let given = asked.map_err(AdmissionError::from)?;
-        // A membership of another mesh is refused before it is stored.
-        if given.mesh_id() != invitation.mesh {
-            return Err(AdmissionError::from(InvitationRefused::Ended).into());
-        }
-        let checked = given.check(&settings.keypair.node_id(), settings.clock.now());
-        checked.map_err(AdmissionError::from)?;
-        return Ok((given, answered));
+        return Ok((asked.map_err(AdmissionError::from)?, answered));
     }
 }
 

@@ -38,7 +38,8 @@ pub struct Grant {
     pub within: Duration,
     /// The only region in which the nodes become members; `None` for any region.
     pub region: Option<String>,
-    /// Whether the nodes may invite others. Only the node with the operator's key can grant that.
+    /// Whether the nodes may invite others. Only an admin or the node with the operator's key can
+    /// grant that.
     pub inviter: bool,
     /// Whether the nodes may become leaders, which are trusted with claims. Inviters always may.
     pub may_lead: bool,
@@ -61,17 +62,19 @@ struct Open {
     inviter: bool,
     may_lead: bool,
     ephemeral: bool,
+    admin: bool,
     /// The nodes that used it, if uses are counted.
     used_by: BTreeSet<NodeId>,
 }
 
 /// What a node gets for its invitation.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Granted {
     pub(crate) region: Option<String>,
     pub(crate) inviter: bool,
     pub(crate) may_lead: bool,
     pub(crate) ephemeral: bool,
+    pub(crate) admin: bool,
     /// Whether the use has to be on disk before the pass is sent.
     pub(crate) counted: bool,
 }
@@ -128,7 +131,8 @@ impl Invitations {
         let Grant { uses, region, inviter, may_lead, .. } = grant;
         let may_lead = may_lead || inviter;
         let used_by = BTreeSet::new();
-        let open = Open { until, uses, region, inviter, may_lead, ephemeral: false, used_by };
+        let (ephemeral, admin) = (false, false);
+        let open = Open { until, uses, region, inviter, may_lead, ephemeral, admin, used_by };
         self.0.insert(id(secret), open);
     }
 
@@ -136,6 +140,13 @@ impl Invitations {
     pub fn make_ephemeral(&mut self, secret: &[u8; 16]) {
         if let Some(open) = self.0.get_mut(&id(secret)) {
             (open.ephemeral, open.may_lead) = (true, false);
+        }
+    }
+
+    /// Makes the invitation with this secret one for admins.
+    pub fn make_admin(&mut self, secret: &[u8; 16]) {
+        if let Some(open) = self.0.get_mut(&id(secret)) {
+            open.admin = true;
         }
     }
 
@@ -162,12 +173,13 @@ impl Invitations {
             }
             open.used_by.insert(node);
         }
-        let Open { region, inviter, may_lead, ephemeral, uses, .. } = open;
+        let Open { region, inviter, may_lead, ephemeral, admin, uses, .. } = open;
         Ok(Granted {
             region: region.clone(),
             inviter: *inviter,
             may_lead: *may_lead,
             ephemeral: *ephemeral,
+            admin: *admin,
             counted: uses.is_some(),
         })
     }
@@ -176,9 +188,9 @@ impl Invitations {
         let mut w = Writer::default();
         for (id, open) in &self.0 {
             w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
-            let [inviter, no_lead, ephemeral] =
-                [open.inviter, !open.may_lead, open.ephemeral].map(u8::from);
-            w.u8(inviter | no_lead << 1 | ephemeral << 2);
+            let [inviter, no_lead, ephemeral, admin] =
+                [open.inviter, !open.may_lead, open.ephemeral, open.admin].map(u8::from);
+            w.u8(inviter | no_lead << 1 | ephemeral << 2 | admin << 3);
             let region = open.region.as_deref().unwrap_or_default();
             w.u8(region.len() as u8).bytes(region.as_bytes());
             w.u16(open.used_by.len() as u16);
@@ -200,12 +212,16 @@ impl Invitations {
             let inviter = flags & 1 != 0;
             let may_lead = flags & 2 == 0;
             let ephemeral = flags & 4 != 0;
+            let admin = flags & 8 != 0;
             let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
             let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
             let region = Some(region.to_owned()).filter(|region| !region.is_empty());
             let count = r.count(MAX_USES as usize, 32)?;
             let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
-            all.insert(id, Open { until, uses, region, inviter, may_lead, ephemeral, used_by });
+            all.insert(
+                id,
+                Open { until, uses, region, inviter, may_lead, ephemeral, admin, used_by },
+            );
         }
         Ok(Invitations(all))
     }
@@ -231,6 +247,7 @@ mod tests {
         let two =
             Grant { uses: Some(2), region: region.clone(), inviter: true, ..Grant::default() };
         all.add(&[1; 16], two, WallMs(NOW.0 + 10));
+        all.make_admin(&[1; 16]);
         all.add(&[2; 16], Grant::default(), WallMs(NOW.0 + 5));
         for again in [false, true] {
             for number in [1, 2] {
@@ -240,6 +257,7 @@ mod tests {
                     inviter: true,
                     may_lead: true,
                     ephemeral: false,
+                    admin: true,
                     counted: true,
                 };
                 assert_eq!(granted, Ok(expected), "again: {again}");

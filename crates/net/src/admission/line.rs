@@ -65,7 +65,8 @@ impl InvitationLine {
                 "All of its addresses are private, so it works only in this network. If others \
                  reach this machine at a public name or address, as in a cloud, let port {} \
                  through. Then run `knhk-mesh down` and `knhk-mesh up --advertise HOST`, or add \
-                 `--via HOST` to `knhk-mesh join`.",
+                 `--via HOST` to `knhk-mesh join`. If only the new machine has a public address, \
+                 run `knhk-mesh invite --via HOST` here, with that address.",
                 self.port()
             )
         })

@@ -8,6 +8,7 @@
 //!
 //! Passes, invitations and denials are defined in [`knhk_mesh_core::admission`].
 
+mod admins;
 mod armor;
 #[cfg(feature = "authority")]
 pub mod authority;
@@ -166,6 +167,15 @@ pub enum AdmissionError {
         /// The newest format that this release reads.
         known: u64,
     },
+    /// The pass of this node is not that of an admin, or is void.
+    #[error("only an admin or the operator's key removes nodes, and this node is no admin")]
+    NotAnAdmin,
+    /// The node to deny has appointed this admin.
+    #[error("the pass of this node depends on that admin, so this node would be excluded too")]
+    OwnInviter,
+    /// Some members would not accept the signature of an admin.
+    #[error("older releases do not accept what an admin signs: {0}")]
+    Version(#[from] VersionError),
 }
 
 impl AdmissionError {
@@ -247,15 +257,16 @@ pub enum InviteError {
     /// The pass of this node does not allow it.
     #[error(
         "this node may not invite: use the node that founded the mesh, or one that joined with \
-         `invite --inviter`"
+         `invite --admin` or `--inviter`"
     )]
     NotAnInviter,
     /// The operator denied this node.
     #[error("this node was removed from the mesh")]
     Denied,
-    /// Only the operator's key makes inviters.
+    /// Only the operator's key and admins make inviters and admins.
     #[error(
-        "only the node with the operator's key makes inviters: use the one that founded the mesh"
+        "only an admin or the node with the operator's key makes inviters and admins: use one \
+         that `knhk-mesh status` lists, or the one that founded the mesh"
     )]
     NoOperatorKey,
     /// This node may invite to its own region only.
@@ -276,4 +287,13 @@ pub enum InviteError {
     /// Some members would not understand the invitation.
     #[error(transparent)]
     Version(#[from] VersionError),
+    /// The grant for an admin names a region, or does not let it lead.
+    #[error("an admin acts for the whole mesh, so it has no limit to a region, and may lead")]
+    LimitedAdmin,
+    /// This admin is the last of the longest chain that a pass can hold.
+    #[error(
+        "this node is the last of {} admins that appointed each other, and cannot appoint another",
+        Pass::MAX_ADMINS
+    )]
+    ChainTooLong,
 }

@@ -9,7 +9,7 @@ use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::{Genesis, Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
 
-use super::{Membership, armor};
+use super::{Membership, NEVER, Pass, Terms, armor};
 use crate::fs::key_file::{self, KeyFileError};
 use crate::protocol::group_id::GroupId;
 
@@ -71,11 +71,32 @@ impl NodeSecret {
         genesis: &Genesis,
         name: &str,
     ) -> Result<Self, NodeSecretError> {
+        Self::new(name, |node| Membership::found(operator, genesis.clone(), node))
+    }
+
+    /// Does the same as [`NodeSecret::sign`] with the `key` and the membership of an admin. Only
+    /// nodes of protocol version 3 accept the new node.
+    ///
+    /// # Errors
+    /// Fails like [`NodeSecret::sign`].
+    pub fn sign_as_admin(
+        key: &Keypair,
+        own: &Membership,
+        name: &str,
+    ) -> Result<Self, NodeSecretError> {
+        Self::new(name, |node| {
+            let terms = Terms { node, region: None, inviter: true, may_lead: true, until: NEVER };
+            let pass = Pass::by_inviter(key, own.pass.clone(), &own.mesh_id(), terms);
+            Membership { genesis: own.genesis.clone(), pass }
+        })
+    }
+
+    fn new(name: &str, admit: impl FnOnce(NodeId) -> Membership) -> Result<Self, NodeSecretError> {
         if !knhk_mesh_core::config::is_name(name) {
             return Err(NodeSecretError::Name(name.into()));
         }
         let key = key_file::fresh().map_err(NodeSecretError::Randomness)?;
-        let membership = Membership::found(operator, genesis.clone(), key.node_id());
+        let membership = admit(key.node_id());
         let (name, key) = (name.into(), key.secret());
         Ok(NodeSecret { name, key, membership, founding_ends: WallMs(0), first_group: None })
     }

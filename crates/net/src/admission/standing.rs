@@ -1,5 +1,5 @@
 //! Standing invitations, which any inviter can redeem (ADR 0079). Each is a key pair whose terms
-//! the operator has signed, so inviters need no state about it.
+//! the operator or an admin has signed, so inviters need no state about it.
 //!
 //! ```text
 //!   operator's key ──signs──► voucher: the id of the invitation's key, and the terms
@@ -25,6 +25,8 @@ const VOUCHER: &[u8] = b"knhk-mesh standing invitation v1\0";
 const APPLICATION: &[u8] = b"knhk-mesh application v1\0";
 const NO_LEAD: u8 = 1;
 const EPHEMERAL: u8 = 2;
+/// An admin signed the voucher, and its pass follows the signature.
+const BY_ADMIN: u8 = 4;
 
 /// What a standing invitation grants. By default it never expires, and admits permanent members.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,18 +48,21 @@ impl Default for StandingTerms {
     }
 }
 
-/// The terms of an invitation, signed by the operator.
+/// The terms of an invitation, signed by the operator or an admin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Voucher {
     pub(crate) id: NodeId,
     pub(crate) terms: StandingTerms,
+    pub(crate) admin: Option<Pass>,
     signature: [u8; 64],
 }
 
 impl Voucher {
     fn fields(&self) -> Vec<u8> {
         let StandingTerms { until, region, may_lead, ephemeral } = &self.terms;
-        let flags = (u8::from(!may_lead) * NO_LEAD) | (u8::from(*ephemeral) * EPHEMERAL);
+        let flags = (u8::from(!may_lead) * NO_LEAD)
+            | (u8::from(*ephemeral) * EPHEMERAL)
+            | (u8::from(self.admin.is_some()) * BY_ADMIN);
         let region = region.as_deref().unwrap_or_default();
         let mut w = Writer::default();
         w.bytes(&self.id.0).u64(until.0).u8(flags).u8(region.len() as u8).bytes(region.as_bytes());
@@ -69,20 +74,39 @@ impl Voucher {
     }
 
     fn encode(&self) -> Vec<u8> {
-        [&self.fields()[..], &self.signature].concat()
+        let mut w = Writer::default();
+        w.bytes(&self.fields()).bytes(&self.signature);
+        if let Some(pass) = self.admin.as_ref().map(Pass::encode) {
+            w.u16(pass.len() as u16).bytes(&pass);
+        }
+        w.into_vec()
+    }
+
+    fn is_signed(&self, operator: &NodeId, mesh: &MeshId) -> bool {
+        let (statement, signature) = (self.signed_bytes(mesh), &self.signature);
+        match &self.admin {
+            None => operator.has_signed(&statement, signature),
+            Some(pass) => pass.check_admin_signature(operator, mesh, &statement, signature).is_ok(),
+        }
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let (id, until, flags) = (NodeId(r.array()?), WallMs(r.u64()?), r.u8()?);
         let len = usize::from(r.u8()?);
-        if flags & !(NO_LEAD | EPHEMERAL) != 0 || len > Pass::MAX_REGION {
+        if flags & !(NO_LEAD | EPHEMERAL | BY_ADMIN) != 0 || len > Pass::MAX_REGION {
             return Err(Refused::Malformed);
         }
         let region = str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
         let region = (len > 0).then(|| region.to_owned());
         let (may_lead, ephemeral) = (flags & NO_LEAD == 0, flags & EPHEMERAL != 0);
         let terms = StandingTerms { until, region, may_lead, ephemeral };
-        Ok(Voucher { id, terms, signature: r.array()? })
+        let signature = r.array()?;
+        let mut admin = None;
+        if flags & BY_ADMIN != 0 {
+            let len = usize::from(r.u16()?);
+            admin = Some(Pass::decode(r.take(len)?).map_err(|_| Refused::Malformed)?);
+        }
+        Ok(Voucher { id, terms, admin, signature })
     }
 }
 
@@ -98,9 +122,9 @@ impl Application {
         [APPLICATION, &mesh.0, &node.0].concat()
     }
 
-    /// Whether `operator` signed the invitation, and the invitation's key signed `node`.
+    /// Whether `operator` or an admin signed the invitation, and its key signed `node`.
     pub(crate) fn is_signed(&self, node: &NodeId, operator: &NodeId, mesh: &MeshId) -> bool {
-        operator.has_signed(&self.voucher.signed_bytes(mesh), &self.voucher.signature)
+        self.voucher.is_signed(operator, mesh)
             && self.voucher.id.has_signed(&Self::signed_bytes(mesh, node), &self.signature)
     }
 
@@ -151,13 +175,46 @@ impl StandingInvitation {
         terms: StandingTerms,
         now: WallMs,
     ) -> Result<Self, InviteError> {
+        Self::new(operator, None, mesh, terms, now)
+    }
+
+    /// Does the same as [`StandingInvitation::sign`] with the `key` of an admin, whose pass is
+    /// `own`. Only inviters of protocol version 3 redeem it, and only until that admin is denied.
+    ///
+    /// # Errors
+    /// Fails like [`StandingInvitation::sign`].
+    pub fn sign_as_admin(
+        key: &impl Signer,
+        own: Pass,
+        mesh: MeshId,
+        terms: StandingTerms,
+        now: WallMs,
+    ) -> Result<Self, InviteError> {
+        Self::new(key, Some(own), mesh, terms, now)
+    }
+
+    fn new(
+        signer: &impl Signer,
+        admin: Option<Pass>,
+        mesh: MeshId,
+        terms: StandingTerms,
+        now: WallMs,
+    ) -> Result<Self, InviteError> {
         if !(1..=Pass::MAX_REGION).contains(&terms.region.as_ref().map_or(1, String::len)) {
             return Err(InviteError::OutOfRange);
         }
         let key = key_file::fresh().map_err(InviteError::Randomness)?;
-        let mut voucher = Voucher { id: key.node_id(), terms, signature: [0; 64] };
-        voucher.signature = operator.sign(&voucher.signed_bytes(&mesh));
-        let revocation = Denial::sign(operator, &mesh, voucher.id, now);
+        let id = key.node_id();
+        let mut voucher = Voucher { id, terms, admin: admin.clone(), signature: [0; 64] };
+        let statement = voucher.signed_bytes(&mesh);
+        let (signature, revocation) = match admin {
+            None => (signer.sign(&statement), Denial::sign(signer, &mesh, id, now)),
+            Some(own) => (
+                own.sign_as_admin(signer, &statement),
+                Denial::by_admin(signer, own, &mesh, id, Denial::FOR_EVER, now),
+            ),
+        };
+        voucher.signature = signature;
         Ok(StandingInvitation { mesh, secret: key.secret(), voucher, revocation })
     }
 

@@ -75,7 +75,7 @@ pub struct Trust {
 #[derive(Default)]
 pub struct State {
     /// The denials in the node's state.
-    denials: HashMap<NodeId, Denial>,
+    pub(super) denials: HashMap<NodeId, Denial>,
     /// A denial of this node that a peer sent when it closed a connection.
     own_denial: Option<Denial>,
     /// This node's open invitations.
@@ -95,7 +95,7 @@ pub struct State {
 
 impl State {
     /// Whether an inviter on whom `pass` depends was denied.
-    fn has_denied_inviter(&self, pass: &Pass) -> bool {
+    pub(super) fn has_denied_inviter(&self, pass: &Pass) -> bool {
         let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
         denials.any(|denial| denial.voids(pass))
     }
@@ -349,8 +349,11 @@ impl Trust {
         let outlook = outlook.await.map_err(|_| InvitationRefused::Busy)?;
         let invitation = application.voucher.id;
         self.check_node(&invitation).map_err(|_| InvitationRefused::Revoked)?;
+        if application.voucher.admin.as_ref().is_some_and(|admin| self.excludes(admin)) {
+            return Err(InvitationRefused::Revoked);
+        }
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        let granted = Granted { region, inviter: false, may_lead, ephemeral, counted: false };
+        let granted = Granted { region, may_lead, ephemeral, ..Granted::default() };
         let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
         // Members of protocol version 1 would count an ephemeral one for the quorum.
         if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
@@ -370,7 +373,7 @@ impl Trust {
         let (may_lead, ephemeral) = (pass.may_lead(), pass.is_ephemeral());
         self.admit(
             node,
-            Granted { region, inviter, may_lead, ephemeral, counted: false },
+            Granted { region, inviter, may_lead, ephemeral, ..Granted::default() },
             Some(pass),
         )
     }
@@ -380,7 +383,7 @@ impl Trust {
     fn admit(
         &self,
         node: NodeId,
-        Granted { region, inviter, may_lead, ephemeral, .. }: Granted,
+        Granted { region, inviter, may_lead, ephemeral, admin, .. }: Granted,
         old: Option<&Pass>,
     ) -> Result<Membership, InvitationRefused> {
         let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
@@ -395,7 +398,10 @@ impl Trust {
             Some(operator) => (operator, None),
             None => (&self.keypair, Some(own)),
         };
-        let pass = Pass::sign(&**signer, own, &self.mesh, terms, old);
+        let pass = match admin {
+            true => Pass::for_admin(&**signer, own, &self.mesh, node),
+            false => Pass::sign(&**signer, own, &self.mesh, terms, old),
+        };
         let pass = if ephemeral { pass.into_ephemeral(&**signer, &self.mesh) } else { pass };
         let given = Membership { genesis: genesis.clone(), pass };
         // This node may not be an inviter, or not one for this region.
@@ -407,7 +413,12 @@ impl Trust {
     pub fn deny(&self, denial: Denial) {
         // Keep the link of a node that denies itself to leave: its goodbye is still in flight.
         let leaves = denial.is_of_itself();
-        self.lock().denials.insert(denial.node, denial);
+        let mut state = self.lock();
+        if denial.is_final() {
+            state.denials.retain(|_, held| !denial.revokes(held));
+        }
+        state.denials.insert(denial.node, denial);
+        drop(state);
         if !leaves {
             self.changes.send_modify(|count| *count += 1);
         }
@@ -435,6 +446,7 @@ impl Trust {
     pub(crate) fn receive_denial(&self, reason: &Bytes) {
         if let Ok(Message::Denial(denial)) = Message::decode(reason)
             && denial.node == self.own
+            && !denial.admin().is_some_and(|admin| self.excludes(admin))
             && self.admission_key.is_some_and(|key| denial.check(&key, &self.mesh).is_ok())
         {
             self.lock().own_denial = Some(denial);

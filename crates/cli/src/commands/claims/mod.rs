@@ -78,7 +78,7 @@ pub(crate) struct Leaders {
     /// Start a group of leaders at this node
     #[arg(value_enum)]
     action: Option<Action>,
-    /// File of the operator's key [default: operator.key in the data folder of the node]
+    /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
     #[arg(long, value_name = "FILE", requires = "action")]
     key: Option<PathBuf>,
     /// Accept the risks of recovering

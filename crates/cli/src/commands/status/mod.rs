@@ -79,7 +79,8 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
 
 /// The state of a node for people: whether it is a member, who is here or asleep, and what is
 /// wrong.
-fn status(WholeStatus { status, versions, ephemeral, paths, copies, .. }: &WholeStatus) -> String {
+fn status(whole: &WholeStatus) -> String {
+    let WholeStatus { status, versions, ephemeral, admins, paths, copies, .. } = whole;
     let versions = versions.as_ref();
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
@@ -108,6 +109,9 @@ fn status(WholeStatus { status, versions, ephemeral, paths, copies, .. }: &Whole
         let _ = writeln!(out, "{}", row.trim_end());
     }
     out.push_str(&absent(status));
+    if !admins.is_empty() {
+        let _ = writeln!(out, "admins: {}", admins.join(", "));
+    }
     out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
         let why = "because it is the only leader";

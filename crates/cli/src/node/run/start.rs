@@ -219,8 +219,9 @@ fn no_answer_because(invitation: &Invitation, via: &[Host], causes: &str) -> Fai
     let help = format!(
         "on that machine, start it with `knhk-mesh up`, and let port {port} through the firewall, \
          for UDP and TCP. If it has a public name or address that is not among these, as in a \
-         cloud, add `--via HOST` here. If both machines are behind routers, the mesh needs one \
-         member that both can reach"
+         cloud, add `--via HOST` here. If only this machine has one, run `knhk-mesh invite --via \
+         HOST` there, with this machine as HOST, and join with that invitation. If both machines \
+         are behind routers, the mesh needs one member that both can reach"
     );
     Failure::new(Code::Unreachable, &message, &help)
 }

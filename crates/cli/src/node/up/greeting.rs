@@ -45,6 +45,9 @@ pub(super) struct Greeting {
     /// Whether the node leaves the mesh when it stops.
     #[serde(default)]
     ephemeral: bool,
+    /// Whether the node is an admin.
+    #[serde(default)]
+    admin: bool,
     /// Problems that keep the node from reaching its mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
@@ -112,6 +115,7 @@ impl Greeter {
             page,
             retired: mesh.is_retired().await == Ok(true),
             ephemeral: mesh.is_ephemeral().await == Ok(true),
+            admin: mesh.admins().await.is_ok_and(|admins| admins.contains(&mesh.node_id())),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
             warnings: super::warnings::at_start(mesh, self.is_invited && !self.is_new).await,
         };
@@ -155,6 +159,9 @@ impl Greeting {
         if self.ephemeral {
             text.push_str("It is ephemeral: it leaves the mesh for good when it stops.\n");
         }
+        if self.admin {
+            text.push_str("It is an admin: it can invite, remove nodes and recover the leaders.\n");
+        }
         if !self.absent_namesakes.is_empty() {
             let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);
             text.push_str(&format!("\nAnother member is called {name}, too. {advice}\n"));
@@ -176,14 +183,14 @@ impl Greeting {
             let key = folder.join(OPERATOR_FILE);
             text.push_str(&format!(
                 "\nPlease copy {} to a safe place.\nWhoever has this key can remove nodes from the \
-                 mesh; if it is lost, nobody can.\n",
+                 mesh, admins too.\n",
                 key.display()
             ));
         }
         if *inviters == 1 && folder.join(OPERATOR_FILE).exists() {
             text.push_str(&format!(
-                "\nOnly {name} can add machines so far. `knhk-mesh invite --inviter{flag}` lets \
-                 another one do so, too.\n"
+                "\nOnly {name} can add machines so far. `knhk-mesh invite --admin{flag}` makes \
+                 an invitation for one that can take over if {name} is lost.\n"
             ));
         }
         if is_new && !founded {

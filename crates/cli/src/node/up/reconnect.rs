@@ -36,7 +36,12 @@ pub(super) async fn running_node(
     let status = async || link.call(GetStatus::new()).await.map(|whole| whole.status);
     let here =
         |status: &Status| status.others.iter().filter(|member| member.state == "here").count();
-    let Ok(before) = status().await else { return Ok(false) };
+    let Ok(whole) = link.call(GetStatus::new()).await else { return Ok(false) };
+    if invitation.is_for_admin() && !whole.admin {
+        let help = "run `knhk-mesh down`, and then this command again. The node keeps its data";
+        return Err(Failure::new(Code::Conflict, &"a node becomes an admin at its start", help));
+    }
+    let before = whole.status;
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
         return Ok(false);
     }

@@ -1,8 +1,8 @@
-//! Stored denials: statements by the operator, or by a node itself, that some incarnations of the
-//! node are void. A denial has no author and no sequence number. It is an entry of the mesh scope,
-//! so that repair brings it to every node. The operator's denials are not limited in number. Of the
-//! denials by nodes that left, a replica keeps the latest 4,096, so that replicas agree whatever
-//! the order of arrival.
+//! Stored denials: statements by the operator, an admin or a node itself, that some incarnations of
+//! the node are void. A denial has no author and no sequence number. It is an entry of the mesh
+//! scope, so that repair brings it to every node. Those of the operator and of admins are not
+//! limited in number. Of the denials by nodes that left, a replica keeps the latest 4,096, so that
+//! replicas agree whatever the order of arrival.
 
 use sha2::{Digest as _, Sha256};
 
@@ -19,19 +19,36 @@ impl Store {
             let first = self.left.first().filter(|_| self.left.len() >= self.max_departed as usize);
             first.is_none_or(|first| *first < (denial.at, denial.node))
         };
+        if denial.admins().filter_map(|admin| self.denial_of(&admin)).any(|it| it.revokes(denial)) {
+            return false;
+        }
         match self.denial_of(&denial.node) {
             Some(held) => denial.supersedes(&held),
             None => !denial.is_of_itself() || is_late(),
         }
     }
 
-    /// Stores a denial whose signature is valid, and drops the records that it makes void. Returns
-    /// the new entry, or `None` if nothing changed.
+    /// The nodes whose denials `denial` revokes.
+    pub(crate) fn revoked_by(&self, denial: &Denial) -> Vec<NodeId> {
+        if !denial.is_final() {
+            return Vec::new();
+        }
+        // Departures are many, and need not be decoded.
+        let others = self.denials.iter().filter(|(_, (void, _))| *void.start() == Incarnation(0));
+        let held = others.filter_map(|(node, _)| self.denial_of(node));
+        held.filter(|held| denial.revokes(held)).map(|held| held.node).collect()
+    }
+
+    /// Stores a denial whose signature is valid, and drops the records that it makes void and the
+    /// denials that it revokes. Returns the new entry, or `None` if nothing changed.
     pub fn deny(&mut self, denial: &Denial, on: OnChange<'_>) -> Option<EntryIx> {
         if !self.is_news(denial) {
             return None;
         }
         self.remove_denial(&denial.node, on);
+        for node in self.revoked_by(denial) {
+            self.remove_denial(&node, on);
+        }
         let bytes = denial.encode();
         let id: Hash = Sha256::digest(&bytes).into();
         let entry = self.put_denial(id, bytes.into());

@@ -41,7 +41,7 @@ const MEMBERSHIP: u8 = 0;
 const ADDRESSES: u8 = 1;
 const REFUSED: u8 = 2;
 /// The size limit of an answer.
-const MAX_ANSWER: usize = 1_024;
+const MAX_ANSWER: usize = 2_048;
 const MAX_ADDRESSES: usize = 4;
 /// The time to let the last packet of a relayed connection leave.
 const LINGER: Duration = Duration::from_millis(10);
@@ -176,7 +176,7 @@ impl Asker {
         let asking = async {
             let (connection, member, _carrier) = self.connect(Target { node: None, addr }).await?;
             if !relay::is_offered(&connection)
-                || self.request(&connection, member, Question::Relay(inviter)).await?
+                || request(&self.trust, &connection, member, Question::Relay(inviter)).await?
                     != Answer::Addresses(Vec::new())
             {
                 return Ok(None);
@@ -209,7 +209,7 @@ impl Asker {
         question: impl FnOnce(NodeId) -> Question + Send,
     ) -> Result<Answer, DialError> {
         let (connection, peer, _carrier) = self.connect(target).await?;
-        let answer = self.request(&connection, peer, question(peer)).await;
+        let answer = request(&self.trust, &connection, peer, question(peer)).await;
         connection.close(code(Close::Leaving), b"");
         answer
     }
@@ -258,27 +258,28 @@ impl Asker {
         let peer = self.trust.identify(&chain).map_err(|_| DialError::NotAdmitted)?;
         Ok((connection, peer.node, carrier))
     }
+}
 
-    async fn request(
-        &self,
-        connection: &Connection,
-        peer: NodeId,
-        question: Question,
-    ) -> Result<Answer, DialError> {
-        let pass = self.trust.pass().filter(|_| question == Question::Renew);
-        let sent = Hello { pass, question: Some(question), digest: None }.send(connection).await;
-        let stream = connection.accept_uni().await.map_err(|error| dial_error(&error));
-        if matches!(stream, Err(DialError::Dates)) {
-            self.trust.dates_refused_by(peer);
-        }
-        let mut stream = stream?;
-        sent?;
-        let read = stream.read_to_end(MAX_ANSWER).await;
-        let bytes = Bytes::from(read.map_err(|_| malformed(&BatchError::Truncated))?);
-        let (_, messages) = batch::decode(&bytes).map_err(|error| malformed(&error))?;
-        let [answer] = &messages[..] else { return Err(malformed(&BatchError::Unknown)) };
-        Answer::decode(answer).map_err(|error| malformed(&error))
+/// Sends `question` to `peer` as the hello of `connection`, and reads the answer.
+pub(super) async fn request(
+    trust: &Trust,
+    connection: &Connection,
+    peer: NodeId,
+    question: Question,
+) -> Result<Answer, DialError> {
+    let pass = trust.pass().filter(|_| question == Question::Renew);
+    let sent = Hello { pass, question: Some(question), digest: None }.send(connection).await;
+    let stream = connection.accept_uni().await.map_err(|error| dial_error(&error));
+    if matches!(stream, Err(DialError::Dates)) {
+        trust.dates_refused_by(peer);
     }
+    let mut stream = stream?;
+    sent?;
+    let read = stream.read_to_end(MAX_ANSWER).await;
+    let bytes = Bytes::from(read.map_err(|_| malformed(&BatchError::Truncated))?);
+    let (_, messages) = batch::decode(&bytes).map_err(|error| malformed(&error))?;
+    let [answer] = &messages[..] else { return Err(malformed(&BatchError::Unknown)) };
+    Answer::decode(answer).map_err(|error| malformed(&error))
 }
 
 impl Quic {

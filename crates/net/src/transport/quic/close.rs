@@ -32,7 +32,8 @@ fn close_of(code: VarInt) -> Option<Close> {
 
 /// Closes a connection. The reason carries the peer's denial, or our protocol version.
 pub(super) fn close(connection: &Connection, why: Close, trust: &Trust) {
-    // A denial has at most 453 bytes, so QUIC does not truncate it.
+    // A denial has at most 533 bytes, so QUIC does not truncate it. Only a node's own departure
+    // can be longer, which that node knows already.
     let denial = match why {
         Close::Denied => certificates_of(connection).map(|chain| trust.denial_of(&chain)),
         Close::Version => Some(vec![WIRE_VERSION].into()),

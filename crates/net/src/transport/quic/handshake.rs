@@ -139,7 +139,7 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
 }
 
 /// Waits for the dialler's hello and checks its admission. Returns `None` if the hello was a
-/// question, which is answered then.
+/// question, which is answered then, or if this node is only waiting for its inviter.
 async fn accept_hello(
     shared: &Shared,
     connection: &Connection,
@@ -173,6 +173,10 @@ async fn accept_hello(
         None => Hello::read(&mut stream).await.map_err(|error| malformed(&error))?,
     };
     let node = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?.node;
+    if let Some(joining) = shared.joining.get() {
+        joining.ask(shared, connection, node).await?;
+        return Ok(None);
+    }
     if let Some(question) = hello.question {
         ask::answer(shared, connection, node, question, hello.pass.as_ref()).await?;
         return Ok(None);
@@ -370,6 +374,10 @@ async fn exchange_hellos(
     }
     let hello = hello?;
     sent?;
+    if let Some(question @ ask::Question::Redeem(_)) = hello.question {
+        ask::answer(shared, connection, peer.node, question, None).await?;
+        return Err(DialError::Handshake("it is still joining".into()));
+    }
     check_pass(shared, peer.node, &hello)?;
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
     Ok(Admitted { peer, hello, early: false, answered: true })

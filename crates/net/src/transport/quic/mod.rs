@@ -17,6 +17,7 @@ pub mod faults;
 mod handshake;
 mod hello;
 pub mod relay;
+pub mod reverse;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -85,6 +86,8 @@ struct Shared {
     without_resumption: quinn::ClientConfig,
     tls: Tls,
     tcp: OnceLock<websocket::Tcp>,
+    /// Set if the node has no pass yet, and this transport only waits for its inviter.
+    joining: OnceLock<reverse::Joining>,
 }
 
 impl Quic {
@@ -113,6 +116,7 @@ impl Quic {
             without_resumption,
             tls,
             tcp: OnceLock::new(),
+            joining: OnceLock::new(),
         });
         let runtime = Handle::current();
         let tasks = [

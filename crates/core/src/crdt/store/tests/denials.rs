@@ -1,7 +1,7 @@
 //! Denials are entries without an author.
 
 use super::*;
-use crate::admission::Denial;
+use crate::admission::{Denial, Pass};
 use crate::messages::Message;
 
 fn deny(node: &Keypair, up_to: Incarnation, at: u64) -> Denial {
@@ -56,4 +56,28 @@ fn repair_sends_a_denial_as_it_was_signed() {
     let sent = store.export(&[entry], ALL).messages;
     assert_eq!(sent.iter().map(Message::decode).collect::<Vec<_>>(), [Ok(Message::Denial(denial))]);
     assert_eq!(store.items(Prefix::ROOT).count(), 1);
+}
+
+#[test]
+fn the_denial_of_an_admin_revokes_its_denials_in_any_order() {
+    let mesh = settings().mesh;
+    let by = |admin, node| {
+        let own = Pass::for_admin(&keys(9), None, &mesh, keys(admin).node_id());
+        let node = keys(node).node_id();
+        Denial::by_admin(&keys(admin), own, &mesh, node, Denial::FOR_EVER, WallMs(1))
+    };
+    let denials = [by(1, 2), by(2, 1), by(1, 3), by(2, 4), deny(&keys(1), Denial::FOR_EVER, 2)];
+    let mut roots = BTreeSet::new();
+    for (start, step) in (0..5).flat_map(|start| (1..5).map(move |step| (start, step))) {
+        let mut store = store();
+        for n in 0..5 {
+            store.deny(&denials[(start + n * step) % 5], &mut |_, _| ());
+        }
+        let denied = [1, 2, 3, 4].map(|node| store.denies(&keys(node).node_id()));
+        assert_eq!(denied, [true, false, false, true]);
+        assert!(denials.iter().all(|denial| !store.is_news(denial)));
+        roots.insert(store.root().0);
+        audit(&mut store);
+    }
+    assert_eq!(roots.len(), 1);
 }
