@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 from conftest import PATIENCE
-from knhk_mesh import Done, Empty, Lost, NewTask, Taken, connect, sync
+from knhk_mesh import Done, Empty, Lost, MeshError, NewTask, Taken, connect, sync
 
 
 def test_workers_on_two_nodes_divide_tasks_in_the_order_of_their_dependencies(ada, bob):
@@ -44,6 +44,8 @@ def test_an_exception_fails_an_attempt_and_a_cancelled_task_is_lost(ada):
         with pytest.raises(Empty), mesh.take("q", wait=0):
             pass
         assert mesh.clear_queue("q") == 1 and mesh.queues() == []
+        with pytest.raises(MeshError, match="has no tasks"):
+            mesh.results("q")
 
 
 def test_paths_conflict_with_those_of_the_command_line_and_a_claim_is_reopened(ada, monkeypatch):
@@ -70,3 +72,46 @@ def test_long_bodies_and_results_reach_another_node_as_files(ada, bob):
         assert lead.task("q", "a").result == b"\xff" * 4_097
         assert lead.tasks("q")[0].result == b"\xff" * 4_097
         assert lead.tasks("q")[0].result_file.startswith("tasks/q/result-")
+
+
+@pytest.mark.parametrize("batch", [None, "b"])
+def test_a_wait_fails_if_its_tasks_vanish(ada, monkeypatch, batch):
+    sleep = asyncio.sleep
+
+    async def clear_between_polls(seconds):
+        monkeypatch.setattr(asyncio, "sleep", sleep)
+        ada.run("task", "cancel", "q", "--all")
+        ada.run("task", "clear", "q")
+        # The batch still exists, and has no open task.
+        ada.run("task", "add", "q", "x", "--id", "b-3")
+        ada.run("work", "q", "--until-empty", "--", "cat")
+
+    async def main():
+        async with connect(data_dir=ada.data_dir) as mesh:
+            await mesh.add_tasks("q", ["x", "y"], batch="b")
+            monkeypatch.setattr(asyncio, "sleep", clear_between_polls)
+            with pytest.raises(MeshError, match="vanished"):
+                await mesh.wait_for_tasks("q", batch=batch)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+
+
+def test_a_wait_outlasts_the_absence_of_the_leaders(machines, monkeypatch, caplog):
+    cloud, ada = machines(), machines()
+    cloud.run("up", "--detach", "--always-on", "--name", "cloud", "--bind", "127.0.0.1:0")
+    invitation = cloud.json("invite")["invitation"]
+    ada.run("join", invitation, "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    ada.run("task", "add", "q", "x", "--timeout", "1m")
+    cloud.run("down")
+
+    async def main():
+        async with connect(data_dir=ada.data_dir) as mesh:
+            monkeypatch.setattr("knhk_mesh._client.TIMEOUT", 3)
+            waiting = asyncio.create_task(mesh.wait_for_tasks("q"))
+            while "waiting: " not in caplog.text and not waiting.done():
+                await asyncio.sleep(0.1)
+            await asyncio.to_thread(cloud.run, "up", "--detach")
+            await asyncio.to_thread(ada.run, "work", "q", "--until-empty", "--", "cat")
+            assert (await waiting).done == 1
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))

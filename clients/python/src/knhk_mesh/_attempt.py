@@ -97,7 +97,8 @@ class Attempt(Claim):
             await asyncio.sleep(LOG_INTERVAL)
 
     def _is_lost(self) -> bool:
-        if time.monotonic() >= self._ends and not self._lost:
+        # The limit does not run out while the leaders are absent, so a result waits for them.
+        if time.monotonic() >= self._ends and not self._lost and self._ending != "done":
             self._error, self._lost = "the attempt reached its time limit", True
         return self._lost
 

@@ -6,8 +6,9 @@ import logging
 import math
 import secrets
 import time
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
-from typing import Any, Literal, NoReturn, TypeAlias
+from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from pydantic_core import from_json
@@ -41,6 +42,8 @@ UNPICKLABLE = "a mesh cannot be sent to another process: call `connect` in the c
 NEWER = "this needs a later release of the node: upgrade it, and restart it"
 
 logger = logging.getLogger("knhk_mesh")
+
+T = TypeVar("T")
 
 Json: TypeAlias = Any
 """What a node answered. Its shape depends on the request."""
@@ -304,6 +307,22 @@ async def insist(
         except MeshError as error:
             if error.code not in PASSING or time.monotonic() - began > TIMEOUT:
                 raise
+        await asyncio.sleep(RETRY)
+
+
+async def outlast(request: Callable[[], Awaitable[T]]) -> T:
+    """Repeats a read for a caller that waits for tasks, for as long as the leaders are absent."""
+    has_warned = False
+    while True:
+        try:
+            return await request()
+        except MeshError as error:
+            # A mesh that never had leaders has no tasks to wait for.
+            if error.code not in PASSING - {"no_leaders"}:
+                raise
+            if not has_warned:
+                has_warned = True
+                logger.warning("waiting: %s", error.message)
         await asyncio.sleep(RETRY)
 
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ._client import RETRY, Client, escape, insist
+from ._client import RETRY, Client, escape, insist, outlast
 from ._payloads import decode, encode, to_bytes
 from .models import Log, LogChunk, Stream
 
@@ -129,9 +129,9 @@ class Follower(AsyncIterator[LogChunk]):
         while not self._chunks:
             if self._fence and not self._has_ended:
                 await asyncio.sleep(RETRY)
-                await self.poll()
+                await outlast(self.poll)
                 continue
-            task = await insist(self._client, "GET", self._task_path)
+            task = await outlast(lambda: insist(self._client, "GET", self._task_path))
             fences = [it["fence"] for it in task.get("history") or []] + [task["fence"]]
             if later := [fence for fence in fences if fence > self._fence]:
                 self._begin(min(later))

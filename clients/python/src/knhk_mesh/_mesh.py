@@ -448,7 +448,10 @@ class Mesh:
         return list(map(Queue.model_validate, await insist(self._client, "GET", "queues")))
 
     async def wait_for_tasks(self, queue: str, *, batch: str | None = None) -> Queue:
-        """Waits until no task of a queue or a batch waits or is held, and returns its counts."""
+        """Waits until no task of a queue or a batch waits or is held, and returns its counts.
+
+        It goes on while the leaders are absent. If tasks vanish, it raises the error `not_found`.
+        """
         if batch is None:
             return await _queues.wait(self._client, queue)
         return await _queues.wait_for_batch(self._client, queue, batch)

@@ -7,12 +7,13 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 from pydantic_core import to_json
 
 from . import _payloads
-from ._client import NEWER, RETRY, TIMEOUT, Client, Json, escape, insist, logger, ms
+from ._client import NEWER, RETRY, TIMEOUT, Client, Json, escape, insist, logger, ms, outlast
 from ._errors import Incomplete, MeshError
 from ._time import Duration
 from .models import Data, Queue, Task
@@ -238,6 +239,8 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     found = await (_list(client, queue) if batch is None else _batch(client, queue, batch))
     # This is asked second, so that it includes tasks that were forgotten during the listing.
     forgotten = (await _counts(client, queue)).forgotten
+    if not (found or forgotten):
+        raise MeshError("not_found", f"the queue {queue} has no tasks", "`queues` lists the queues")
     tasks, missing = await _with_results(client, found)
     missing |= {it.id: it.error or it.state for it in tasks if it.state != "done"}
     done = {it.id: it.result or "" for it in tasks if it.id not in missing}
@@ -259,26 +262,51 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     )
 
 
+def _total(counts: Queue) -> int:
+    return sum(getattr(counts, state) for state in STATES)
+
+
+def _vanished(queue: str, count: int) -> MeshError:
+    message = f"{count} of the tasks of {queue} vanished, and may not have run"
+    help = "they were cleared, or lost with the former leaders; add them again"
+    return MeshError("not_found", message, help)
+
+
 async def wait(client: Client, queue: str) -> Queue:
-    while True:
-        counts = await _counts(client, queue)
-        if not counts.waiting + counts.held:
-            return counts
+    counts = await outlast(lambda: _counts(client, queue))
+    if not _total(counts):
+        logger.warning("the queue %s has no tasks, so there is nothing to wait for", queue)
+    while open := counts.waiting + counts.held:
         await asyncio.sleep(RETRY)
+        before, counts = counts, await outlast(lambda: _counts(client, queue))
+        # Without a recovery, only finished tasks can go, which matters if nothing else is left.
+        expected = 0 if counts.waiting + counts.held else open
+        if counts.epoch != before.epoch:
+            expected = _total(before)
+        if (lost := expected - _total(counts) - counts.forgotten) > 0:
+            raise _vanished(queue, lost)
+    return counts
 
 
 async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
+    # The tasks that were open, and were not seen to finish.
+    unseen: set[str] = set()
     while True:
-        members = await _batch(client, queue, batch)
-        if not (open := {it["number"] for it in members if it["state"] in STATES[:2]}):
-            states = Counter(it["state"] for it in members)
-            forgotten = (await _counts(client, queue)).forgotten
-            return Queue(name=queue, ready=0, forgotten=forgotten, **{s: states[s] for s in STATES})
+        members = await outlast(lambda: _batch(client, queue, batch))
+        unseen -= {it["id"] for it in members}
+        if not (open := {it["number"]: it["id"] for it in members if it["state"] in STATES[:2]}):
+            break
         # Only the page of the first open task is polled.
         while open:
-            page = await _page(client, queue, None, min(open) - 1)
-            still_open = {it["number"] for it in page if it["state"] in STATES[:2]}
+            page = await outlast(partial(_page, client, queue, None, min(open) - 1))
+            states = {it["id"]: it["state"] for it in page}
             last = page[-1]["number"] if len(page) == PAGE else max(open)
-            open = {number for number in open if number in still_open or number > last}
+            unseen |= {id for number, id in open.items() if number <= last and id not in states}
+            open = {n: id for n, id in open.items() if n > last or states.get(id) in STATES[:2]}
             if open and min(open) <= last:
                 await asyncio.sleep(RETRY)
+    counts = await outlast(lambda: _counts(client, queue))
+    if len(unseen) > counts.forgotten:
+        raise _vanished(queue, len(unseen))
+    found = Counter(it["state"] for it in members)
+    return counts.model_copy(update={"ready": 0, **{state: found[state] for state in STATES}})

@@ -226,6 +226,8 @@ class Queue(BaseModel):
     cancelled: int
     forgotten: int = 0
     """Finished tasks that were dropped for age or room since the queue was last cleared."""
+    epoch: int = 0
+    """Rises with each recovery of the leaders."""
 
 
 class Agent(BaseModel):

@@ -72,7 +72,8 @@ impl Claimant {
 
     /// Keeps renewing the claim that was granted under `fence`.
     pub(crate) fn hold(&self, fence: Option<u64>, deadline: Deadline, on_expiry: OnExpiry) -> Held {
-        let claimant = self.clone();
+        // A slow answer counts while the lease lasts, whatever `--timeout` is.
+        let claimant = Claimant { link: self.link.with_extra_timeout(self.ttl), ..self.clone() };
         let renew: Renew = Box::new(move || {
             let claimant = claimant.clone();
             boxed(async move { claimant.renew(fence).await })

@@ -179,7 +179,7 @@ impl Worker {
     async fn renew(&self, id: &str, fence: u64) -> Renewal {
         let mut act = TaskAct::new(TaskVerb::Renew, fence);
         act.ttl_ms = Some(millis(self.ttl));
-        match self.link.call(self.request(id, act)).await {
+        match self.link.with_extra_timeout(self.ttl).call(self.request(id, act)).await {
             Ok(()) => Renewal::Granted,
             Err(why) if why.is_any(&[Code::Lost, Code::NotFound]) => Renewal::Refused,
             Err(_) => Renewal::Failed,

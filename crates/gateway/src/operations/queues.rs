@@ -40,11 +40,15 @@ pub struct Queue {
     /// cleared. Only the request for one queue has this, and only if there are any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgotten: u64,
+    /// The epoch of the leaders. If it changes and the queue has fewer tasks, a recovery has lost
+    /// them. Only the request for one queue has this, and only after a recovery.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: u16,
 }
 
 fn queue((name, counts): (String, Counts)) -> Queue {
-    let Counts { waiting, ready, held, done, failed, cancelled, forgotten, .. } = counts;
-    Queue { name, waiting, ready, held, done, failed, cancelled, forgotten }
+    let Counts { waiting, ready, held, done, failed, cancelled, forgotten, epoch, .. } = counts;
+    Queue { name, waiting, ready, held, done, failed, cancelled, forgotten, epoch }
 }
 
 operation! {

@@ -202,6 +202,9 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             "`knhk-mesh task list QUEUE` shows its tasks; a finished one is forgotten after seven \
              days, and --after can name only what was added before",
         ),
+        TaskError::Vanished(_) => {
+            (Code::NotFound, "add them again; `knhk-mesh task list QUEUE` shows what is left")
+        }
         TaskError::Lost => (Code::Lost, "stop the work, and take the next task"),
         TaskError::Full => (
             Code::QuotaExceeded,
@@ -427,7 +430,7 @@ operation! {
         path: { queue: String = json!({ "pattern": NAME }) },
         body: { taking: Taking },
         answer: Taken,
-        errors: [Busy; LEADER_ERRORS],
+        errors: [Busy, NotFound; LEADER_ERRORS],
         handler: take_task,
     }
 }

@@ -23,7 +23,7 @@ pub enum ObstacleKind {
     VotersAbsent,
     /// Enough voters answer, but none of them leads.
     NoLeader,
-    /// The disk of a voter has failed.
+    /// The disk of a voter has failed or stalled.
     Disk,
     /// The folder of a voter was copied, restored or moved to another disk.
     CopiedFolder,

@@ -67,8 +67,8 @@ pub enum Problem {
     },
     /// No leader with a majority of the voters answers this node.
     #[error(
-        "claims are stopped, because this node reaches no majority of the leaders. Start those \
-         that are asleep; `knhk-mesh leaders` names them"
+        "tasks and claims are stopped, because this node reaches no majority of the leaders. \
+         Start those that are asleep; `knhk-mesh leaders` names them"
     )]
     NoMajority,
     /// A node speaks another version of the protocol, so that there can be no link with it.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use knhk_mesh_core::error::in_words;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -75,10 +76,11 @@ fn obstacle(
             cause = format!("{cause}; it gets no answer from {}", names(&absent));
         }
         let remedy = "try again. If that lasts, check the network between this node and the \
-            voters, and raise `leaders.failover_timeout_ms` if it or their disks are slow";
+            voters, and the load of their machines";
         new(ObstacleKind::NoLeader, cause, remedy.into())
     } else if disk.len() >= missing {
-        let cause = format!("claims are stopped, because the disk of {} failed", names(&disk));
+        let cause =
+            format!("claims are stopped, because the disk of {} failed or stalled", names(&disk));
         let there = new(ObstacleKind::Disk, cause, DISK_REMEDY.into());
         let own =
             own_disk.map(|own| Obstacle { cause: format!("claims are stopped: {own}"), ..own });
@@ -174,7 +176,12 @@ impl Leaders {
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.
     pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
-        let LogFault::Disk(_, why) = self.log_fault(scope)? else { return None };
+        let Some(LogFault::Disk(_, why)) = self.log_fault(scope) else {
+            let time = in_words(self.voter(scope)?.stalled_for()?);
+            let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
+            let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
+            return Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy });
+        };
         let cause = format!("this node cannot write the log of claims to its disk ({why})");
         Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
     }
@@ -182,7 +189,10 @@ impl Leaders {
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
         match (self.log_fault(scope), self.voter(scope)) {
             (Some(LogFault::Disk(..)), _) => SeatState::Disk,
-            (_, Some(voter)) if voter.log.owner.id == id => SeatState::Votes,
+            (_, Some(voter)) if voter.log.owner.id == id => match voter.is_stalled() {
+                true => SeatState::Disk,
+                false => SeatState::Votes,
+            },
             (Some(LogFault::Copy), _) => SeatState::Copy,
             // Its backup has the claims, so the others must not advise to recover without them.
             _ if self.is_restored() => SeatState::Copy,
@@ -202,6 +212,11 @@ impl Leaders {
 }
 
 impl Context {
+    /// The epoch of the group that decides about the claims of `region`.
+    pub(crate) fn epoch(&self, region: &str) -> u16 {
+        self.deciding(region).map_or(0, |known| known.group.epoch)
+    }
+
     /// The group that decides about the claims of `region`.
     pub(super) fn deciding(&self, region: &str) -> Option<Announcement> {
         self.announced(region).or_else(|| self.announced(""))

@@ -13,10 +13,11 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::batcher::Op;
 use super::table::Table;
+use super::timeouts::until_overdue;
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
@@ -69,40 +70,51 @@ impl Context {
     }
 
     async fn ask_until_timeout(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
-        let mut groups = self.groups.subscribe();
-        let leader = || {
-            let known = self.deciding(region)?;
-            Some((known.group.region, known.leader))
-        };
-        let asked = async {
+        // The voters' answers name a new leader, and their ACKs show that a slow one is alive.
+        let poll_voters = async {
             loop {
-                if self.handle.has_stopped() {
-                    return Err(Stopped.into());
-                }
-                let before = leader();
-                if let Some((group, node)) = before.clone() {
-                    let replaced =
-                        async { while leader() == before && groups.changed().await.is_ok() {} };
-                    tokio::select! {
-                        biased;
-                        answer = self.ask_once(node, group, query.clone()) => {
-                            if let Some(answer) = answer.filter(is_final) {
-                                return Ok(answer);
-                            }
-                        }
-                        () = replaced => continue,
-                    }
-                    self.leader_missed.notify_one();
-                }
-                // An announcement may name a leader, or another one.
-                let _ = timeout(RETRY, groups.changed()).await;
+                sleep(self.settings.failover / 4).await;
+                self.leader_missed.notify_one();
             }
         };
         tokio::select! {
             biased;
-            answer = asked => answer,
-            () = self.until_timeout() => {
-                Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable))
+            answer = self.ask_leaders(region, query) => answer,
+            never = poll_voters => never,
+        }
+    }
+
+    async fn ask_leaders(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+        let (began, mut groups) = (Instant::now(), self.groups.subscribe());
+        let leader = || {
+            let known = self.deciding(region)?;
+            Some((known.group.region, known.leader))
+        };
+        loop {
+            if self.handle.has_stopped() {
+                return Err(Stopped.into());
+            }
+            let before = leader();
+            if let Some((group, node)) = before.clone() {
+                let replaced =
+                    async { while leader() == before && groups.changed().await.is_ok() {} };
+                tokio::select! {
+                    biased;
+                    answer = self.ask_once(node, group, query.clone()) => {
+                        if let Some(answer) = answer.filter(is_final) {
+                            return Ok(answer);
+                        }
+                    }
+                    () = replaced => if began.elapsed() < self.longest_request() { continue },
+                    () = self.until_overdue(node) => {}
+                }
+                self.leader_missed.notify_one();
+            }
+            let left = self.last_retry(began).saturating_duration_since(Instant::now());
+            // An announcement may name a leader, or another one.
+            let is_announced = timeout(RETRY.min(left), groups.changed()).await.is_ok();
+            if left.is_zero() || (left <= RETRY && !is_announced) {
+                return Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable));
             }
         }
     }
@@ -113,7 +125,8 @@ impl Context {
             Query::TaskRequests(mut all) if all.len() == 1 => Op::TaskRequest(all.pop()?),
             query => {
                 let request = Request::Leader(group, query);
-                return self.handle.ask_untyped(node, &request, self.settings.failover).await.ok();
+                let limit = self.settings.longest_wait();
+                return self.handle.ask_untyped(node, &request, limit).await.ok();
             }
         };
         self.batcher.ask((node, group), op).await.map(Answer::Outcome)
@@ -125,21 +138,29 @@ impl Context {
         let _ = timeout(delay, self.groups.subscribe().changed()).await;
     }
 
-    /// Returns when a request times out: after a little less than the failover time, or up to four
-    /// times that during a leadership transfer.
-    async fn until_timeout(&self) {
-        let (began, failover) = (Instant::now(), self.settings.failover);
-        loop {
-            let requests_wait_until = lock(&self.deadlines).requests_wait_until;
-            let end = requests_wait_until.clamp(began + failover * 9 / 10, began + 4 * failover);
-            if Instant::now() >= end {
-                return;
-            }
-            if began.elapsed() >= failover / 4 {
-                self.leader_missed.notify_one();
-            }
-            sleep_until(end.min(Instant::now() + failover / 4)).await;
+    /// How long a request waits for a leader that shows no sign of life.
+    fn shortest_request(&self) -> Duration {
+        self.settings.failover * 9 / 10
+    }
+
+    /// How long it waits on a fast link for one that is alive and has not refused it.
+    fn longest_request(&self) -> Duration {
+        8 * self.settings.failover
+    }
+
+    /// Returns when a request that is sent to the leader `node` now should be given up.
+    async fn until_overdue(&self, node: NodeKey) {
+        if node == self.me {
+            return sleep(self.longest_request()).await;
         }
+        until_overdue(&self.handle, node, self.shortest_request(), self.longest_request()).await;
+    }
+
+    /// Until when a request that `began` is retried. That is later during a leadership transfer.
+    fn last_retry(&self, began: Instant) -> Instant {
+        let requests_wait_until = lock(&self.deadlines).requests_wait_until;
+        let latest = began + 4 * self.settings.failover;
+        requests_wait_until.clamp(began + self.shortest_request(), latest)
     }
 
     /// Has the leader carry out `action`. Returns the fence if `holder` has the claim afterwards.

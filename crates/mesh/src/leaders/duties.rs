@@ -36,6 +36,8 @@ pub(super) async fn until_leading(voter: &Voter) -> Option<()> {
 pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
     while until_leading(&voter).await.is_some() {
+        // A leader without followers sends no heartbeats, which would do this.
+        voter.hear_leader();
         if !voter.is_current() || needs_tick(&voter) {
             voter.propose(Command::Tick).await;
         }

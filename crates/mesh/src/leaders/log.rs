@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use super::lock;
 use super::snapshots::{Growth, read_parts};
+use super::stall::Writes;
 use super::table::Table;
 use crate::fs::{StoreError, blocking};
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
@@ -40,8 +41,10 @@ pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
 pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
-/// An append request takes no further entry beyond this many bytes.
+/// An entry takes no further command beyond this many bytes. Also the size of a snapshot's chunks.
 pub(super) const BYTES_PER_REQUEST: usize = 64 << 10;
+/// The most bytes of several entries in one append request.
+const BYTES_PER_APPEND: usize = 192 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
 pub(crate) type Meta = SnapshotMeta<VoterId, NodeKey>;
@@ -64,6 +67,7 @@ pub(super) struct Log {
     /// The lock is held while a snapshot is written, so that an older one cannot replace it.
     pub(super) writing_snapshot: Arc<tokio::sync::Mutex<()>>,
     pub(super) snapshot_due: Arc<Notify>,
+    pub(super) writes: Arc<Writes>,
 }
 
 #[derive(Default)]
@@ -210,8 +214,8 @@ async fn open_file(
 impl Log {
     fn new(owner: Owner, database: Option<OneSync>) -> Self {
         let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
-        let (state, writing_snapshot, snapshot_due) = Default::default();
-        Log { owner, state, file, writing_snapshot, snapshot_due }
+        let (state, writing_snapshot, snapshot_due, writes) = Default::default();
+        Log { owner, state, file, writing_snapshot, snapshot_due, writes }
     }
 
     /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
@@ -280,6 +284,9 @@ impl Log {
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<bool, redb::Error> + Send + 'static,
     ) -> io::Result<bool> {
+        let _open = self.writes.begin();
+        #[cfg(test)]
+        drop(self.writes.gate.lock().await);
         let Some(file) = self.file.clone() else { return Ok(false) };
         let write = move || {
             let (mut file, mut result) = (lock(&file), false);
@@ -316,11 +323,11 @@ impl RaftLogReader<Types> for Log {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for (_, entry) in self.state().entries.range(start..end) {
-            entries.push(entry.clone());
             bytes += encode(entry).len();
-            if bytes >= BYTES_PER_REQUEST {
+            if bytes > BYTES_PER_APPEND && !entries.is_empty() {
                 break;
             }
+            entries.push(entry.clone());
         }
         Ok(entries)
     }

@@ -39,10 +39,13 @@ mod remote;
 mod repair;
 mod signing;
 mod snapshots;
+mod stall;
 mod superseded;
 pub(crate) mod table;
 pub(crate) mod task_client;
 mod tasks;
+mod timeouts;
+mod vanished;
 mod voter;
 mod waiting;
 pub(crate) mod workers;
@@ -100,7 +103,7 @@ pub struct LeaderSettings {
     /// The time between two heartbeats of a leader (default 400 ms).
     pub heartbeat: Duration,
     /// The time in which a leader that failed is replaced, and in which a claim is answered
-    /// (default 1 s). It has to be at least 2.5 heartbeats and three round trips.
+    /// (default 1 s). It has to be at least 2.5 heartbeats. Slow links lengthen both by themselves.
     pub failover: Duration,
     /// The number of voters in the group of the own region: 1, 3 or 5 (default 3).
     pub region_voters: usize,
@@ -114,9 +117,19 @@ impl Default for LeaderSettings {
 }
 
 impl LeaderSettings {
-    /// A voter that is silent for this long counts as failed.
+    /// On a fast link, a voter that is silent for this long counts as failed.
     fn silence(&self) -> Duration {
         (self.failover * 2 / 5).max(self.heartbeat + self.failover / 4)
+    }
+
+    /// The same on a link with this round-trip time, which allows for queues and retransmissions.
+    fn silence_at(&self, rtt: Duration) -> Duration {
+        self.silence().max(self.heartbeat + 4 * rtt)
+    }
+
+    /// The longest wait for a commit or a vote while nothing shows that it has failed.
+    fn longest_wait(&self) -> Duration {
+        30 * self.failover
     }
 
     pub(crate) fn check(&self) -> Result<(), OutOfRange> {
@@ -144,6 +157,7 @@ pub(crate) struct Context {
     batcher: batcher::Batcher,
     task_client: task_client::TaskClient,
     pub(crate) holds: holds::Holds,
+    pub(crate) seen_queues: vanished::SeenQueues,
     /// The newest announcement of each group, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
     rng: Mutex<Rng>,
@@ -185,9 +199,10 @@ impl Context {
             node: Arc::clone(node.settings()),
             settings,
             clock,
-            batcher: batcher::Batcher::start(handle.clone(), settings.failover),
+            batcher: batcher::Batcher::start(handle.clone(), settings.longest_wait()),
             task_client: task_client::TaskClient::default(),
             holds: holds::Holds::default(),
+            seen_queues: vanished::SeenQueues::default(),
             handle,
             groups,
             rng,
@@ -397,7 +412,7 @@ impl Leaders {
         let scope = group.scope();
         let mut tasks = self.tasks[scope as usize].lock().await;
         let own = self.voter(scope).filter(|voter| voter.log.owner.group == group);
-        if let Some(voter) = own.clone().filter(|voter| voter.runs()) {
+        if let Some(voter) = own.clone().filter(|voter| voter.runs() && !voter.is_stalled()) {
             // A log that a leader asks for must not be deleted as unused.
             voter.hear_leader();
             return Ok(voter);

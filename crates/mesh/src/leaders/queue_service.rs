@@ -160,8 +160,11 @@ fn answer_without_commit(
     if !is_current || !table.decides(&name.region) {
         return None;
     }
+    let yields = matches!(op, TaskOp::TakeAs(take)
+        if workers.yields_to_holder(&table.tasks, (name, holder), take, Instant::now()));
     Some(Outcome::Task(match pause {
         Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
+        None if yields => TaskOutcome::Empty(table.tasks.counts(name)),
         None => TaskOutcome::Empty(table.tasks.counts_if_no_task_for(request)?),
     }))
 }

@@ -22,7 +22,7 @@ impl Leaders {
                 done: a.done + b.done,
                 failed: a.failed + b.failed,
                 cancelled: a.cancelled + b.cancelled,
-                forgotten: 0,
+                ..Counts::default()
             });
             all.extend(rest.map(|counts| (String::new(), counts)));
         }

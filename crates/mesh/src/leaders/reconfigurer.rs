@@ -50,8 +50,8 @@ pub(super) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
     loop {
         let routine = async {
             until_leading(&reconfigurer.voter).await?;
-            let limit = CHANGE_TIMEOUT + reconfigurer.voter.log.state().time_to_send();
-            timeout(limit, reconfigurer.check()).await.or_debug("a change of voters was given up");
+            let voter = Arc::clone(&reconfigurer.voter);
+            voter.while_advancing(CHANGE_TIMEOUT, reconfigurer.check()).await;
             sleep(CHECK_EVERY).await;
             Some(())
         };
@@ -367,8 +367,8 @@ impl Reconfigurer {
         let voter = Arc::clone(&self.voter);
         let new = || wanted.iter().filter(|(id, _)| !old.contains_key(id));
         // The next change would make the transfer of a snapshot begin again.
-        let (began, limit) = (Instant::now(), PAUSE + voter.log.state().time_to_send());
-        while began.elapsed() < limit {
+        let began = Instant::now();
+        while began.elapsed().min(voter.since_catch_up()) < CHANGE_TIMEOUT / 2 {
             let wait = voter.raft.wait(Some(voter.context.settings.heartbeat));
             let caught_up = wait.metrics(
                 |now| {
@@ -383,7 +383,8 @@ impl Reconfigurer {
             }
             voter.leads()?;
             let limit = 2 * voter.context.settings.failover;
-            if let Some((_, node)) = new().find(|(id, _)| voter.silence_of(**id) >= limit) {
+            let is_silent = |id: VoterId| !voter.answers(id) && voter.silence_of(id) >= limit;
+            if let Some((_, node)) = new().find(|(id, _)| is_silent(**id)) {
                 self.paused.insert(*node, Instant::now() + PAUSE);
                 break;
             }

@@ -1,27 +1,46 @@
 //! openraft's network: sends its calls to the other voters over the mesh's links.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::error::{
+    Fatal, InstallSnapshotError, RPCError, RaftError, ReplicationClosed, StreamingError,
+    Unreachable,
+};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{EntryPayload, RaftNetwork, RaftNetworkFactory};
+use openraft::{EntryPayload, RaftNetwork, RaftNetworkFactory, Snapshot, Vote};
+use tokio::time::{Instant, sleep};
 
+use super::LeaderSettings;
+use super::log::BYTES_PER_REQUEST;
+use super::timeouts::{Progress, until_overdue};
 use crate::node_task::NodeHandle;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId, typed};
 
 /// The pause after a voter did not take entries.
 const RETRY: Duration = Duration::from_millis(100);
+/// The longest wait for a transfer on a link that works, in multiples of its first timeout.
+const MAX_TIMEOUTS: u32 = 32;
+/// How often a chunk of a snapshot is sent before the snapshot begins again.
+const CHUNK_TRIES: u32 = 5;
+/// The most chunks in flight. They are more than the link's budget allows at a round trip of
+/// 200 ms.
+const MAX_WINDOW: usize = 8;
+/// The window shrinks while chunks take this much longer than the fastest one.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 
 /// A voter on another node.
 pub(crate) struct Remote {
     handle: NodeHandle,
     pub(super) id: VoterId,
-    node: NodeKey,
+    pub(super) node: NodeKey,
 }
 
 impl Remote {
@@ -38,14 +57,106 @@ impl Remote {
     }
 }
 
-/// Gives openraft a [`Remote`] for each other voter.
-pub(super) struct Peers(pub(super) NodeHandle);
+/// Gives openraft a [`Replica`] for each other member of the group.
+#[derive(Clone)]
+pub(super) struct Peers {
+    pub(super) handle: NodeHandle,
+    pub(super) settings: LeaderSettings,
+    pub(super) catch_up: Arc<Progress>,
+}
 
 impl RaftNetworkFactory<Types> for Peers {
-    type Network = Remote;
+    type Network = Replica;
 
-    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Remote {
-        Remote::new(&self.0, id, *node)
+    async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Replica {
+        Replica { remote: Remote::new(&self.handle, id, *node), peers: self.clone(), timeouts: 1 }
+    }
+}
+
+/// The receiver of openraft's calls.
+pub(super) struct Replica {
+    remote: Remote,
+    peers: Peers,
+    /// For how many timeouts an append is awaited. It doubles while that is not enough.
+    timeouts: u32,
+}
+
+impl Replica {
+    fn timeout(&self) -> Duration {
+        5 * self.peers.settings.silence()
+    }
+
+    /// Sends entries or a chunk. While the link works, this waits for up to so many `timeouts`.
+    async fn transfer<R>(&self, rpc: Typed<R, Rpc>, timeouts: u32) -> Result<R, RequestError> {
+        let (Remote { handle, node, .. }, timeout) = (&self.remote, self.timeout());
+        tokio::select! {
+            biased;
+            answer = self.remote.ask(rpc, MAX_TIMEOUTS * timeout) => answer,
+            () = until_overdue(handle, *node, timeout, timeouts * timeout) => {
+                Err(RequestError::Timeout)
+            }
+        }
+    }
+
+    /// Returns the receiver's vote, and the time that the chunk took.
+    async fn send_chunk(
+        &self,
+        chunk: InstallSnapshotRequest<Types>,
+    ) -> Result<(Vote<VoterId>, Duration), RequestError> {
+        for tries in 0..CHUNK_TRIES {
+            self.peers.handle.admit(self.remote.node, Class::Log, chunk.data.len()).await;
+            // The answer to the last chunk comes when the whole snapshot is on disk.
+            let timeouts = if chunk.done { MAX_TIMEOUTS } else { 2 << tries };
+            let sent = Instant::now();
+            match self.transfer(typed::snapshot(chunk.clone()), timeouts).await {
+                Ok(Ok(answer)) => {
+                    self.peers.catch_up.advance();
+                    return Ok((answer.vote, sent.elapsed()));
+                }
+                // The receiver has restarted, and lacks the earlier chunks.
+                Ok(Err(_)) => return Err(RequestError::Refused),
+                Err(error) if error.is_transient() => sleep(RETRY).await,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(RequestError::Timeout)
+    }
+
+    /// Sends a snapshot with a sliding window, and returns the greater vote of the two voters.
+    ///
+    /// openraft writes each chunk at its offset, so their order does not matter. But the first one
+    /// opens the snapshot and the last one installs it, so these two are sent alone.
+    async fn send_snapshot(
+        &self,
+        vote: Vote<VoterId>,
+        Snapshot { meta, snapshot }: Snapshot<Types>,
+    ) -> Result<Vote<VoterId>, RequestError> {
+        let bytes = snapshot.into_inner();
+        let last = bytes.len().saturating_sub(1) / BYTES_PER_REQUEST;
+        let chunk = |number: usize| InstallSnapshotRequest {
+            vote,
+            meta: meta.clone(),
+            offset: (number * BYTES_PER_REQUEST) as u64,
+            data: bytes.chunks(BYTES_PER_REQUEST).nth(number).unwrap_or_default().to_vec(),
+            done: number == last,
+        };
+        let (mut next, mut window, mut fastest) = (0, 1, Duration::MAX);
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            while in_flight.len() < window && (next < last || next == last && in_flight.is_empty())
+            {
+                in_flight.push(self.send_chunk(chunk(next)));
+                next += 1;
+            }
+            let Some(answer) = in_flight.next().await else { return Ok(vote) };
+            let (theirs, took) = answer?;
+            if theirs > vote {
+                return Ok(theirs);
+            }
+            fastest = fastest.min(took);
+            window = if took <= fastest + MAX_QUEUE_DELAY { window + 1 } else { window - 1 };
+            window = window.clamp(1, MAX_WINDOW);
+        }
     }
 }
 
@@ -55,44 +166,67 @@ fn unreachable<E: std::error::Error>(error: RequestError) -> Failed<E> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<Types> for Remote {
+impl RaftNetwork<Types> for Replica {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendEntriesResponse<VoterId>, Failed> {
         let commands = request.entries.iter().flat_map(|entry| match &entry.payload {
             EntryPayload::Normal(batch) => &batch.commands[..],
             _ => &[],
         });
         let bytes = commands.map(Command::weight).sum();
-        self.handle.admit(self.node, Class::Log, bytes).await;
-        self.ask(typed::append(request), option.hard_ttl()).await.map_err(unreachable)
+        let is_backlog =
+            request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
+        self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
+        let sent = Instant::now();
+        let answer = self.transfer(typed::append(request), self.timeouts).await;
+        match answer {
+            Err(RequestError::Timeout) => self.timeouts = MAX_TIMEOUTS.min(2 * self.timeouts),
+            Ok(_) if sent.elapsed() < self.timeout() => self.timeouts = 1,
+            _ => {}
+        }
+        if is_backlog && matches!(answer, Ok(AppendEntriesResponse::Success)) {
+            self.peers.catch_up.advance();
+        }
+        answer.map_err(unreachable)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote<VoterId>,
+        snapshot: Snapshot<Types>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<VoterId>, StreamingError<Types, Fatal<VoterId>>> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, snapshot) => match sent {
+                Ok(vote) => Ok(SnapshotResponse::new(vote)),
+                Err(error) => Err(Unreachable::new(&error).into()),
+            },
+        }
     }
 
     async fn install_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<Types>,
-        option: RPCOption,
+        chunk: InstallSnapshotRequest<Types>,
+        _: RPCOption,
     ) -> Result<InstallSnapshotResponse<VoterId>, Failed<InstallSnapshotError>> {
-        self.handle.admit(self.node, Class::Log, request.data.len()).await;
-        match self.ask(typed::snapshot(request), option.hard_ttl()).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(RemoteError::new(self.id, RaftError::APIError(error)).into()),
-            Err(error) => {
-                // openraft repeats a part of a snapshot without a pause.
-                tokio::time::sleep(RETRY).await;
-                Err(unreachable(error))
-            }
-        }
+        let sent = self.send_chunk(chunk).await;
+        sent.map(|(vote, _)| InstallSnapshotResponse { vote }).map_err(unreachable)
     }
 
+    /// A late vote counts as long as its election lasts, which openraft checks.
     async fn vote(
         &mut self,
         request: VoteRequest<VoterId>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<VoterId>, Failed> {
-        self.ask(typed::vote(request), option.hard_ttl()).await.map_err(unreachable)
+        let limit = self.peers.settings.longest_wait();
+        self.remote.ask(typed::vote(request), limit).await.map_err(unreachable)
     }
 
     fn backoff(&self) -> Backoff {

@@ -7,7 +7,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
@@ -43,11 +42,6 @@ impl State {
         *entries += 1;
         *bytes += length + BYTES_PER_ENTRY;
         (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.1.len()
-    }
-
-    /// The time in which a new voter gets the snapshot and the entries, at 1 MiB a second.
-    pub(super) fn time_to_send(&self) -> Duration {
-        Duration::from_secs(((self.snapshot.1.len() + self.growth.bytes) >> 20) as u64)
     }
 }
 

@@ -1,9 +1,11 @@
 //! One member of a group. openraft replicates the log and counts votes. The timers are here,
 //! because those of openraft lack a pre-vote, keep a leader that has lost its majority, and fail if
-//! a round trip is longer than a heartbeat (ADR 0046). Safety does not depend on them.
+//! a round trip is longer than a heartbeat (ADR 0046). They follow the round-trip times of the
+//! links (ADR 0092). Safety does not depend on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,12 +15,13 @@ use openraft::error::RaftError;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::learners::LearnerState;
 use super::log::{BYTES_PER_REQUEST, Log};
 use super::reconfigurer::Stop;
 use super::remote::{Peers, Remote};
+use super::timeouts::Progress;
 use super::workers::Workers;
 use super::{Context, lock};
 use crate::dropped::Dropped;
@@ -30,6 +33,10 @@ use crate::protocol::{
 const MAX_PROPOSALS: usize = 4_096;
 /// A table with the most claims and tasks and the longest names is shorter.
 const MAX_SNAPSHOT: u64 = 1 << 30;
+/// A time without a working leader stops the table's clock if it exceeds a failover by this much.
+const MIN_OUTAGE: Duration = Duration::from_secs(2);
+/// How often the election timeout doubles while elections bring no leader.
+const MAX_DOUBLINGS: u32 = 3;
 
 pub(super) type Proposal = (Command, oneshot::Sender<Outcome>);
 
@@ -45,6 +52,8 @@ pub(super) struct Voter {
     postponed: Notify,
     pub(super) workers: Mutex<Workers>,
     pub(super) learners: LearnerState,
+    /// Advances whenever another member takes a part of a snapshot or of a backlog of entries.
+    catch_up: Arc<Progress>,
 }
 
 struct Timers {
@@ -53,6 +62,10 @@ struct Timers {
     campaign_at: Instant,
     /// When each of the others last answered, while this voter leads.
     answered: BTreeMap<VoterId, Instant>,
+    /// The round-trip time to each of them.
+    rtts: BTreeMap<VoterId, Duration>,
+    /// The elections in which this voter has taken part since it last heard a leader.
+    elections: u32,
     /// The vote under which this process last committed a batch. Its table is current since then.
     committed: Option<Vote<VoterId>>,
     /// The vote under which this voter has resigned, and when it resumes if no other one takes
@@ -80,18 +93,19 @@ impl Voter {
         let silence = context.settings.silence().as_millis() as u64;
         let config = Arc::new(Config {
             enable_tick: false,
-            // Without ticks, these are only the time limits of requests.
-            heartbeat_interval: 5 * silence,
-            election_timeout_min: silence,
+            // Without ticks, these are the timeouts of appends and votes. `remote.rs` has its own.
+            heartbeat_interval: 3_600_000,
+            election_timeout_min: 0,
+            // For this long after an append, a follower refuses votes.
             election_timeout_max: silence + 1,
-            install_snapshot_timeout: 10_000,
-            snapshot_max_chunk_size: BYTES_PER_REQUEST as u64,
             // `snapshots.rs` decides.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: 200,
             ..Config::default()
         });
-        let peers = Peers(context.handle.clone());
+        let catch_up = Arc::new(Progress::new());
+        let (handle, settings) = (context.handle.clone(), context.settings);
+        let peers = Peers { handle, settings, catch_up: Arc::clone(&catch_up) };
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
@@ -99,13 +113,25 @@ impl Voter {
             leader_heard: Instant::now(),
             campaign_at: Instant::now(),
             answered: BTreeMap::new(),
+            rtts: BTreeMap::new(),
+            elections: 0,
             committed: None,
             resigned: None,
             rng: Rng::new(context.random()),
         });
         let (postponed, workers, learners) = Default::default();
-        let voter =
-            Voter { context, raft, log, proposals, stops, timers, postponed, workers, learners };
+        let voter = Voter {
+            context,
+            raft,
+            log,
+            proposals,
+            stops,
+            timers,
+            postponed,
+            workers,
+            learners,
+            catch_up,
+        };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))
     }
@@ -129,6 +155,33 @@ impl Voter {
     pub(super) fn runs(&self) -> bool {
         let metrics = self.raft.metrics();
         metrics.has_changed().is_ok() && metrics.borrow().running_state.is_ok()
+    }
+
+    /// For how long the disk of the log has not answered, if that is a stall.
+    pub(super) fn stalled_for(&self) -> Option<Duration> {
+        self.log.writes.stalled_for(self.context.settings.failover)
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_for().is_some()
+    }
+
+    /// The time since another member has taken a part of a snapshot or of a backlog of entries.
+    pub(super) fn since_catch_up(&self) -> Duration {
+        self.catch_up.idle_for()
+    }
+
+    /// Runs `work` with a timeout that restarts whenever another member takes such a part.
+    pub(super) async fn while_advancing<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = self.catch_up.until_idle_for(limit) => None,
+        }
     }
 
     fn others(&self) -> Vec<Remote> {
@@ -174,7 +227,8 @@ impl Voter {
     }
 
     pub(super) fn answers(&self, id: VoterId) -> bool {
-        self.silence_of(id) < self.context.settings.silence()
+        let rtt = lock(&self.timers).rtts.get(&id).copied().unwrap_or_default();
+        self.silence_of(id) < self.context.settings.silence_at(rtt)
     }
 
     pub(super) fn silence_of_leader(&self) -> Duration {
@@ -182,9 +236,9 @@ impl Voter {
         if self.has_quorum() { Duration::ZERO } else { lock(&self.timers).leader_heard.elapsed() }
     }
 
-    /// Whether this voter leads, and a majority answers it.
+    /// Whether this voter leads and can commit: a majority answers it, and so does its disk.
     pub(super) fn has_quorum(&self) -> bool {
-        self.leads().is_some() && self.is_majority(|id| self.answers(id))
+        self.leads().is_some() && self.is_majority(|id| self.answers(id)) && !self.is_stalled()
     }
 
     /// Whether this voter leads, and its table has everything that earlier leaders committed.
@@ -201,9 +255,45 @@ impl Voter {
         self.postponed.notify_one();
     }
 
+    /// The shortest time without a working leader that does not count on the table's clock.
+    fn outage(&self) -> Duration {
+        self.context.settings.failover + MIN_OUTAGE
+    }
+
+    /// Notes that the group has a working leader. Nobody could renew a lease during an outage, so
+    /// that time is taken off the table's clock.
     pub(super) fn hear_leader(&self) {
-        lock(&self.timers).leader_heard = Instant::now();
+        let mut state = self.log.state();
+        let now = Instant::now();
+        let silence = now - std::mem::replace(&mut lock(&self.timers).leader_heard, now);
+        if silence >= self.outage() {
+            state.last_batch = state.last_batch.map(|at| now.min(at + silence));
+        }
+        drop(state);
         self.postpone_campaign(self.context.settings.silence());
+    }
+
+    /// For how long the leader has to be silent before it is replaced. If none is known, the
+    /// slowest link to a voter decides.
+    async fn election_timeout(&self) -> Duration {
+        let leader = self.raft.metrics().borrow().current_leader;
+        let mut rtt = Duration::ZERO;
+        for (id, node) in self.seats() {
+            if leader.is_none_or(|leader| leader == id) {
+                rtt = rtt.max(self.context.handle.rtt(node).await);
+            }
+        }
+        self.context.settings.silence_at(rtt)
+    }
+
+    /// Gives an election `time` to end before the next one, and more if earlier ones have failed.
+    /// Slow disks would otherwise never finish one.
+    fn await_election(&self, time: Duration) {
+        let mut timers = lock(&self.timers);
+        let doublings = timers.elections.min(MAX_DOUBLINGS);
+        timers.elections = doublings + 1;
+        drop(timers);
+        self.postpone_campaign(time * (1 << doublings));
     }
 
     /// Sends heartbeats as the leader, and campaigns if there is no leader.
@@ -214,12 +304,15 @@ impl Voter {
             while heartbeats.try_join_next().is_some() {}
             if let Some(vote) = self.leads() {
                 let others = self.others();
-                lock(&self.timers).answered.retain(|id, _| others.iter().any(|o| o.id == *id));
+                let is_member = |id: &VoterId| others.iter().any(|other| other.id == *id);
+                lock(&self.timers).answered.retain(|id, _| is_member(id));
+                lock(&self.timers).rtts.retain(|id, _| is_member(id));
                 let is_alone = others.is_empty();
                 for other in others {
                     heartbeats.spawn(boxed(Arc::clone(&self).send_heartbeat(other, vote)));
                 }
                 if self.has_quorum() {
+                    lock(&self.timers).elections = 0;
                     self.hear_leader();
                 }
                 if !is_alone || changes.changed().await.is_err() {
@@ -247,7 +340,12 @@ impl Voter {
         lock(&self.timers).answered.entry(to.id).or_insert_with(Instant::now);
         let own_applied = self.raft.metrics().borrow().last_applied;
         let heartbeat = typed::heartbeat(own, self.has_quorum());
-        let answer = to.ask(heartbeat, self.context.settings.failover).await;
+        let measure = async {
+            let rtt = self.context.handle.rtt(to.node).await;
+            lock(&self.timers).rtts.insert(to.id, rtt);
+        };
+        let (answer, ()) =
+            tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
         let Ok((vote, applied)) = answer else { return };
         if vote <= own {
             lock(&self.timers).answered.insert(to.id, Instant::now());
@@ -262,8 +360,12 @@ impl Voter {
     /// was cut off does not depose the leader when it returns.
     async fn campaign(&self) {
         let settings = self.context.settings;
-        if !self.is_voter() || self.has_resigned() {
+        if !self.is_voter() || self.has_resigned() || self.is_stalled() {
             return self.postpone_campaign(settings.failover);
+        }
+        let election_timeout = self.election_timeout().await;
+        if let Some(left) = election_timeout.checked_sub(self.silence_of_leader()) {
+            return self.postpone_campaign(left);
         }
         let last = self.log.state().last_log_id();
         let mut answers = JoinSet::new();
@@ -279,8 +381,9 @@ impl Voter {
                 None => return self.postpone_campaign(Duration::ZERO),
             }
         }
-        self.postpone_campaign(settings.silence());
-        if self.silence_of_leader() >= settings.silence() {
+        // If a leader or a candidate was heard meanwhile, that has set the timer.
+        if self.silence_of_leader() >= election_timeout {
+            self.await_election(election_timeout);
             // An error also ends the loop that called this.
             let _ = self.raft.trigger().elect().await;
         }
@@ -320,12 +423,28 @@ impl Voter {
                     .then_some(outcome)
             })
             .collect();
-        let deadline = Instant::now() + 5 * self.context.settings.failover;
-        let mut outcomes = Vec::with_capacity(proposed.len());
-        for outcome in proposed {
-            outcomes.push(async { timeout_at(deadline, outcome?).await.ok()?.ok() }.await);
+        let mut outcomes = vec![None; proposed.len()];
+        let mut given_up = pin!(self.until_commit_is_overdue());
+        for (known, outcome) in outcomes.iter_mut().zip(proposed) {
+            let Some(outcome) = outcome else { continue };
+            tokio::select! {
+                biased;
+                outcome = outcome => *known = outcome.ok(),
+                () = &mut given_up => break,
+            }
         }
         outcomes
+    }
+
+    /// A slow commit is awaited while this voter can commit. Then its client is told at once.
+    async fn until_commit_is_overdue(&self) {
+        let (began, settings) = (Instant::now(), self.context.settings);
+        loop {
+            sleep(settings.failover / 8).await;
+            if !self.has_quorum() || began.elapsed() >= settings.longest_wait() {
+                return;
+            }
+        }
     }
 
     /// Writes one batch at a time, with all commands that arrived during the last one.
@@ -356,6 +475,7 @@ impl Voter {
 
     async fn write(&self, commands: Vec<Command>) -> Option<Vec<Outcome>> {
         let vote = self.leads().filter(|_| self.has_quorum())?;
+        self.hear_leader();
         let (after, last_batch) = {
             let state = self.log.state();
             (state.table.batches, state.last_batch)
@@ -363,12 +483,12 @@ impl Voter {
         let now = Instant::now();
         let elapsed = now - last_batch.unwrap_or(now);
         let written = self.raft.client_write(Batch { after, elapsed, commands });
-        let written = timeout(5 * self.context.settings.failover, written).await;
+        let written = timeout(self.context.settings.longest_wait(), written).await;
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what)?.or_debug(what)?;
         lock(&self.timers).committed = Some(vote);
         let mut state = self.log.state();
-        if state.table.batches == after + 1 {
+        if state.table.batches == after + 1 && now.elapsed() < self.outage() {
             // Otherwise the clock of the table would stand still during each commit.
             state.last_batch = Some(now);
         }
@@ -392,24 +512,31 @@ impl Voter {
                 let metrics = self.raft.metrics().borrow().clone();
                 metrics.running_state.ok()?;
                 if has_quorum && theirs >= metrics.vote {
+                    lock(&self.timers).elections = 0;
                     self.hear_leader();
+                }
+                // The leader must not count on a voter that stores nothing.
+                if self.is_stalled() {
+                    return None;
                 }
                 Answer::Heartbeat { vote: metrics.vote, applied: metrics.last_applied }
             }
             // Do not vote during a leadership transfer: that would elect the first successor, whom
             // the next one deposes at once.
             Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => return None,
+            Rpc::PreVote(_) if self.is_stalled() => return None,
             Rpc::Campaign(of_leader) => {
                 self.campaign_as_successor(of_leader).await.map(|()| Answer::Yes)?
             }
             Rpc::PreVote(last) => {
-                let has_no_leader = self.silence_of_leader() >= self.context.settings.silence();
+                let has_no_leader = self.election_timeout().await <= self.silence_of_leader();
                 (has_no_leader && last >= self.log.state().last_log_id()).then_some(Answer::Yes)?
             }
             Rpc::Vote(request) => {
                 let answer = self.raft.vote(request).await.or_debug("this voter cannot vote")?;
                 if answer.vote_granted {
                     self.hear_leader();
+                    self.await_election(self.election_timeout().await);
                 }
                 Answer::Vote(answer)
             }

@@ -35,6 +35,8 @@ struct Worker {
     /// Its last request for a task.
     holder: Holder,
     present_until: Instant,
+    /// When it first asked, or asked again after an absence.
+    arrived_at: Instant,
     has_succeeded: bool,
     streak: Option<Streak>,
 }
@@ -136,6 +138,9 @@ impl Workers {
         let leaves = take.until_empty && tasks.counts(name).is_empty();
         self.expire(tasks, now);
         if let Some(worker) = self.register(name, key, holder, now) {
+            if worker.present_until <= now {
+                worker.arrived_at = now;
+            }
             let until = (now + take.wait.min(REFRESH) + GRACE).max(worker.present_until);
             worker.present_until = if leaves { now } else { until };
         }
@@ -158,6 +163,26 @@ impl Workers {
         pause
     }
 
+    /// Whether a worker that has just arrived has to wait, because a lease has expired. If the
+    /// cause was the network, the holder is back too, and its renewal must come first.
+    pub(super) fn yields_to_holder(
+        &self,
+        tasks: &Tasks,
+        (name, holder): (&Name, &Holder),
+        take: &TakeRequest,
+        now: Instant,
+    ) -> bool {
+        let Some(queue) = tasks.queue(name).filter(|queue| queue.has_retries()) else {
+            return false;
+        };
+        let worker =
+            self.queues.get(name).and_then(|all| all.get(&worker_key(holder, take.worker)));
+        take.wait > GRACE
+            && worker.is_some_and(|worker| now < worker.arrived_at + GRACE)
+            && !queue.is_holder(holder)
+            && queue.has_expired_lease()
+    }
+
     fn register(
         &mut self,
         name: &Name,
@@ -172,7 +197,9 @@ impl Workers {
             }
             (self.count, *of_node) = (self.count + 1, *of_node + 1);
             let holder = holder.clone();
-            let worker = Worker { holder, present_until: now, has_succeeded: false, streak: None };
+            let (present_until, arrived_at) = (now, now);
+            let worker =
+                Worker { holder, present_until, arrived_at, has_succeeded: false, streak: None };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
         }
         let worker = self.queues.get_mut(name)?.get_mut(&key)?;

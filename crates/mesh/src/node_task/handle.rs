@@ -22,7 +22,7 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::messages::{Call, Receipt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::budget::{Class, LinkBudgets};
 use super::guarded::{Guarded, Write};
@@ -253,7 +253,8 @@ impl NodeHandle {
         result.await.ok()
     }
 
-    /// Sends a request to a node, which may be this one, and waits up to `limit` for its reply.
+    /// Sends a request to a node, which may be this one, and waits for its reply: for `limit`, and
+    /// then for four round trips of the link.
     pub(crate) async fn ask<R>(
         &self,
         to: NodeKey,
@@ -275,8 +276,15 @@ impl NodeHandle {
         let body: Bytes = encode(request).into();
         Box::pin(async move {
             let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
-            let answer = timeout(limit, asked).await.map_err(|_| RequestError::Timeout)?;
-            let answer = answer.ok_or(RequestError::Stopped)?;
+            let overdue = async {
+                sleep(limit).await;
+                sleep(4 * timeout(limit, self.rtt(to)).await.unwrap_or_default()).await;
+            };
+            let answer = tokio::select! {
+                biased;
+                answer = asked => answer.ok_or(RequestError::Stopped)?,
+                () = overdue => return Err(RequestError::Timeout),
+            };
             match postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read") {
                 Some(Answer::No) => Err(RequestError::Refused),
                 Some(answer) => Ok(answer),

@@ -9,6 +9,7 @@ use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest};
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
+use super::raft_runtime::RaftRuntime;
 use super::{Batch, Import, Outcome};
 
 pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
@@ -18,7 +19,7 @@ pub(crate) type VoterId = u64;
 
 openraft::declare_raft_types!(
     pub(crate) Types: D = Batch, R = Vec<Outcome>, NodeId = VoterId, Node = NodeKey,
-    SnapshotData = Cursor<Vec<u8>>
+    SnapshotData = Cursor<Vec<u8>>, AsyncRuntime = RaftRuntime
 );
 
 /// What a leader tells the mesh about its group. A greater announcement is a newer one.
@@ -70,7 +71,7 @@ pub(crate) struct Seat {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SeatState {
     Votes,
-    /// Its disk has failed.
+    /// Its disk has failed or stalled.
     Disk,
     /// Its log is a copy.
     Copy,

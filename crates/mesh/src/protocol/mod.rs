@@ -11,6 +11,7 @@ mod claims;
 pub(crate) mod copies;
 mod groups;
 mod inbox;
+mod raft_runtime;
 pub(crate) mod survey;
 pub(crate) mod tasks;
 mod trace;

@@ -343,6 +343,10 @@ pub struct Counts {
     /// cleared. Only [`Queue::counts`](crate::tasks::Queue::counts) tells this.
     #[serde(skip)]
     pub forgotten: u64,
+    /// The epoch of the leaders that counted, which rises with each recovery. Only
+    /// [`Queue::counts`](crate::tasks::Queue::counts) tells this.
+    #[serde(skip)]
+    pub epoch: u16,
 }
 
 impl Counts {
@@ -351,6 +355,14 @@ impl Counts {
     pub const fn total(&self) -> u64 {
         let finished = self.done.saturating_add(self.failed).saturating_add(self.cancelled);
         finished.saturating_add(self.waiting).saturating_add(self.held)
+    }
+
+    /// How many tasks a recovery of the leaders has lost since the `earlier` counts. Call this with
+    /// successive counts while you wait, or lost tasks look like an empty queue.
+    #[must_use]
+    pub const fn lost_since(&self, earlier: &Counts) -> u64 {
+        let known = self.total().saturating_add(self.forgotten);
+        if self.epoch == earlier.epoch { 0 } else { earlier.total().saturating_sub(known) }
     }
 
     /// Whether no task waits or is held.

@@ -39,7 +39,12 @@ impl Cluster {
         Self::begin(regions, regions.len(), 1, false).await
     }
 
-    async fn begin(regions: &'static str, count: usize, seed: u64, has_disks: bool) -> Self {
+    pub(super) async fn begin(
+        regions: &'static str,
+        count: usize,
+        seed: u64,
+        has_disks: bool,
+    ) -> Self {
         let net = Network::in_memory(seed);
         net.set_one_way(move |a, b, _| {
             let is_near = regions[a..=a].eq_ignore_ascii_case(&regions[b..=b]);

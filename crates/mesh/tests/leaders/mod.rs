@@ -5,6 +5,7 @@ mod cluster;
 mod copies;
 mod histories;
 mod recovery;
+mod slow;
 mod tasks;
 mod voters;
 

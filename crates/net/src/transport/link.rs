@@ -165,7 +165,8 @@ impl Link {
 
     /// The number of ACKs received from the peer. While it grows, the path works in both
     /// directions.
-    pub(crate) fn acknowledged(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn acknowledged(&self) -> u64 {
         self.0.connection.acknowledged()
     }
 

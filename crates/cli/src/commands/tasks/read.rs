@@ -10,13 +10,13 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{SCOPE, table};
+use super::{SCOPE, table, warn};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
 use crate::control::payloads;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::InScope;
-use crate::output::formatting::whole;
+use crate::output::formatting::{counted, whole};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
@@ -138,10 +138,48 @@ pub(super) fn progress_bar(length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
+/// The counts of a queue at the start of a wait. A node that is down now is an error, and so is a
+/// mesh that never had leaders. Absent leaders are awaited, for `--timeout` if there is one.
+pub(super) async fn first_counts(link: &Link, queue: &str, json: bool) -> Result<Queue, Failure> {
+    let mut has_warned = false;
+    loop {
+        match link.call_retrying(GetQueue::new(queue)).await {
+            Err(why)
+                if link.connection.timeout.is_none()
+                    && (why.is(Code::NoMajority) || why.is(Local::Timeout)) =>
+            {
+                if !std::mem::replace(&mut has_warned, true) {
+                    warn(&format!("waiting: {why}"), json);
+                }
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Fails if tasks have left the queue between two polls, and may not be done.
+fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
+    let known = total(now) + now.forgotten;
+    let (expected, what) = if now.epoch != before.epoch {
+        (total(before), "lost with the former leaders")
+    } else if now.waiting + now.held == 0 {
+        (before.waiting + before.held, "cleared or lost, perhaps without a result")
+    } else {
+        return Ok(());
+    };
+    if known >= expected {
+        return Ok(());
+    }
+    let tasks = counted((expected - known) as usize, "task");
+    let message = format!("{tasks} vanished from the queue {}: {what}", now.name);
+    let help = format!("`knhk-mesh task list {}` shows what is left; add the rest again", now.name);
+    Err(Failure::new(Code::NotFound, &message, &help))
+}
+
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
     let link = Link::in_scope(&at)?.persistent();
-    let first = link.call_retrying(GetQueue::new(&queue)).await?;
+    let first = first_counts(&link, &queue, json).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
@@ -154,7 +192,7 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
         let counts = match ids.is_empty() {
-            true => whole_queue(&link, &bar, &queue).await?,
+            true => whole_queue(&link, &bar, first).await?,
             false => some_tasks(&link, &bar, first, &ids).await?,
         };
         bar.finish_and_clear();
@@ -168,9 +206,9 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     .await
 }
 
-async fn whole_queue(link: &Link, bar: &ProgressBar, queue: &str) -> Result<Queue, Failure> {
+async fn whole_queue(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Queue, Failure> {
+    let mut counts = first;
     loop {
-        let counts = link.call_until_answered(bar, GetQueue::new(queue)).await?;
         let finished = counts.done + counts.failed + counts.cancelled;
         if counts.waiting + counts.held == 0 {
             return Ok(counts);
@@ -180,6 +218,9 @@ async fn whole_queue(link: &Link, bar: &ProgressBar, queue: &str) -> Result<Queu
         let is_idle = counts.held == 0 && counts.ready > 0;
         bar.set_message(in_words(&counts) + if is_idle { "; nobody works on it" } else { "" });
         sleep(POLL_INTERVAL).await;
+        let now = link.call_until_answered(bar, GetQueue::new(&counts.name)).await?;
+        check_none_vanished(&counts, &now)?;
+        counts = now;
     }
 }
 
@@ -227,4 +268,27 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
     let bytes = payloads::load(&link, task.result.as_ref(), task.result_file.as_deref()).await?;
     let bytes = if stdout::is_terminal() { whole(&bytes[..].into(), true) } else { bytes };
     stdout::write(&bytes).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_fails_if_tasks_are_lost_or_leave_unseen_but_not_if_finished_ones_are_cleared() {
+        let queue = |[epoch, waiting, done, forgotten]: [u64; 4]| -> Queue {
+            let counts = json!({
+                "name": "q", "waiting": waiting, "ready": 0, "held": 0, "done": done, "failed": 0,
+                "cancelled": 0, "forgotten": forgotten, "epoch": epoch,
+            });
+            serde_json::from_value(counts).unwrap()
+        };
+        let passes = |now| check_none_vanished(&queue([0, 3, 5, 0]), &queue(now)).is_ok();
+        for now in [[0, 0, 8, 0], [0, 0, 3, 0], [0, 2, 0, 0], [0, 0, 1, 7], [1, 8, 0, 0]] {
+            assert!(passes(now), "{now:?}");
+        }
+        for now in [[0, 0, 0, 0], [0, 0, 2, 0], [1, 0, 0, 0], [1, 0, 5, 0], [1, 2, 5, 0]] {
+            assert!(!passes(now), "{now:?}");
+        }
+    }
 }

@@ -9,7 +9,7 @@ use super::{
     BACKOFF, Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo,
 };
 use crate::leaders::workers::REFRESH;
-use crate::protocol::attempts::TakeRequest;
+use crate::protocol::attempts::{TakeRequest, worker_key};
 use crate::protocol::tasks::{TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
 
@@ -95,7 +95,8 @@ impl Queue {
     /// Does the same, but returns `None` when no task waits or is held.
     ///
     /// # Errors
-    /// Fails like [`Queue::take`].
+    /// Fails like [`Queue::take`], and with [`TaskError::Vanished`] if a recovery of the leaders
+    /// has lost tasks since this worker began.
     pub async fn take_until_empty(&self) -> Result<Option<Attempt>, TaskError> {
         self.attempt(true).await
     }
@@ -219,7 +220,27 @@ impl Queue {
             outcome => outcome,
         };
         guard.nonce = None;
-        outcome
+        let outcome = outcome?;
+        if until_empty {
+            self.check_for_lost_tasks(worker, &outcome)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
+    fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
+        let (seen, epoch) = (&self.mesh.inner.leaders.context.seen_queues, self.epoch());
+        let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
+        match outcome {
+            Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
+            Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused(_, counts)) => {
+                if let lost @ 1.. = seen.note_counts(key, Counts { epoch, ..*counts }) {
+                    return Err(TaskError::Vanished(lost));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Frees the task that was taken with this nonce, if there is one. The attempt does not count.
@@ -304,8 +325,8 @@ impl Attempt {
         }
     }
 
-    /// Ends the attempt with a result. If the leaders do not answer, this tries again until
-    /// the limit of the attempt.
+    /// Ends the attempt with a result. If the leaders do not answer, this tries again until they
+    /// do: the limit of the attempt does not run out while they are absent.
     ///
     /// # Errors
     /// After [`TaskError::Lost`], the result does not count.
@@ -338,9 +359,12 @@ impl Attempt {
     async fn end(mut self, action: TaskAction) -> Result<(), TaskError> {
         self.guard.nonce = None;
         let (queue, mut backoff) = (&self.guard.queue, BACKOFF);
+        let has_result = matches!(action, TaskAction::Finish(..));
         loop {
             match queue.act(&self.task.id, action.clone()).await {
-                Err(error) if error.is_transient() && Instant::now() < self.ends => {
+                Err(error)
+                    if error.is_transient() && (has_result || Instant::now() < self.ends) =>
+                {
                     queue.pause_before_retry(&mut backoff).await;
                 }
                 result => return result,

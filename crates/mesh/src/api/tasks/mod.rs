@@ -163,7 +163,13 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        Ok(self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?)
+        let counts =
+            self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?;
+        Ok(Counts { epoch: self.epoch(), ..counts })
+    }
+
+    fn epoch(&self) -> u16 {
+        self.mesh.inner.leaders.context.epoch(&self.name.region)
     }
 
     /// The workers that wait for a task of the queue or hold one.

@@ -270,6 +270,9 @@ pub enum TaskError {
     /// The node keeps the output of as many attempts as it can.
     #[error("this node keeps the output of 1,024 running attempts, and has no room for more")]
     TooManyLogs,
+    /// The queue is empty, but a recovery of the leaders has lost at least so many of its tasks.
+    #[error("the queue is empty, but at least {0} of its tasks were lost with the former leaders")]
+    Vanished(u64),
 }
 
 impl TaskError {

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use super::batch::Batch;
 use crate::protocol::Holder;
-use crate::protocol::attempts::{Fingerprint, Novelty, WorkerKey};
+use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::tasks::{Counts, PART_BYTES, Payload, Task, TaskState};
 
 /// The most bytes of a body, a result or an error in a sample.
 const PREVIEW: usize = 200;
+/// The most retried tasks that are searched for an expired lease.
+const MAX_SEARCHED: usize = 1_024;
 /// How many tasks of each state a sample has.
 const SAMPLED: [(TaskState, usize); 3] =
     [(TaskState::Held, 20), (TaskState::Failed, 5), (TaskState::Done, 5)];
@@ -137,6 +139,13 @@ impl Queue {
         !self.retried.is_empty()
     }
 
+    /// Whether a task waits because the lease of its last attempt has expired.
+    pub(in crate::leaders) fn has_expired_lease(&self) -> bool {
+        let retried = self.retried.iter().take(MAX_SEARCHED);
+        let mut last = retried.filter_map(|number| self.tasks.get(number)?.details.history.last());
+        last.any(|attempt| attempt.end == Some(AttemptEnd::Lost))
+    }
+
     pub(super) fn is_ready(&self, task: &Task) -> bool {
         task.state == TaskState::Waiting
             && task.due.is_none()
@@ -147,7 +156,7 @@ impl Queue {
         let [waiting, held, done, failed, cancelled] =
             self.by_state.each_ref().map(|numbers| numbers.len() as u64);
         let ready = self.ready.len() as u64;
-        Counts { waiting, ready, held, done, failed, cancelled, forgotten: 0 }
+        Counts { waiting, ready, held, done, failed, cancelled, ..Counts::default() }
     }
 
     pub(super) fn page(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::partition::PartitionStatus;
@@ -12,7 +13,11 @@ use super::NodeHandle;
 use crate::admission::Trust;
 use crate::node_task::LinkInfo;
 use crate::node_task::seeds::SeedStatus;
-use crate::transport::{BindError, Path, Relaying, Target, TcpStatus, Traffic};
+use crate::protocol::NodeKey;
+use crate::transport::{BindError, Link, Path, Relaying, Target, TcpStatus, Traffic};
+
+/// The longest round-trip time that timeouts follow. A peer can make its own look longer.
+const MAX_RTT: Duration = Duration::from_secs(5);
 
 /// Traffic, refusals, clock and seeds of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,6 +50,21 @@ impl NodeHandle {
 
     pub(crate) async fn has_link(&self, node: NodeId) -> Option<bool> {
         self.run(move |task| task.effects.links.has(Some(&node))).await
+    }
+
+    /// The link with `node`, without dialling.
+    pub(crate) async fn current_link(&self, node: NodeKey) -> Option<Link> {
+        self.run_now(move |task| task.transport.link_with(&NodeId(node))).await?
+    }
+
+    /// The smoothed round-trip time to `node`, for timeouts; zero if it is not known.
+    pub(crate) async fn rtt(&self, node: NodeKey) -> Duration {
+        self.current_link(node).await.as_ref().map_or(Duration::ZERO, Self::rtt_of)
+    }
+
+    /// Does the same for a link that the caller has.
+    pub(crate) fn rtt_of(link: &Link) -> Duration {
+        link.rtt().unwrap_or_default().min(MAX_RTT)
     }
 
     /// How each linked peer is reached.

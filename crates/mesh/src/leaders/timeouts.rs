@@ -1,0 +1,69 @@
+//! Timeouts that follow the round-trip time and the progress of a link (ADR 0092).
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::lock;
+use crate::node_task::NodeHandle;
+use crate::protocol::NodeKey;
+
+/// Returns when a request that is sent to `node` now should be given up: when the node has
+/// acknowledged no packet for `silence`, or after `longest`. On a slow link, both are longer.
+///
+/// A link that works delivers the request, so a retry would only lengthen the queue.
+pub(super) async fn until_overdue(
+    handle: &NodeHandle,
+    node: NodeKey,
+    silence: Duration,
+    longest: Duration,
+) {
+    let began = Instant::now();
+    let (mut heard, mut allowed, mut acknowledged) = (began, silence, None);
+    let mut next_check = began + silence / 4;
+    loop {
+        sleep_until(next_check).await;
+        if let Ok(Some(link)) = timeout_at(next_check + silence, handle.current_link(node)).await {
+            // A commit takes up to three round trips, and a lost packet two more.
+            allowed = silence.max(silence / 3 + 5 * NodeHandle::rtt_of(&link));
+            let count = link.acknowledged();
+            let has_grown = acknowledged.replace(count).is_some_and(|before| before < count);
+            // The request may have been lost with an earlier link.
+            if has_grown && link.age() >= began.elapsed() {
+                heard = Instant::now();
+            }
+        }
+        let end = (heard + allowed).min(began + longest.max(2 * allowed));
+        if Instant::now() >= end {
+            return;
+        }
+        next_check = end.min(Instant::now() + silence / 4);
+    }
+}
+
+/// When a transfer has last advanced.
+pub(super) struct Progress(Mutex<Instant>);
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        Progress(Mutex::new(Instant::now()))
+    }
+
+    pub(super) fn advance(&self) {
+        *lock(&self.0) = Instant::now();
+    }
+
+    pub(super) fn idle_for(&self) -> Duration {
+        lock(&self.0).elapsed()
+    }
+
+    /// Returns when `limit` has passed both since this call and since the last progress.
+    pub(super) async fn until_idle_for(&self, limit: Duration) {
+        let mut end = Instant::now() + limit;
+        while Instant::now() < end {
+            sleep_until(end).await;
+            end = *lock(&self.0) + limit;
+        }
+    }
+}
