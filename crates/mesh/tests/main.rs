@@ -34,6 +34,8 @@ mod relays;
 mod restart;
 mod room;
 mod shared_state;
+mod slow_lines;
+mod space;
 mod tcp;
 mod topics;
 mod traces;

@@ -143,6 +143,18 @@ impl OneSync {
         Ok(self.mark_complete()?)
     }
 
+    /// The size of the file in bytes.
+    pub fn file_len(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    /// Moves the pages in use to the front of the file, and cuts off the rest. A crash meanwhile
+    /// loses nothing.
+    pub fn compact(&mut self) -> Result<(), redb::Error> {
+        self.database.compact()?;
+        Ok(self.mark_complete()?)
+    }
+
     fn mark_complete(&mut self) -> io::Result<()> {
         let offset = SeekFrom::Start(FLAGS as u64);
         let mut flags = [0];

@@ -10,6 +10,8 @@
 //!
 //! The file is closed after a failure because a failed sync leaves its state on disk unknown.
 //! Reopening verifies every page.
+//!
+//! The file is compacted after a start and after many deletions, if it is mostly free space.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -36,6 +38,11 @@ const MAX_BACKUPS: usize = 4;
 /// failure. Later delays are ten times the duration of the last attempt, within these bounds.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Compaction is considered this long after the start or the last deletion, if the deletions add up
+/// to this many bytes, and to this fraction of the file.
+const COMPACTION_DELAY: Duration = Duration::from_secs(3);
+const MIN_FREED_BYTES: u64 = 512 * 1024;
+const MIN_FREED_FRACTION: u64 = 16;
 
 type Reply = oneshot::Sender<Result<Summary, BackupError>>;
 
@@ -68,8 +75,8 @@ struct Queue {
 enum Work {
     Commit(PersistId, Changes),
     BackUp(PathBuf, Reply),
-    /// Open the file again.
-    Retry,
+    /// Open the file again if it has failed, and otherwise compact it.
+    Timer,
     End,
 }
 
@@ -78,8 +85,8 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for work, at most until `retry`.
-    fn next(&self, retry: Option<Instant>) -> Work {
+    /// Waits for work, at most until `timer`.
+    fn next(&self, timer: Option<Instant>) -> Work {
         let mut state = self.lock();
         loop {
             if let Some((last, changes)) = state.waiting.take() {
@@ -91,12 +98,12 @@ impl Queue {
             if state.closing {
                 return Work::End;
             }
-            state = match retry {
+            state = match timer {
                 None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
                 Some(at) => {
                     let left = at.saturating_duration_since(Instant::now());
                     if left.is_zero() {
-                        return Work::Retry;
+                        return Work::Timer;
                     }
                     self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
                 }
@@ -115,7 +122,9 @@ impl DiskThread {
         let path = file.path().to_owned();
         let (sender, answers) = mpsc::channel(1);
         let disk = Disk::Good(file);
-        let worker = Worker { queue: Arc::clone(&queue), open, disk, answers: sender };
+        let compact_at = Some(Instant::now() + COMPACTION_DELAY);
+        let worker =
+            Worker { queue: Arc::clone(&queue), open, disk, freed: 0, compact_at, answers: sender };
         std::thread::Builder::new()
             .name("knhk-mesh-store".into())
             .spawn(move || worker.run())
@@ -171,6 +180,9 @@ struct Worker<O> {
     queue: Arc<Queue>,
     open: O,
     disk: Disk,
+    /// By how many bytes the records have shrunk from their peak since the last compaction.
+    freed: u64,
+    compact_at: Option<Instant>,
     /// Declared after `disk`, so that the channel closes only after the file is closed.
     answers: mpsc::Sender<Answer>,
 }
@@ -178,11 +190,11 @@ struct Worker<O> {
 impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     fn run(mut self) {
         loop {
-            let retry = match &self.disk {
-                Disk::Good(_) => None,
+            let timer = match &self.disk {
+                Disk::Good(_) => self.compact_at,
                 Disk::Failed { retry, .. } => Some(*retry),
             };
-            match self.queue.next(retry) {
+            match self.queue.next(timer) {
                 Work::Commit(last, changes) => self.commit(last, changes),
                 Work::BackUp(to, reply) => {
                     let done = match &self.disk {
@@ -192,7 +204,8 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                     // The caller may have stopped waiting. The file is complete all the same.
                     let _ = reply.send(done);
                 }
-                Work::Retry => self.retry(),
+                Work::Timer if matches!(self.disk, Disk::Good(_)) => self.compact(),
+                Work::Timer => self.retry(),
                 // After a failure this is the last chance to write what was kept.
                 Work::End => return self.retry(),
             }
@@ -202,7 +215,16 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     fn commit(&mut self, last: PersistId, changes: Changes) {
         let result = match &mut self.disk {
             Disk::Good(file) => match file.commit(&changes) {
-                Ok(()) => Ok(()),
+                Ok(freed) => {
+                    self.freed = self.freed.saturating_add_signed(freed);
+                    if freed > 0
+                        && self.freed >= MIN_FREED_BYTES
+                        && self.freed >= file.len() / MIN_FREED_FRACTION
+                    {
+                        self.compact_at = Some(Instant::now() + COMPACTION_DELAY);
+                    }
+                    Ok(())
+                }
                 Err(error) => Err(self.fail(changes, StoreFault(error.to_string()))),
             },
             Disk::Failed { kept, .. } => {
@@ -213,6 +235,15 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
         };
         // The node may have ended.
         let _ = self.answers.blocking_send((last, result));
+    }
+
+    fn compact(&mut self) {
+        (self.freed, self.compact_at) = (0, None);
+        if let Disk::Good(file) = &mut self.disk
+            && let Err(error) = file.compact_if_sparse()
+        {
+            self.fail(Changes::default(), StoreFault(error.to_string()));
+        }
     }
 
     /// Closes the file. The failure is visible in the store's health before any batch is answered.

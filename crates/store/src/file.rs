@@ -38,6 +38,10 @@ const FORMAT_MIGRATED: u64 = 2;
 /// the system once the node has merged the records, and would keep smaller ones.
 const FEW_RECORDS: usize = 128;
 const BLOCK_BYTES: usize = 33 << 20;
+/// A file is compacted if it has this much free space, and that is at least three quarters of it.
+const MIN_FREE_BYTES: u64 = 2 << 20;
+/// Writes wait for a compaction, so a file with more content only reuses its free space.
+const MAX_COMPACTED_BYTES: u64 = 64 << 20;
 /// The file inside the data folder.
 pub(super) const FILE_NAME: &str = "state.redb";
 
@@ -99,9 +103,10 @@ impl StateFile {
     }
 
     /// Commits `changes` atomically and durably. Committing an incarnation clears the outdated
-    /// mark.
-    pub(super) fn commit(&self, changes: &Changes) -> Result<(), redb::Error> {
+    /// mark. Returns by how many bytes the records have shrunk, which may be negative.
+    pub(super) fn commit(&self, changes: &Changes) -> Result<i64, redb::Error> {
         let transaction = self.begin_write()?;
+        let mut freed = 0;
         {
             let mut own = transaction.open_table(OWN)?;
             repeats::write(&transaction, &changes.records)?;
@@ -109,11 +114,12 @@ impl StateFile {
                 if repeats::number_in(key).is_some() {
                     continue;
                 }
-                if bytes.is_empty() {
-                    own.remove(key.as_ref())?;
+                let old = if bytes.is_empty() {
+                    own.remove(key.as_ref())?
                 } else {
-                    own.insert(key.as_ref(), bytes.as_ref())?;
-                }
+                    own.insert(key.as_ref(), bytes.as_ref())?
+                };
+                freed += old.map_or(0, |old| old.value().len()) as i64 - bytes.len() as i64;
             }
             let mut meta = transaction.open_table(META)?;
             if let Some(incarnation) = changes.incarnation {
@@ -125,6 +131,28 @@ impl StateFile {
             }
         }
         transaction.commit()?;
+        Ok(freed)
+    }
+
+    /// The size of the file in bytes; 0 if it is not known.
+    pub(super) fn len(&self) -> u64 {
+        self.path.metadata().map_or(0, |file| file.len())
+    }
+
+    /// Returns the free space to the file system, if most of the file is free. Reads every page.
+    pub(super) fn compact_if_sparse(&mut self) -> Result<(), redb::Error> {
+        let len = self.len();
+        if len < MIN_FREE_BYTES {
+            return Ok(());
+        }
+        let transaction = self.begin_write()?;
+        let stats = transaction.stats()?;
+        transaction.abort()?;
+        // The pages that the last commit has freed still count as allocated.
+        let used = stats.stored_bytes() + stats.metadata_bytes();
+        if used <= MAX_COMPACTED_BYTES && len >= (4 * used).max(used + MIN_FREE_BYTES) {
+            self.database.compact()?;
+        }
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The file is compacted when it exceeds twice the size of the live records at the last compaction,
-//! plus [`MARGIN`].
+//! plus [`MARGIN`], or when the node reports that most of its records are gone.
 
 use std::io;
 use std::mem::take;
@@ -30,6 +30,10 @@ use crate::fs::StoreError;
 const MAX_WAITING: usize = 64 * 1024 * 1024;
 /// The slack before a compaction, in bytes of messages.
 const MARGIN: u64 = 16 * 1024 * 1024;
+/// The slack if the size of the live records is known.
+const SMALL_MARGIN: u64 = 1024 * 1024;
+/// An estimate of what a record takes besides its bytes: its header, or its Merkle path.
+const BYTES_PER_RECORD: usize = 256;
 /// The minimum time between writes. Each write compresses and tags the whole last entry again,
 /// which costs more than verifying a short frame.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
@@ -101,6 +105,8 @@ struct Work {
     live: Option<Vec<Bytes>>,
     /// Messages were dropped because the queue was full.
     incomplete: bool,
+    /// The log has to be compacted if it is larger than this now.
+    limit: Option<u64>,
     /// The file has to be cleared.
     outdated: bool,
     /// The topic messages to save on closing.
@@ -110,7 +116,7 @@ struct Work {
 
 impl Work {
     const fn is_urgent(&self) -> bool {
-        self.closing || self.outdated || self.live.is_some()
+        self.closing || self.outdated || self.live.is_some() || self.limit.is_some()
     }
 }
 
@@ -197,6 +203,14 @@ impl OthersThread {
         if is_idle {
             self.queue.wake.notify_one();
         }
+    }
+
+    /// Reports the number and the bytes of the live records. The file is compacted if it is much
+    /// larger.
+    pub fn note_live(&self, records: usize, bytes: usize) {
+        let live = (bytes + records * BYTES_PER_RECORD) as u64;
+        self.queue.lock().work.limit = Some(2 * live + SMALL_MARGIN);
+        self.queue.wake.notify_one();
     }
 
     /// Clears the file.
@@ -289,6 +303,9 @@ impl Worker {
                 self.log.iter().for_each(|log| log.note_size(&self.folder));
                 work.topics.iter().for_each(|saved| topics::save(&self.folder, &self.key, saved));
                 return;
+            }
+            if work.limit.zip(self.log.as_ref()).is_some_and(|(max, log)| log.uncompressed > max) {
+                self.limit = 0;
             }
             self.is_asking &= work.live.is_none();
             if let Err(error) = self.compact(work.live) {

@@ -56,6 +56,30 @@ fn acknowledged_batches_are_there_after_a_restart() {
 }
 
 #[test]
+fn the_file_shrinks_after_most_records_were_deleted_and_keeps_the_others() {
+    let folder = TempDir::new().unwrap();
+    let size = || folder.path().join(FILE_NAME).metadata().unwrap().len();
+    let (mut store, _) = open(&folder).unwrap();
+    let mut commit = |batches: Vec<Persist>| {
+        let last = batches[batches.len() - 1].id;
+        batches.into_iter().for_each(|one| assert!(store.persist(one).is_none()));
+        while answer(&mut store).expect("the store is open") != (last, Ok(())) {}
+    };
+    commit((1..=200).map(|n| batch(n, n as u16, &[7; 30_000])).collect());
+    commit(vec![batch(201, 999, b"kept")]);
+    assert!(size() > 6_000_000);
+    commit((1..=200).map(|n| batch(201 + n, n as u16, b"")).collect());
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while size() > 1_000_000 {
+        assert!(std::time::Instant::now() < deadline, "{} bytes stay", size());
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+    commit(vec![batch(500, 1_000, b"new")]);
+    close(store);
+    assert_eq!(open(&folder).unwrap().1.records, [Bytes::from("kept"), Bytes::from("new")]);
+}
+
+#[test]
 fn closing_commits_waiting_batches() {
     let folder = TempDir::new().unwrap();
     let (store, _) = open(&folder).unwrap();

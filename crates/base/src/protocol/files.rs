@@ -2,8 +2,8 @@
 //! task. Numbers are little-endian.
 //!
 //! ```text
-//! request   0xf0, u64 id, content (41), u8 kind, then a u32 range or the name of the file
-//! reply     0xf1, u64 id, u8 kind, then a range with its proof, a u32 or nothing
+//! request   0xf0, u64 id, content (41), u8 kind, then a u32 range, a range and a nonce, or a name
+//! reply     0xf1, u64 id, u8 kind, then a range with its proof, a u32, a hash or nothing
 //! content   u8 scope (plus 2 if it belongs to tasks), BLAKE3 hash (32), u64 size
 //! ```
 
@@ -31,7 +31,7 @@ pub fn is_reserved(key: &[u8]) -> bool {
 
 /// Whether `message` is a reply. Replies carry file data, which would take too long to compress on
 /// the thread that serves the links.
-pub(super) fn is_reply(message: &[u8]) -> bool {
+pub fn is_reply(message: &[u8]) -> bool {
     message.first() == Some(&REPLY)
 }
 
@@ -133,6 +133,9 @@ pub enum Ask {
     Check(u32),
     /// Replicate the file with this name. The name is empty for the blob of a task.
     Keep(String),
+    /// Prove that you have this range, by its [`possession_proof`] for this nonce. Since protocol
+    /// version 3.
+    Prove(u32, [u8; 32]),
 }
 
 /// Why a node refuses to replicate a blob.
@@ -173,6 +176,13 @@ pub enum Reply {
     Later,
     /// It will not keep a replica.
     Declined(Declined),
+    /// The answer to [`Ask::Prove`].
+    Proof([u8; 32]),
+}
+
+/// The keyed hash by which a node shows that it has the bytes of a range, without sending them.
+pub fn possession_proof(nonce: &[u8; 32], range: &[u8]) -> [u8; 32] {
+    blake3::keyed_hash(nonce, range).into()
 }
 
 /// A file transfer message. The number is the request id.
@@ -193,6 +203,7 @@ impl Message {
                     Ask::Range(index) => (0, &index.to_le_bytes()),
                     Ask::Check(index) => (1, &index.to_le_bytes()),
                     Ask::Keep(name) => (2, name.as_bytes()),
+                    Ask::Prove(index, nonce) => (3, &[&index.to_le_bytes()[..], nonce].concat()),
                 };
                 [&[REQUEST][..], &id.to_le_bytes(), &content.encode(), &[kind], rest].concat()
             }
@@ -204,6 +215,7 @@ impl Message {
                     Reply::Copying(ranges) => (3, &ranges.to_le_bytes()),
                     Reply::Later => (4, &[]),
                     Reply::Declined(why) => (5 + *why as u8, &[]),
+                    Reply::Proof(hash) => (10, hash),
                 };
                 [&[REPLY][..], &id.to_le_bytes(), &[kind], rest].concat()
             }
@@ -227,6 +239,10 @@ impl Message {
                     (2, name) if name.len() <= MAX_FILE_NAME => {
                         Ask::Keep(str::from_utf8(name).ok()?.into())
                     }
+                    (3, rest) => {
+                        let (range, nonce) = rest.split_last_chunk()?;
+                        Ask::Prove(index(range)?, *nonce)
+                    }
                     _ => return None,
                 };
                 Some(Message::Request(id, content, ask))
@@ -238,6 +254,7 @@ impl Message {
                     (2, []) => Reply::Kept,
                     (3, rest) => Reply::Copying(number(rest)?),
                     (4, []) => Reply::Later,
+                    (10, hash) => Reply::Proof(hash.try_into().ok()?),
                     (why @ 5.., []) => Reply::Declined(*DECLINED.get(usize::from(why - 5))?),
                     _ => return None,
                 };
@@ -264,7 +281,11 @@ mod tests {
         ];
         let replies = replies.into_iter().chain(DECLINED.map(Reply::Declined));
         let requests = asks.into_iter().map(|ask| Message::Request(1, content, ask));
-        requests.chain(replies.map(|reply| Message::Reply(2, reply))).collect()
+        let proof = [
+            Message::Request(1, content, Ask::Prove(2, [8; 32])),
+            Message::Reply(2, Reply::Proof([9; 32])),
+        ];
+        requests.chain(replies.map(|reply| Message::Reply(2, reply))).chain(proof).collect()
     }
 
     #[test]
@@ -274,7 +295,12 @@ mod tests {
         let asks = ["0002000000", "0100000000", "02612f62"].map(|ask| format!("{request}{ask}"));
         let replies = ["0078", "01", "02", "0309000000", "04", "05", "06", "07", "08", "09"];
         let replies = replies.map(|reply| format!("f10200000000000000{reply}"));
-        assert_eq!(samples().iter().map(hex).collect::<Vec<_>>(), [&asks[..], &replies].concat());
+        let proof = [
+            format!("{request}0302000000{}", "08".repeat(32)),
+            format!("f102000000000000000a{}", "09".repeat(32)),
+        ];
+        let all = [&asks[..], &replies, &proof].concat();
+        assert_eq!(samples().iter().map(hex).collect::<Vec<_>>(), all);
     }
 
     #[test]

@@ -14,9 +14,11 @@
 //! links is silent and the tree is broken. Their interval backs off while all roots agree, and a
 //! change resets it.
 
+mod backlog;
 mod partners;
 pub mod reconcile;
 mod regional;
+mod sessions;
 mod tree;
 
 use core::time::Duration;
@@ -37,7 +39,9 @@ use crate::security::{Debts, Request, price_of};
 use crate::telemetry::{Counters, Event, Operation};
 use crate::time::{Now, Time};
 use crate::topology::Topology;
-use reconcile::Sessions;
+use sessions::Sessions;
+
+pub use backlog::Behind;
 
 /// The number of its own earlier roots that a node remembers.
 pub const ROOTS: usize = 16;
@@ -221,8 +225,9 @@ impl Gossip {
         self.catching_up.is_some()
     }
 
-    /// Records that repair has brought something new.
-    pub const fn repaired(&mut self) {
+    /// Records that repair has brought a message of `bytes` with something new from `peer`.
+    pub fn repaired(&mut self, peer: PeerIx, bytes: usize, now: Time) {
+        self.sessions.note_received(peer, bytes, now);
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
         }
@@ -236,7 +241,11 @@ impl Gossip {
 
     /// Runs the timers that are due. Returns the peers to which the root was sent.
     pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+        let has_expired = self.sessions.next_timeout().is_some_and(|at| at <= context.now.mono);
         self.sessions.expire(context.now.mono);
+        if has_expired {
+            self.continue_backlog(context);
+        }
         if context.now.mono < self.next_round { Vec::new() } else { self.round(context) }
     }
 
@@ -407,6 +416,7 @@ impl Gossip {
         let now = context.now.mono;
         let mine = self.current_root(context.store, now);
         let grace = Self::grace_for(context, from);
+        self.track_backlog(context, from, theirs);
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         let first = in_scope.last_root.is_none();
         in_scope.set_root(&theirs.root, now);
@@ -468,6 +478,10 @@ impl Gossip {
         from: PeerIx,
         refs: &[FrameRef],
     ) {
+        // The running session of a backlog brings them.
+        if self.sessions.backlog.is_some() && !self.sessions.running.is_empty() {
+            return;
+        }
         let lacking: Vec<FrameRef> =
             refs.iter().filter(|wanted| !context.store.has_frame(wanted)).copied().collect();
         if !lacking.is_empty() {
@@ -481,7 +495,9 @@ impl Gossip {
     /// Sends what is left of the frames that a peer lacks, and adds the link to the tree.
     pub fn on_want<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx, refs: &[FrameRef]) {
         self.graft(context, from);
-        if !context.debts.allows(from, Request::Frames, context.now.mono) {
+        // On a congested link the frames are probably queued already. If not, the peer asks again.
+        let is_allowed = context.debts.allows(from, Request::Frames, context.now.mono);
+        if !is_allowed || context.sink.is_congested(from) {
             return;
         }
         // Duplicates in the list cost nothing.

@@ -15,9 +15,9 @@
 //! ```
 //!
 //! A session has at most 8 steps, and each step has to go one level deeper into the digest tree.
-//! Each side sends at most 256 KiB of digests and 2 MiB of records, within 10 s. A node has one
-//! session per peer and 8 in total. Whatever is left over is found by the next session. A step that
-//! arrives after its session has ended starts a new one (ADR 0031).
+//! Each side sends at most 256 KiB of digests and 2 MiB of records. Whatever is left over is found
+//! by the next session. A step that arrives after its session has ended starts a new one
+//! (ADR 0031). `sessions.rs` has the timeouts, and the limits on the number of sessions.
 //!
 //! If all digests of step 0 agree although the roots differ, an attacker chose records whose
 //! digests cancel out. The answer then lists a random part of the records, another one in each
@@ -27,6 +27,9 @@
 
 use core::time::Duration;
 
+use super::backlog::LARGE_REPAIR;
+use super::sessions::Session;
+pub use super::sessions::{MAX_AGE, MAX_SESSIONS};
 use super::{CatchingUp, Context, Gossip, PROBE_EVERY};
 use crate::crdt::store::EntryIx;
 use crate::digest::{Position, Prefix, author_salt};
@@ -45,91 +48,14 @@ pub const MAX_STEPS: u8 = 8;
 pub const MAX_DIGEST_BYTES: usize = 256 * 1024;
 /// The maximum number of bytes of records that one side sends in a session.
 pub const MAX_RECORD_BYTES: usize = 2 * 1024 * 1024;
-/// The maximum number of sessions of a node.
-pub const MAX_SESSIONS: usize = 8;
-/// The maximum number of active sessions: `[started by this node, started by peers]`. Without this
-/// limit a new node would fetch the same records from all its peers.
-const MAX_ACTIVE: [usize; 2] = [1, 2];
-/// The longest duration of a session.
-pub const MAX_AGE: Duration = Duration::from_secs(10);
-/// A session without progress ends after this time.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bits that are set in the session ids of a node with a backlog. The greater id continues if
+/// both sides start a session, and such a node has to keep its own.
+const BACKLOG_ID_BITS: u32 = 0xffff_0000;
 /// A range with at most this many items is listed instead of divided.
 const MAX_LISTED: u32 = 32;
 /// From this step on all ranges are listed, because a later list could not be answered. Otherwise
 /// an attacker could hide records by placing many others under the same long prefix.
 const LIST_FROM: u8 = MAX_STEPS - 2;
-
-#[derive(Debug, Default)]
-pub(super) struct Sessions {
-    running: Vec<Session>,
-}
-
-#[derive(Debug)]
-struct Session {
-    peer: PeerIx,
-    id: u32,
-    /// Whether this node started the session.
-    mine: bool,
-    /// The next step that the peer has to send.
-    expects: u8,
-    digest_bytes: usize,
-    record_bytes: usize,
-    sent: u32,
-    started: Time,
-    progress: Time,
-}
-
-impl Session {
-    fn new(peer: PeerIx, id: u32, mine: bool, now: Time) -> Self {
-        Session {
-            peer,
-            id,
-            mine,
-            expects: u8::from(mine),
-            digest_bytes: 0,
-            record_bytes: 0,
-            sent: 0,
-            started: now,
-            progress: now,
-        }
-    }
-
-    /// Whether the peer answered recently. Only such sessions count towards [`MAX_ACTIVE`].
-    fn is_active(&self, now: Time, interval: Duration) -> bool {
-        now.since(self.progress) < 2 * interval
-    }
-
-    fn is_over(&self, now: Time) -> bool {
-        now.since(self.started) >= MAX_AGE || now.since(self.progress) >= STALL_TIMEOUT
-    }
-}
-
-impl Sessions {
-    pub(super) fn next_timeout(&self) -> Option<Time> {
-        self.running.iter().map(|s| (s.started + MAX_AGE).min(s.progress + STALL_TIMEOUT)).min()
-    }
-
-    pub(super) fn expire(&mut self, now: Time) {
-        self.running.retain(|s| !s.is_over(now));
-    }
-
-    #[cfg(test)]
-    pub(super) fn count(&self) -> usize {
-        self.running.len()
-    }
-
-    /// Whether the limits forbid another session that this node starts (`mine`) or answers.
-    fn full(&self, mine: bool, now: Time, interval: Duration) -> bool {
-        let counted = |s: &&Session| s.mine == mine && s.is_active(now, interval);
-        let moving = self.running.iter().filter(counted).count();
-        moving >= MAX_ACTIVE[usize::from(!mine)] || self.running.len() >= MAX_SESSIONS
-    }
-
-    fn with(&self, peer: PeerIx) -> Option<usize> {
-        self.running.iter().position(|s| s.peer == peer)
-    }
-}
 
 /// The answer to one step.
 #[derive(Default)]
@@ -168,7 +94,8 @@ impl Gossip {
         if distrusted && context.rng.below(PROBE_EVERY) > 0 {
             return false;
         }
-        if !context.debts.allows_own_session(peer, context.now.mono) {
+        if !context.debts.allows_own_session(peer, context.now.mono) || context.defers_session(peer)
+        {
             return false;
         }
         let sessions = &mut self.sessions;
@@ -177,7 +104,8 @@ impl Gossip {
         if full || sessions.with(peer).is_some() {
             return false;
         }
-        let id = context.rng.next_u64() as u32;
+        let high_bits = if sessions.backlog.is_some() { BACKLOG_ID_BITS } else { 0 };
+        let id = context.rng.next_u64() as u32 | high_bits;
         let mut reply = Reply::default();
         if let Some(prefix) = self.missing_member_record(context, peer) {
             reply.add(prefix, RangeContent::Items { answer: false, items: Vec::new() });
@@ -215,7 +143,7 @@ impl Gossip {
     /// sessions end before it answers still gets digests.
     pub(super) fn in_session_with(&self, peer: PeerIx, now: Time, interval: Duration) -> bool {
         let sessions = &self.sessions;
-        sessions.with(peer).is_some_and(|at| sessions.running[at].is_active(now, interval))
+        sessions.with(peer).is_some_and(|at| sessions.is_active(at, now, interval))
     }
 
     /// Handles one step of a peer.
@@ -282,13 +210,17 @@ impl Gossip {
         if let Some(at) = running {
             // If both sides started a session, the one with the greater id continues. If the peer
             // starts another one, it has given up the first.
-            let keep_mine = sessions.running[at].mine && sessions.running[at].id > theirs.session;
-            if keep_mine {
+            let session = &sessions.running[at];
+            if session.mine && session.id > theirs.session {
                 return None;
             }
-            sessions.running.swap_remove(at);
+            // With a backlog, records of the first session may still be in transit.
+            if sessions.backlog.is_none() || session.is_unanswered() {
+                sessions.running.swap_remove(at);
+            }
         }
-        if !granted || sessions.full(false, now, context.settings.interval) {
+        let is_full = sessions.full(false, now, context.settings.interval);
+        if !granted || is_full || context.defers_session(from) {
             // The empty answer tells the peer to ask another node.
             self.send_step(context, from, (theirs.session, 1), Vec::new());
             return None;
@@ -311,8 +243,13 @@ impl Gossip {
         }
         let sessions = &mut self.sessions;
         let running = sessions.with(from);
-        let is_active = running.is_some_and(|at| sessions.running[at].is_active(now, interval));
-        if is_active || sessions.full(false, now, interval) {
+        // A peer with a backlog answers only when the records of the last step have arrived.
+        let has_backlog = theirs.session >= BACKLOG_ID_BITS;
+        let is_kept = |at: usize| {
+            let yields = has_backlog && sessions.running[at].is_unanswered();
+            !yields && sessions.is_active(at, now, interval)
+        };
+        if running.is_some_and(is_kept) || sessions.full(false, now, interval) {
             return None;
         }
         if let Some(at) = running {
@@ -383,11 +320,19 @@ impl Gossip {
         }
         let steps = u32::from(session.expects);
         context.sink.emit(Event::Session { steps, sent: session.sent });
+        if session.received >= LARGE_REPAIR {
+            self.continue_backlog(context);
+        } else if session.expects > 1 {
+            self.sessions.note_complete(context.store.len());
+        }
     }
 
     /// Ends the session with a peer whose link is down.
     pub fn forget_session(&mut self, peer: PeerIx) {
         self.sessions.running.retain(|s| s.peer != peer);
+        if let Some(backlog) = &mut self.sessions.backlog {
+            backlog.forget(peer);
+        }
     }
 
     /// Sends one step. A step without ranges ends the session.

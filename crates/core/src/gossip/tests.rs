@@ -24,6 +24,7 @@ use crate::rng::Rng;
 use crate::telemetry::Event;
 use crate::time::{Hlc, WallMs};
 
+mod backlog;
 pub(super) mod costs;
 mod regional;
 mod rounds;
@@ -32,6 +33,7 @@ mod rounds;
 pub(super) struct Wire {
     sent: VecDeque<(PeerIx, Message)>,
     steps: Vec<u32>,
+    is_congested: bool,
 }
 
 impl Sink for Wire {
@@ -42,6 +44,9 @@ impl Sink for Wire {
         if let Event::Session { steps, .. } = event {
             self.steps.push(steps);
         }
+    }
+    fn is_congested(&self, _: PeerIx) -> bool {
+        self.is_congested
     }
     fn persist(&mut self, _: Persist) {}
     fn done(&mut self, _: WriteId, _: Result<Receipt, WriteError>) {}
@@ -140,7 +145,7 @@ impl Side {
     }
 
     fn running(&self) -> usize {
-        self.gossip.sessions.count()
+        self.gossip.sessions.running.len()
     }
 
     fn later(&mut self, span: Duration) {
@@ -357,7 +362,7 @@ fn a_peer_that_always_brings_something_new_does_not_keep_a_node_from_repairing_o
     b.gossip.catch_up(b.now.mono);
     for session in 0..=6 {
         assert_eq!((a.store.is_empty(), b.gossip.is_catching_up()), (true, true), "{session}");
-        b.gossip.repaired();
+        b.gossip.repaired(peer(1), 100, b.now.mono);
         a.start();
         exchange(&mut a, &mut b, |_, message| Some(message));
         a.later(MAX_AGE);

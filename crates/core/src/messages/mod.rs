@@ -253,6 +253,12 @@ pub fn subject(message: &[u8]) -> &[u8] {
     &message[..len.min(message.len())]
 }
 
+/// Whether an encoded message is a [`Message::Call`].
+#[must_use]
+pub fn is_call(message: &[u8]) -> bool {
+    matches!(message.first(), Some(&(REQUEST | ANSWER)))
+}
+
 /// The state of a node in one scope, in 54 bytes. Two nodes compare their digests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest {

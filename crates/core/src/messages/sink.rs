@@ -181,6 +181,10 @@ pub trait Sink {
     fn is_busy(&self) -> bool {
         false
     }
+    /// Whether the frames and repair that are queued for `peer` will take long to arrive.
+    fn is_congested(&self, _peer: PeerIx) -> bool {
+        false
+    }
     /// Whether the caller has more inputs ready, which could share the next frame. If so, it has to
     /// call [`Node::sign_due`](crate::node::Node::sign_due) after them.
     fn has_more(&self) -> bool {

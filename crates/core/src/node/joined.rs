@@ -3,6 +3,7 @@
 
 use super::{Node, Now, Phase, Replica, Scope};
 use crate::frame::Slot;
+use crate::gossip::Behind;
 use crate::partition::PartitionStatus;
 use crate::time::Time;
 
@@ -17,6 +18,17 @@ impl Node {
         Scope::ALL.into_iter().zip(&self.replicas).all(|(scope, replica)| {
             !is_used(scope, replica)
                 || replica.gossip.converged_at(&self.links, now, &self.settings)
+        })
+    }
+
+    /// The progress over both scopes, if the node is known to lack records that its peers have.
+    #[must_use]
+    pub fn behind(&self, now: Now) -> Option<Behind> {
+        let of = |replica: &Replica| replica.gossip.behind(replica.store.len(), now.mono);
+        self.replicas.iter().filter_map(of).reduce(|one, other| Behind {
+            records: one.records + other.records,
+            expected: one.expected + other.expected,
+            bytes: one.bytes + other.bytes,
         })
     }
 

@@ -174,6 +174,13 @@ impl Slots {
         self.by_end.range(range).map(|&(_, end, slot)| (end, slot))
     }
 
+    /// The slots whose records end after `from`, and no later than `to`.
+    pub(super) fn ended_between(&self, from: WallMs, to: WallMs) -> Vec<SlotId> {
+        let pools = Pool::ALL.into_iter().filter(|_| from < to);
+        let ended = pools.flat_map(|pool| self.ending(pool, WallMs(from.0 + 1), to));
+        ended.map(|(_, slot)| slot).collect()
+    }
+
     /// Marks all [`HIDING`] records as ended. The search that follows marks again those that still
     /// hide something.
     pub(super) fn release_hiding(&mut self, now: WallMs) {

@@ -3,11 +3,12 @@
 //! reused.
 //!
 //! A search for such values runs once an hour, when slots are scarce, and soon after a write that
-//! hides some.
+//! hides some. Own values that have expired are replaced by deletions, which frees their space on
+//! every node.
 
 use core::time::Duration;
 
-use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext};
+use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
 use crate::crdt::store::EntryIx;
@@ -16,7 +17,7 @@ use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::messages::Sink;
 use crate::rng::mix;
-use crate::time::{Hlc, Time};
+use crate::time::{Hlc, Time, WallMs};
 
 /// The shortest time between two regular searches.
 const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -25,6 +26,12 @@ const SEARCH_DELAY: Duration = Duration::from_millis(1_100);
 /// The maximum number of values dropped in one batch, and the pause between batches, so that
 /// garbage collection stays well within the peers' rate limit.
 pub(super) const DROP_BATCH: (usize, Duration) = (512, Duration::from_millis(200));
+
+/// An expired value is dropped after this time, when it has expired by every member's clock. A node
+/// that keeps writing has reused most slots by then.
+const EXPIRED_FOR_MS: u64 = 15_000;
+/// A shorter expired value stays, because its deletion would take about as much space.
+const MIN_DROPPED_BYTES: usize = 200;
 
 /// The maximum number of records that one step reads. A malicious author can give one key so many
 /// that it would take minutes to compare each with all others.
@@ -48,11 +55,14 @@ pub(super) struct Tidy {
     /// The slots whose hidden values are still to be dropped, and when the next batch is due.
     hidden: Vec<SlotId>,
     resume: Time,
+    /// The slots whose values may have expired, and the end time up to which they were collected.
+    expired: Vec<SlotId>,
+    collected: WallMs,
 }
 
 impl Tidy {
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        let resume = (!self.hidden.is_empty()).then_some(self.resume);
+        let resume = (!self.hidden.is_empty() || !self.expired.is_empty()).then_some(self.resume);
         [self.regular, self.soon, resume].into_iter().flatten().min()
     }
 }
@@ -99,6 +109,33 @@ impl ScopeWriter {
         self.slots.set_end(slot, Some(HIDDEN));
     }
 
+    /// Queues the slots whose records have ended long enough before the mesh time `now`.
+    fn collect_expired(&mut self, now: WallMs) {
+        let until = WallMs(now.0.saturating_sub(EXPIRED_FOR_MS));
+        self.tidy.expired.extend(self.slots.ended_between(self.tidy.collected, until));
+        self.tidy.collected = until;
+    }
+
+    /// Replaces expired values by deletions with the same timestamp, which hide the same records.
+    fn drop_expired_values(&mut self, ctx: SlotContext<'_>) {
+        let rest = self.tidy.expired.len().saturating_sub(DROP_BATCH.0);
+        for slot in self.tidy.expired.split_off(rest) {
+            // The slot may have another record by now.
+            let Some(own) = self.own_record(ctx, slot) else { continue };
+            let head = own.record.head;
+            let has_value = !head.tombstone && matches!(head.kind, Kind::LWW | Kind::MULTI);
+            let end = end_of(&head, ctx.now.wall).filter(|end| *end <= self.tidy.collected);
+            if has_value
+                && end.is_some()
+                && let Some((head, payload)) = own.without_value()
+                && payload.len() + MIN_DROPPED_BYTES <= own.record.payload.len()
+            {
+                self.push(slot, &head, "", &payload, None, ctx.now);
+                self.slots.set_end(slot, end);
+            }
+        }
+    }
+
     fn drop_hidden_values(&mut self, ctx: SlotContext<'_>) {
         let (batch_size, pause) = DROP_BATCH;
         self.tidy.resume = ctx.now.mono + pause;
@@ -119,6 +156,11 @@ impl ScopeWriter {
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
         let is_retired = self.is_retired(&self.id());
+        if self.replicas[scope as usize].writer.slots.has_ended_records() && self.trusts_clock(now)
+        {
+            let mesh_time = self.mesh_time(now);
+            self.replicas[scope as usize].writer.collect_expired(mesh_time);
+        }
         let tidy = &mut self.replicas[scope as usize].writer.tidy;
         // A retired node writes nothing: nobody could free those slots again.
         if is_retired {
@@ -150,7 +192,17 @@ impl Node {
         }
         let (writer, ctx) = self.writer_and_context(now, scope);
         writer.drop_hidden_values(ctx);
+        writer.drop_expired_values(ctx);
         self.sign_all(now, sink);
+    }
+
+    /// Whether the other members confirm the time, or there are none. A clock that is ahead must
+    /// not drop values that have not expired elsewhere.
+    fn trusts_clock(&self, now: Now) -> bool {
+        match self.clock_skew_ms(now) {
+            Some(skew) => u128::from(skew.unsigned_abs()) <= MAX_AHEAD.as_millis(),
+            None => self.store(Scope::Mesh).author_count() <= 1,
+        }
     }
 
     /// Signs all own records again, replacing future timestamps with the current time, because

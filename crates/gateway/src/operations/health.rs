@@ -12,7 +12,7 @@ use crate::types::Problem;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether the node is a member, and neither writes nor claims fail.
+    /// Whether the node is a member, is not behind its peers, and neither writes nor claims fail.
     pub ready: bool,
     /// Whether writes are acknowledged, as far as there is room for them.
     pub can_write: bool,
@@ -102,7 +102,7 @@ pub struct Ready {
 }
 
 operation! {
-    /// Succeeds if the node is a member, and its writes and claims work.
+    /// Succeeds if the node is a member, is not behind its peers, and its writes and claims work.
     GetReady {
         route: get("/v1/ready"),
         answer: Ready,

@@ -21,8 +21,8 @@ use crate::transport::Link;
 
 /// Limit on the ranges that are in flight or buffered.
 const MAX_READ_AHEAD: usize = 12;
-/// A range that takes this long halves the read-ahead, so that other traffic gets through a slow
-/// link, and moves its holder to the back.
+/// A range that takes this long, besides two round trips, halves the read-ahead, so that other
+/// downloads get through a slow link, and moves its holder to the back.
 const SLOW_RANGE: Duration = Duration::from_secs(1);
 /// The timeout for one range. It doubles each time it expires, up to the maximum.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +60,13 @@ struct State {
     timeout: Duration,
 }
 
+impl State {
+    fn is_slow(&self, took: Duration) -> bool {
+        let rtt = self.link.as_ref().and_then(|(link, _)| link.rtt()).unwrap_or_default();
+        took >= SLOW_RANGE + 2 * rtt
+    }
+}
+
 impl Download {
     pub(crate) fn new(
         blobs: Arc<Blobs>,
@@ -85,7 +92,8 @@ impl Download {
         let fetched = first.await;
         self.running.pop_front();
         let (range, took) = fetched.map_err(|_| Stopped)?;
-        self.read_ahead = if took < SLOW_RANGE { self.read_ahead + 1 } else { self.read_ahead / 2 }
+        let is_slow = self.source.lock().is_slow(took);
+        self.read_ahead = if is_slow { self.read_ahead / 2 } else { self.read_ahead + 1 }
             .clamp(1, MAX_READ_AHEAD);
         range.map(Some)
     }
@@ -197,7 +205,7 @@ impl Source {
         if begun.elapsed() >= timeout {
             state.timeout = MAX_TIMEOUT.min(2 * timeout);
         }
-        if fetched.is_err() || begun.elapsed() >= SLOW_RANGE {
+        if fetched.is_err() || state.is_slow(begun.elapsed()) {
             state.holders.sort_by_key(|other| other.id == holder.id);
         }
         fetched

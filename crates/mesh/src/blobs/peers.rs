@@ -29,6 +29,8 @@ pub(super) struct Peer {
     pub(super) is_here: bool,
     pub(super) is_lasting: bool,
     pub(super) is_always_on: bool,
+    /// Whether it answers [`Ask::Prove`].
+    pub(super) can_prove: bool,
 }
 
 /// Why a peer did not send a range.
@@ -71,17 +73,19 @@ pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
 /// The other members in `scope` that read at least this protocol `version`.
 pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -> Vec<Peer> {
     let node = view.node;
-    let is_current =
-        |id: &NodeId| node.announced_by(id).is_some_and(|announced| announced.protocol >= version);
+    let reads = |id: &NodeId, version: u8| {
+        node.announced_by(id).is_some_and(|announced| announced.protocol >= version)
+    };
     let others = member_states(view).into_iter().filter(|member| !member.is_self);
     others
-        .filter(|member| is_current(&member.id) && is_in(view, &member.id, scope))
+        .filter(|member| reads(&member.id, version) && is_in(view, &member.id, scope))
         .map(|member| Peer {
             id: member.id,
             name: member.name,
             is_here: member.presence == Presence::Here,
             is_lasting: !node.is_ephemeral(&member.id),
             is_always_on: node.is_always_on(&member.id),
+            can_prove: reads(&member.id, 3),
         })
         .collect()
 }

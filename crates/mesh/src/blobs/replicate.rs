@@ -1,5 +1,5 @@
-//! Replicates a content to other members. A member's word is not trusted: it must also send a
-//! randomly chosen range that passes verification.
+//! Replicates a content to other members. A member's word is not trusted: it must also send the
+//! keyed hash of a randomly chosen range. One of protocol version 2 sends the range itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,9 @@ use tokio::time::{Instant, sleep};
 use super::peers::{FetchError, Peer, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
-use crate::protocol::files::{Ask, Content, Reply};
+use crate::fs::blocking;
+use crate::protocol::files::{Ask, Content, Reply, possession_proof};
+use crate::transport::Link;
 
 /// The replication factor: how many lasting members hold each file.
 pub(crate) const COPIES: usize = 2;
@@ -22,8 +24,9 @@ const MAX_UNANSWERED: usize = 2;
 /// How long a copy may make no progress. Also the timeout for the sampled range.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The average time allowed per range, so that a member cannot drag a copy out for days.
-const TIME_PER_RANGE: Duration = Duration::from_secs(2);
+/// The average time allowed per range, so that a member cannot drag a copy out without end. It
+/// allows a line of 64 kbit/s.
+const TIME_PER_RANGE: Duration = Duration::from_secs(16);
 
 /// The deadline by which a copy that started at `begun` must get beyond `done` ranges.
 pub(super) fn copy_deadline(begun: Instant, done: u32) -> Instant {
@@ -113,10 +116,26 @@ impl Blobs {
         let Some(index) = getrandom::u32().unwrap_or(0).checked_rem(content.ranges()) else {
             return Ok(());
         };
+        if peer.can_prove && self.proves(&link, content, index).await == Some(true) {
+            return Ok(());
+        }
+        // The range itself also shows why a proof has failed.
         self.fetch(&link, (content, index), STALL_TIMEOUT)
             .await
             .map(drop)
             .map_err(|error| error.to_string())
+    }
+
+    /// Whether the peer's proof of a range matches the local copy; `None` if either is missing.
+    async fn proves(&self, link: &Link, content: Content, index: u32) -> Option<bool> {
+        let (store, mut nonce) = (self.store.clone()?, [0; 32]);
+        getrandom::fill(&mut nonce).ok()?;
+        let own = blocking(move || {
+            store.read(&content, index).map(|range| possession_proof(&nonce, &range.bytes))
+        });
+        let theirs = self.exchange.ask(link, content, Ask::Prove(index, nonce), REPLY_TIMEOUT);
+        let (own, theirs) = tokio::join!(own, theirs);
+        Some(theirs? == Reply::Proof(own?))
     }
 
     async fn has_name(&self, content: Content, name: &str) -> bool {

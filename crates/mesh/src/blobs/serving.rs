@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::peers::is_in;
 use super::{Blobs, catalogue};
 use crate::fs::blocking;
-use crate::protocol::files::{Ask, Content, Declined, Reply};
+use crate::protocol::files::{Ask, Content, Declined, Reply, possession_proof};
 use crate::transport::exchange::Asked;
 
 /// How many ranges are read from the disk at once, for all peers together.
@@ -53,24 +53,27 @@ impl Blobs {
         }
         let index = match &asked.ask {
             Ask::Keep(name) => return self.keep(peer, content, name).await,
-            Ask::Range(index) | Ask::Check(index) => *index,
+            Ask::Range(index) | Ask::Check(index) | Ask::Prove(index, _) => *index,
         };
         let store = self.store.clone()?;
         let was_whole = store.item(&content)?.is_whole;
         let _reader = readers.acquire().await.ok()?;
-        let is_check = matches!(asked.ask, Ask::Check(_));
-        let (encoded, is_whole) = blocking(move || {
-            let encoded = match is_check {
-                true => store.read(&content, index).and(None),
-                false => store.encode(&content, index),
+        let ask = asked.ask.clone();
+        let (reply, is_whole) = blocking(move || {
+            let reply = match ask {
+                Ask::Check(_) => store.read(&content, index).and(None),
+                Ask::Prove(_, nonce) => store
+                    .read(&content, index)
+                    .map(|range| Reply::Proof(possession_proof(&nonce, &range.bytes))),
+                _ => store.encode(&content, index).map(|encoded| Reply::Range(encoded.into())),
             };
-            (encoded, store.is_whole(&content))
+            (reply, store.is_whole(&content))
         })
         .await;
         if was_whole && !is_whole {
             self.changed.notify_one();
         }
-        encoded.map(|encoded| Reply::Range(encoded.into()))
+        reply
     }
 
     /// Whether `peer` may read the files of `scope`.

@@ -37,11 +37,13 @@ pub struct Health {
 }
 
 impl Health {
-    /// Whether the node can do its work now: it is a member, and neither writes nor claims fail.
-    /// It may have problems all the same, such as a pass that ends next week.
+    /// Whether the node can do its work now: it is a member, it is not behind its peers, and
+    /// neither writes nor claims fail. It may have problems all the same, such as a pass that ends
+    /// next week.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.is_member && self.can_write && self.claims != Claims::Fail
+        let is_behind = self.problems.iter().any(|it| matches!(it, Problem::Behind { .. }));
+        self.is_member && self.can_write && self.claims != Claims::Fail && !is_behind
     }
 }
 

@@ -344,6 +344,27 @@ pub enum Problem {
         /// The list, if the node has a data folder.
         file: Option<PathBuf>,
     },
+    /// The node is fetching records that it lacks, so reads may miss keys or show old values.
+    #[error(
+        "this node is still fetching the values of the mesh{}, and has got {:.1} MB so far. Until \
+         it has all, reads here may miss keys or show old values. Wait; `knhk-mesh status` shows \
+         the progress",
+        if records < expected {
+            format!(": it has {records} of {expected} records")
+        } else {
+            String::new()
+        },
+        *bytes as f64 / 1e6
+    )]
+    #[non_exhaustive]
+    Behind {
+        /// The number of records that it has.
+        records: usize,
+        /// The number that it expects. Newer versions of those that it has do not add to it.
+        expected: usize,
+        /// The bytes that it has fetched so far.
+        bytes: u64,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -383,6 +404,7 @@ impl Problem {
             Problem::Unreached { .. } => "unreached",
             Problem::Recovering { .. } => "recovering",
             Problem::CatchingUp => "catching_up",
+            Problem::Behind { .. } => "behind",
             Problem::DiskStalled(_) => "disk_stalled",
             Problem::WritesRefused(_) => "writes_refused",
             Problem::NoLeaders => "no_leaders",

@@ -302,6 +302,21 @@ impl Log {
         written
     }
 
+    pub(super) const fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Runs `work` on the file, between two commits.
+    pub(super) async fn with_file(
+        &self,
+        work: fn(&mut OneSync) -> Result<u64, redb::Error>,
+    ) -> io::Result<u64> {
+        let closed = || io::Error::other("the log is closed");
+        let file = self.file.clone().ok_or_else(closed)?;
+        let run = move || work(lock(&file).as_mut().ok_or_else(closed)?).map_err(io::Error::other);
+        spawn_blocking(run).await?
+    }
+
     /// Closes the file, after any write that is in progress.
     pub(super) async fn close(&self) {
         if let Some(file) = self.file.clone() {

@@ -39,6 +39,7 @@ mod remote;
 mod repair;
 mod signing;
 mod snapshots;
+mod space;
 mod stall;
 mod superseded;
 pub(crate) mod table;
@@ -391,6 +392,7 @@ impl Leaders {
             tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), stops)));
             tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
             tasks.spawn(boxed(snapshots::take_when_due(Arc::clone(&voter))));
+            tasks.spawn(boxed(space::reclaim(Arc::clone(&voter))));
             tasks.spawn(boxed(repair::watch(Arc::clone(&voter))));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
             Ok(voter)

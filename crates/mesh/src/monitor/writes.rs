@@ -1,9 +1,10 @@
-//! Whether this node is a member and can write, and why not.
+//! Whether this node is a member, has its records and can write, and why not.
 
 use std::time::Duration;
 
 use knhk_mesh_core::config::Mode;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
+use knhk_mesh_core::gossip::Behind;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::{Phase, Status};
 use knhk_mesh_core::partition::PartitionStatus;
@@ -70,6 +71,12 @@ pub(super) fn problems(
         not_counted(view, status, names).or(partition(status, claims)).filter(|_| takes_part),
     );
     problems.extend(disk(view));
+    let behind = view.node.behind(view.now).filter(|_| takes_part);
+    problems.extend(behind.map(|Behind { records, expected, bytes }| Problem::Behind {
+        records,
+        expected,
+        bytes,
+    }));
     problems
 }
 

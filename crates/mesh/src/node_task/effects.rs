@@ -323,6 +323,10 @@ impl Sink for Effects {
         self.links.by_peer.iter().flatten().any(|(_, link)| link.is_busy())
     }
 
+    fn is_congested(&self, peer: PeerIx) -> bool {
+        self.links.get(peer).is_some_and(Link::is_congested)
+    }
+
     fn has_more(&self) -> bool {
         self.has_more
     }

@@ -15,6 +15,7 @@ pub(crate) mod addresses;
 mod admission;
 mod arrivals;
 pub(crate) mod budget;
+mod compaction;
 pub(crate) mod dedup;
 mod deliveries;
 mod dialler;
@@ -47,7 +48,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Close, Input, Lane, Sink};
@@ -61,7 +61,7 @@ use crate::admission::{Trust, addresses_of_inviter};
 use crate::clock::Clock;
 use crate::dropped::Dropped;
 use crate::fs::key_file;
-use crate::storage::{Answer, OthersThread, Request};
+use crate::storage::{Answer, OthersThread};
 use crate::transport::{Event, Transport};
 use addresses::OwnAddresses;
 use effects::Effects;
@@ -85,8 +85,6 @@ pub(crate) use view::NodeView;
 const MESSAGES_PER_TURN: usize = 64;
 /// Most commands that are handled before other tasks run: the writes of a full frame.
 const COMMANDS_PER_TURN: usize = 128;
-/// Records encoded in one turn while the file with other nodes' records is rewritten.
-const RECORDS_PER_TURN: usize = 128;
 /// How often the node learns which links are up and their round-trip times.
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 /// At shutdown, the timeout for the disk, and then for the links.
@@ -120,8 +118,7 @@ struct NodeTask {
     watchdog: Watchdog,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
     unused_key: Option<PathBuf>,
-    /// While the file with other nodes' records is rewritten: the live records that it still lacks.
-    unwritten: Vec<(Scope, EntryIx)>,
+    compaction: compaction::Compaction,
 }
 
 /// Why the task ends.
@@ -205,6 +202,7 @@ impl NodeTask {
             if Instant::now() >= next_refresh {
                 next_refresh = Instant::now() + REFRESH_EVERY;
                 self.refresh_links();
+                self.report_live_records();
             }
             self.check_clock();
             self.check_addresses();
@@ -456,28 +454,6 @@ impl NodeTask {
         self.effects.disk_answered(id, &result);
         self.mark_key_used(&result);
         self.input(Input::Persisted(id, result));
-    }
-
-    /// Compaction of the file with other nodes' records: sends its thread the next live records.
-    fn rewrite_others(&mut self, request: Request) {
-        if request == Request::First {
-            let me = self.node.id();
-            let of = |scope| self.node.store(scope).entries_of_others(&me).into_iter();
-            let all = Scope::ALL.into_iter().flat_map(|scope| of(scope).map(move |e| (scope, e)));
-            self.unwritten = all.collect();
-            if let Some(others) = &self.effects.others {
-                self.node.besides_records().iter().for_each(|message| others.keep(message));
-            }
-        }
-        let rest = self.unwritten.len().saturating_sub(RECORDS_PER_TURN);
-        let part = self.unwritten.split_off(rest);
-        let messages = part.chunk_by(|a, b| a.0 == b.0).flat_map(|part| {
-            let entries: Vec<EntryIx> = part.iter().map(|(_, entry)| *entry).collect();
-            self.node.store(part[0].0).export(&entries, usize::MAX).messages
-        });
-        if let Some(others) = &self.effects.others {
-            others.answer(messages.collect());
-        }
     }
 
     /// Marks the key as used after the first commit, which holds the node's incarnation, and before

@@ -70,7 +70,7 @@ impl Parts {
             waiters: Vec::new(),
             peer_cache: self.peer_cache,
             unused_key: self.unused_key,
-            unwritten: Vec::new(),
+            compaction: super::compaction::Compaction::default(),
         };
         tokio::spawn(boxed(task.run()));
     }

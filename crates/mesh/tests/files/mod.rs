@@ -10,8 +10,9 @@ use knhk_mesh::admission::Grant;
 use knhk_mesh::health::QuotaKind;
 use knhk_mesh::storage::backup::{self, Keys, RestoreError, Trust};
 use knhk_mesh::transport::memory::MemoryHub;
+use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{FileError, LeaveError, Mesh, MeshBuilder, TransportKind};
-use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback};
+use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback, over};
 use tempfile::TempDir;
 
 const RANGE: usize = 128 << 10;
@@ -143,6 +144,26 @@ async fn files_travel_over_tcp_and_memory() {
         assert_eq!(put(&nodes[0], "f", &bytes(9 * RANGE, 1)).await, None);
         site.has("bob", &bytes(9 * RANGE, 1)).await;
     }
+}
+
+#[tokio::test]
+async fn a_copy_is_confirmed_without_being_downloaded_and_a_damaged_one_is_not() {
+    let (site, net) = (Site::new(), Network::in_memory(1));
+    let node = |name, number| over(&net, number).name(name).data_dir(site.path(name));
+    let [ada, _bob] = mesh([node("ada", 1), node("bob", 2)]).await;
+    let content = bytes(RANGE, 1);
+    assert_eq!(put(&ada, "f", &content).await, None);
+    let before = net.trace().bytes;
+    for name in ["g", "h", "i", "j"] {
+        assert_eq!(put(&ada, name, &content).await, None);
+    }
+    assert!(net.trace().bytes - before < RANGE as u64);
+
+    damage(&site.held("bob")[0], 5);
+    // Either bob is not counted, or its repair was faster than the check.
+    let shortfall = put(&ada, "k", &content).await;
+    assert!(shortfall.is_some() || fs::read(&site.held("bob")[0]).unwrap() == content);
+    site.has("bob", &content).await;
 }
 
 #[tokio::test]

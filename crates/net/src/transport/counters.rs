@@ -45,6 +45,8 @@ pub(crate) struct TrafficCounters {
     bytes_out: AtomicU64,
     messages_in: AtomicU64,
     messages_out: AtomicU64,
+    /// The bytes of large batches that have arrived, also of incomplete ones.
+    progress: AtomicU64,
 }
 
 impl TrafficCounters {
@@ -56,6 +58,14 @@ impl TrafficCounters {
     pub(crate) fn sent(&self, bytes: usize, messages: usize) {
         self.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
         self.messages_out.fetch_add(messages as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn advance(&self, bytes: usize) {
+        self.progress.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
     }
 
     pub(crate) fn get(&self) -> Traffic {

@@ -15,19 +15,23 @@ use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Lane;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Link, Transport};
 use crate::protocol::files::{Ask, Content, Message, RANGE, Reply};
 
 /// How long a reply waits for space in its lane.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a range starts again if this many bytes of large batches arrived during it: they
+/// are the range, or ahead of it. The limit is for a peer that sends other data instead.
+const MIN_PROGRESS: u64 = 16 * 1_024;
+const MAX_RANGE_TIME: Duration = Duration::from_secs(120);
 
 /// The classes of open requests. Each has its own limit per peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// Outbound range requests. Six ranges leave a quarter of QUIC's send window free, so other
-    /// lanes never wait for it.
+    /// Outbound range requests. Six ranges leave a quarter of the sender's limit for data to frames
+    /// and repair.
     Ranges,
     /// Other outbound requests.
     OtherRequests,
@@ -86,6 +90,19 @@ impl Asked {
     }
 }
 
+/// Waits until a request of `class` has timed out.
+async fn expiry(link: &Link, class: Class, timeout: Duration) {
+    let (begun, counters) = (Instant::now(), link.traffic_counters());
+    loop {
+        let before = counters.progress();
+        sleep(timeout).await;
+        let advances = class == Class::Ranges && counters.progress() - before >= MIN_PROGRESS;
+        if !advances || begun.elapsed() >= MAX_RANGE_TIME {
+            return;
+        }
+    }
+}
+
 /// Removes a request from the table when its caller stops waiting.
 struct Open<'a>(&'a Exchange, u64);
 
@@ -106,7 +123,7 @@ impl Exchange {
 
     /// Sends a request to the peer of `link`, which has to support protocol version 2. Returns
     /// `None` if the link ends, or if no reply comes within `reply_timeout` after the request was
-    /// queued.
+    /// queued. A range may take longer while the link delivers data.
     pub async fn ask(
         &self,
         link: &Link,
@@ -127,8 +144,9 @@ impl Exchange {
         link.send(Lane::Control, Message::Request(open.1, content, ask).encode()).ok()?;
         tokio::select! {
             biased;
-            reply = timeout(reply_timeout, replied) => reply.ok()?.ok(),
+            reply = replied => reply.ok(),
             () = link.closed() => None,
+            () = expiry(link, class, reply_timeout) => None,
         }
     }
 

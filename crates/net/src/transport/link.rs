@@ -1,34 +1,32 @@
-//! The handle of a link, and its outbox. Each of the five lanes has a bounded queue. One writer
-//! takes whole batches from them, so priorities and bounds are the same for all transports.
-//!
-//! ```text
-//! Link::send ─► control 64 KiB │ digest: newest │ broadcast, delta 1 MiB │ bulk 3 MiB ─► writer
-//! ```
-//!
-//! The writer never waits for more messages. Those queued while it is busy form the next batch, so
-//! batches grow with the load.
+//! The handle of a link. Its send queues are in `outbox.rs`.
 
-use std::collections::VecDeque;
+pub(crate) mod outbox;
+
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
-use knhk_mesh_core::gossip::reconcile::MAX_RECORD_BYTES;
 use knhk_mesh_core::identity::NodeId;
-use knhk_mesh_core::messages::{Close, Lane, subject};
+use knhk_mesh_core::messages::{Close, Lane};
 use knhk_mesh_core::time::WallMs;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::counters::{Datagrams, Traffic, TrafficCounters};
 use super::limits::ReadRate;
 use super::{Down, Path};
 use crate::admission::Trust;
-use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
+use outbox::Outbox;
+
+pub use outbox::SendError;
+
+/// A link is congested if it has at least this many bytes of records to deliver, and they take this
+/// much longer than a round trip.
+pub(crate) const CONGESTED_BYTES: usize = 32 * 1_024;
+const CONGESTED_DELAY: Duration = Duration::from_millis(250);
 
 /// A link of this process. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -71,6 +69,11 @@ pub(crate) trait Connection: Send + Sync {
     }
 
     fn rtt(&self) -> Option<Duration> {
+        None
+    }
+
+    /// The bytes that may be sent in a round trip.
+    fn congestion_window(&self) -> Option<u64> {
         None
     }
 
@@ -221,7 +224,7 @@ impl Link {
     pub(crate) async fn closed(&self) {
         loop {
             let changed = self.0.outbox.wake_senders.notified();
-            if self.0.outbox.lock().phase == Phase::Closed {
+            if self.0.outbox.is_closed() {
                 return;
             }
             changed.await;
@@ -232,10 +235,17 @@ impl Link {
     /// that has stopped reading does not count as busy, so it holds up nobody.
     #[doc(hidden)]
     pub fn is_busy(&self) -> bool {
-        let state = self.0.outbox.lock();
-        let waiting = |lane: Lane| state.queues[lane as usize].bytes;
-        waiting(Lane::Broadcast) + waiting(Lane::Delta) > BUSY_BYTES
-            && state.taken.elapsed() < STALLED_AFTER
+        self.0.outbox.is_busy()
+    }
+
+    /// Whether the records that are queued or in flight will take long to arrive.
+    #[doc(hidden)]
+    pub fn is_congested(&self) -> bool {
+        let (bytes, connection) = (self.0.outbox.undelivered_records(), &self.0.connection);
+        bytes >= CONGESTED_BYTES
+            && connection.rtt().zip(connection.congestion_window()).is_some_and(|(rtt, window)| {
+                rtt.mul_f64(bytes as f64 / window.max(1) as f64) > rtt + CONGESTED_DELAY
+            })
     }
 
     /// Ends the link and drops what waits. [`Event::Down`](super::Event::Down) follows.
@@ -268,7 +278,7 @@ impl Link {
     /// The number of messages in all lanes.
     #[doc(hidden)]
     pub fn unsent(&self) -> usize {
-        self.0.outbox.lock().queues.iter().map(|queue| queue.messages.len()).sum()
+        self.0.outbox.unsent()
     }
 
     #[doc(hidden)]
@@ -327,237 +337,6 @@ impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let direction = if self.0.dialled { "to" } else { "from" };
         write!(f, "Link({} {direction} {:?} {})", self.0.id.0, self.0.node, self.0.addr)
-    }
-}
-
-/// The target size of a batch. Only a single larger message exceeds it.
-const BATCH_BYTES: usize = 64 * 1_024;
-/// A link is busy above this many queued bytes of new frames. The rest of the lanes' capacity is
-/// left for forwarded frames.
-const BUSY_BYTES: usize = 256 * 1_024;
-/// A peer counts as stalled if the writer took no batch for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// Every so many batches the bulk lane has top priority, so that a stream of new frames cannot
-/// starve repair and direct messages.
-const BULK_EVERY: u64 = 8;
-/// An empty queue frees its buffer if its capacity is above this.
-const MAX_IDLE_CAPACITY: usize = 32;
-
-/// Why a message was not queued.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
-pub enum SendError {
-    /// The lane is full. It empties as the peer reads.
-    #[error("the lane is full")]
-    Full,
-    /// The message is larger than the largest message, or than the whole lane.
-    #[error("the message is larger than its lane takes")]
-    TooLarge,
-    /// The link ended or is about to end.
-    #[error("the link is closed")]
-    Closed,
-}
-
-/// Messages of one lane that are sent together.
-pub(crate) struct Batch {
-    pub(crate) lane: Lane,
-    pub(crate) messages: Vec<Bytes>,
-}
-
-#[derive(Default)]
-struct Queue {
-    messages: VecDeque<Bytes>,
-    bytes: usize,
-}
-
-impl Queue {
-    fn push(&mut self, message: Bytes, capacity: usize) -> Result<(), SendError> {
-        if self.bytes + message.len() > capacity {
-            return Err(SendError::Full);
-        }
-        self.bytes += message.len();
-        self.messages.push_back(message);
-        Ok(())
-    }
-
-    /// Drops the message that `new` replaces: an older heartbeat, or a digest of the same scope.
-    fn remove_outdated(&mut self, new: &Bytes) {
-        self.messages.retain(|message| subject(message) != subject(new));
-        self.bytes = self.messages.iter().map(Bytes::len).sum();
-    }
-
-    fn take_batch(&mut self) -> Vec<Bytes> {
-        let mut count = 0;
-        let mut bytes = 0;
-        for message in self.messages.iter().take(MAX_MESSAGES) {
-            if count > 0 && bytes + message.len() > BATCH_BYTES {
-                break;
-            }
-            count += 1;
-            bytes += message.len();
-        }
-        self.bytes -= bytes;
-        let taken = self.messages.drain(..count).collect();
-        if self.messages.is_empty() && self.messages.capacity() > MAX_IDLE_CAPACITY {
-            self.messages = VecDeque::new();
-        }
-        taken
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Open,
-    /// New messages are refused, and queued ones are still written.
-    Draining,
-    Closed,
-}
-
-struct State {
-    phase: Phase,
-    flushed: bool,
-    writer_waits: bool,
-    /// Whether a message was refused for a full lane since the last batch.
-    was_full: bool,
-    /// The number of batches that the writer took.
-    batches: u64,
-    /// When the writer took the last batch, or was woken for it.
-    taken: Instant,
-    /// By lane.
-    queues: [Queue; Lane::ALL.len()],
-}
-
-/// The send queues of one link.
-pub(crate) struct Outbox {
-    state: Mutex<State>,
-    wake_writer: Notify,
-    wake_flushed: Notify,
-    /// Notified when a full lane may have space again, and when the link ends.
-    wake_senders: Notify,
-}
-
-impl Outbox {
-    fn new() -> Self {
-        let state = State {
-            phase: Phase::Open,
-            flushed: false,
-            writer_waits: false,
-            was_full: false,
-            batches: 0,
-            taken: Instant::now(),
-            queues: Default::default(),
-        };
-        Outbox {
-            state: Mutex::new(state),
-            wake_writer: Notify::new(),
-            wake_flushed: Notify::new(),
-            wake_senders: Notify::new(),
-        }
-    }
-
-    fn push(&self, lane: Lane, message: Bytes) -> Result<(), SendError> {
-        if message.len() > capacity(lane).min(MAX_MESSAGE_BYTES) {
-            return Err(SendError::TooLarge);
-        }
-        let mut state = self.lock();
-        if state.phase != Phase::Open {
-            return Err(SendError::Closed);
-        }
-        let queue = &mut state.queues[lane as usize];
-        if lane == Lane::Digest {
-            queue.remove_outdated(&message);
-        }
-        let pushed = queue.push(message, capacity(lane));
-        state.was_full |= pushed.is_err();
-        let wake = pushed.is_ok() && std::mem::take(&mut state.writer_waits);
-        if wake {
-            state.taken = Instant::now();
-        }
-        drop(state);
-        if wake {
-            self.wake_writer.notify_one();
-        }
-        pushed
-    }
-
-    /// Waits for the next batch of the most urgent lane. Returns `None` when there is nothing left
-    /// to write before the link ends. Only the writer of the link may call this.
-    pub(crate) async fn next(&self) -> Option<Batch> {
-        loop {
-            {
-                let mut state = self.lock();
-                let waits = |lane: &Lane| !state.queues[*lane as usize].messages.is_empty();
-                let bulk = (state.batches % BULK_EVERY == BULK_EVERY - 1).then_some(Lane::Bulk);
-                if let Some(lane) = bulk.into_iter().chain(Lane::ALL).find(waits) {
-                    if std::mem::take(&mut state.was_full) {
-                        self.wake_senders.notify_waiters();
-                    }
-                    state.batches += 1;
-                    state.taken = Instant::now();
-                    return Some(Batch {
-                        lane,
-                        messages: state.queues[lane as usize].take_batch(),
-                    });
-                }
-                if state.phase != Phase::Open {
-                    return None;
-                }
-                state.writer_waits = true;
-            }
-            self.wake_writer.notified().await;
-        }
-    }
-
-    /// Refuses new messages. Those that wait are still written.
-    pub(crate) fn drain(&self) {
-        let mut state = self.lock();
-        if state.phase == Phase::Open {
-            state.phase = Phase::Draining;
-        }
-        drop(state);
-        self.wake_writer.notify_one();
-    }
-
-    /// Refuses new messages and drops those that wait.
-    fn close(&self) {
-        let mut state = self.lock();
-        state.phase = Phase::Closed;
-        state.queues = Default::default();
-        drop(state);
-        self.wake_senders.notify_waiters();
-        self.wake_writer.notify_one();
-    }
-
-    /// The writer has ended: the peer has everything, or the link is lost.
-    pub(crate) fn set_flushed(&self) {
-        self.lock().flushed = true;
-        self.wake_flushed.notify_waiters();
-    }
-
-    /// Waits for [`Outbox::set_flushed`].
-    pub(crate) async fn flushed(&self) {
-        loop {
-            let notified = self.wake_flushed.notified();
-            if self.lock().flushed {
-                return;
-            }
-            notified.await;
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The capacity of a lane's queue in bytes.
-const fn capacity(lane: Lane) -> usize {
-    match lane {
-        Lane::Control | Lane::Digest => 64 * 1_024,
-        // A few frames of the maximum size, 256 KiB.
-        Lane::Broadcast | Lane::Delta => 1 << 20,
-        // A repair session queues its records, proofs and digests at once. What does not fit is
-        // dropped, and has to wait for another session.
-        Lane::Bulk => MAX_RECORD_BYTES + (1 << 20),
     }
 }
 

@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::link::{Batch, Connection, Link};
+use super::link::outbox::Batch;
+use super::link::{Connection, Link};
 use super::state::TransportState;
 use super::{BindError, DialError, Down, Event, Settings, Target};
 use crate::admission::Trust;

@@ -1,5 +1,5 @@
-//! Warnings at the start of a node, about what keeps it from its mesh: its clock, its pass, or its
-//! addresses.
+//! Warnings at the start of a node, about what keeps it from its mesh: its clock, its pass, its
+//! addresses, or records that it still lacks.
 
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
                        address";
         warnings.push(warning.into());
     }
+    let problems = mesh.recent_health().await.map(|health| health.problems).unwrap_or_default();
+    let behind = problems.iter().filter(|problem| matches!(problem, Problem::Behind { .. }));
+    warnings.extend(behind.map(ToString::to_string));
     [warnings, causes].concat()
 }
 

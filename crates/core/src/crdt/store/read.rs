@@ -188,6 +188,14 @@ impl Store {
         others.into_iter().map(|(ix, _)| ix as EntryIx).collect()
     }
 
+    /// The number of entries of all authors but `own`, and the bytes of their records. O(n).
+    #[must_use]
+    pub fn size_of_others(&self, own: &NodeId) -> (usize, usize) {
+        let own = self.find_author(own);
+        let others = self.entries.iter().filter(|(_, e)| Some(e.author) != own);
+        others.fold((0, 0), |(count, bytes), (_, e)| (count + 1, bytes + e.bytes().len()))
+    }
+
     /// The authors of these entries, each once.
     #[must_use]
     pub fn authors_of(&self, entries: &[EntryIx]) -> Vec<NodeId> {

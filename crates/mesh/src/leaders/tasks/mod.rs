@@ -94,6 +94,11 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Tasks {
+    /// The size of all tasks, as it counts against the capacities.
+    pub(super) fn bytes(&self) -> usize {
+        self.totals.open_bytes + self.totals.finished_bytes.iter().sum::<usize>()
+    }
+
     /// Runs `work` on a queue, which exists only while it has tasks.
     fn at<R>(
         &mut self,

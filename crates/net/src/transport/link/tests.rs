@@ -1,6 +1,8 @@
 //! Tests of the send queues of a link.
 
+use super::outbox::Priority;
 use super::*;
+use crate::protocol::batch::MAX_MESSAGE_BYTES;
 
 fn push(outbox: &Outbox, lane: Lane, bytes: usize) -> Result<(), SendError> {
     outbox.push(lane, vec![7; bytes].into())
@@ -23,6 +25,19 @@ async fn lanes_are_sent_by_priority_as_one_batch_each() {
     }
     let wanted = [(Lane::Control, 1), (Lane::Digest, 1), (Lane::Delta, 2), (Lane::Bulk, 1)];
     assert_eq!(next_sizes(&outbox, 4).await, wanted);
+}
+
+#[tokio::test]
+async fn a_long_request_overtakes_frames_and_repair_and_a_file_comes_last() {
+    let outbox = Outbox::new();
+    let (range, repair, request) = (0xf1, 1, 30);
+    for tag in [range, repair, request] {
+        outbox.push(Lane::Bulk, vec![tag; 5_000].into()).unwrap();
+    }
+    push(&outbox, Lane::Delta, 10).unwrap();
+    for wanted in [request, 7, repair, range] {
+        assert_eq!(outbox.next().await.unwrap().messages[0][0], wanted);
+    }
 }
 
 #[tokio::test]
@@ -87,7 +102,7 @@ async fn a_sender_that_waits_for_a_full_lane_is_woken_by_the_writer_and_by_the_e
         fn close(&self, _: Close) {}
     }
     let link = Link::new(NodeId([1; 32]), ([127, 0, 0, 1], 1).into(), true, NoConnection);
-    let whole_lane = Bytes::from(vec![0; capacity(Lane::Control)]);
+    let whole_lane = Bytes::from(vec![0; Priority::Control.capacity()]);
     let send = || {
         let sending = link.send_when_ready(Lane::Control, whole_lane.clone());
         tokio::time::timeout(Duration::from_secs(1), sending)

@@ -29,11 +29,12 @@ use super::close::{code, dial_error, malformed};
 use super::endpoint::Opened;
 use super::hello::Hello;
 use super::relay::{self, guest};
-use super::streams::write_stream;
 use super::websocket::{CONNECT_TIMEOUT, Connector, HEAD_START, TcpSettings};
+use super::writer::write_stream;
 use super::{Quic, Shared, certificates_of, endpoint};
 use crate::admission::{Application, Doubt, InvitationRefused, Membership, Trust};
 use crate::protocol::batch::{self, BatchError};
+use crate::transport::link::outbox::Priority;
 use crate::transport::tls::{Tls, server_name};
 use crate::transport::{BindError, DialError, Event, Settings, Target};
 
@@ -332,7 +333,7 @@ pub(super) async fn answer(
         }
     };
     let bytes = batch::encode(Lane::Control, &[answer.encode().into()], false);
-    let sent = write_stream(connection, Lane::Control, bytes).await;
+    let sent = write_stream(connection, Priority::Control, bytes).await;
     sent.map_err(|error| DialError::Handshake(error.to_string()))?;
     match visit {
         Some(visit) => visit.serve().await,

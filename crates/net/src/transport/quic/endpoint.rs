@@ -153,6 +153,11 @@ pub(super) const fn uni_streams(profile: Profile) -> u32 {
     }
 }
 
+/// The maximum number of bytes that a peer has not acknowledged.
+pub(super) const fn send_window(profile: Profile) -> usize {
+    (Windows::of(profile).send_kib << 10) as usize
+}
+
 /// Buffers of one connection.
 struct Windows {
     stream_kib: u32,
@@ -164,8 +169,8 @@ struct Windows {
 impl Windows {
     const fn of(profile: Profile) -> Self {
         let (stream_kib, receive_kib, send_kib, datagram_kib) = match profile {
-            Profile::Normal => (256, 2_048, 1_024, 64),
-            Profile::Lean => (64, 256, 256, 16),
+            Profile::Normal => (256, 2_048, 2_048, 64),
+            Profile::Lean => (64, 256, 512, 16),
         };
         Windows { stream_kib, receive_kib, send_kib, datagram_kib }
     }
@@ -183,6 +188,7 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         // With round-robin between streams, all batches would arrive late and out of order.
         .send_fairness(false)
         .send_window(send_kib << 10)
+        .congestion_controller_factory(Arc::new(super::congestion::Factory))
         .datagram_receive_buffer_size(Some(datagram_kib << 10))
         // Relayed packets come in bursts.
         .datagram_send_buffer_size(datagram_kib << if relays { 12 } else { 10 })

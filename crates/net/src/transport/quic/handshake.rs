@@ -426,11 +426,11 @@ async fn run(
         .as_ref()
         .is_some_and(|old| was_relayed(old) || shared.relays.is_punched(&link.node()));
     if local.up(&link, replaced).await {
-        tokio::spawn(boxed(streams::write_batches(
+        tokio::spawn(boxed(super::writer::write_batches(
             link.clone(),
             connection.clone(),
             local.settings.compression,
-            endpoint::uni_streams(local.settings.profile),
+            local.settings.profile,
         )));
         let digest: Vec<Bytes> = digest.into_iter().collect();
         let bytes = digest.iter().map(Bytes::len).sum();

@@ -20,10 +20,11 @@ use quinn::{Connection, RecvStream};
 
 use super::ask::Question;
 use super::close::{dial_error, malformed};
-use super::streams::write_stream;
+use super::writer::write_stream;
 use crate::admission::Application;
 use crate::protocol::batch::{self, BatchError};
 use crate::transport::DialError;
+use crate::transport::link::outbox::Priority;
 
 const REDEEM: u8 = 33;
 const PASS: u8 = 34;
@@ -115,7 +116,7 @@ impl Hello {
 
     /// Sends the hello.
     pub(super) async fn send(&self, connection: &Connection) -> Result<(), DialError> {
-        let sent = write_stream(connection, Lane::Control, self.encode().into()).await;
+        let sent = write_stream(connection, Priority::Control, self.encode().into()).await;
         sent.map(drop).map_err(|error| DialError::Handshake(error.to_string()))
     }
 

@@ -11,6 +11,7 @@
 pub mod ask;
 pub(crate) mod carrier;
 mod close;
+mod congestion;
 mod endpoint;
 #[doc(hidden)]
 pub mod faults;
@@ -22,6 +23,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 pub mod websocket;
+mod writer;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -271,6 +273,10 @@ impl LinkConnection for QuicConnection {
 
     fn rtt(&self) -> Option<Duration> {
         Some(self.connection.rtt())
+    }
+
+    fn congestion_window(&self) -> Option<u64> {
+        Some(self.connection.stats().path.cwnd)
     }
 
     fn datagrams(&self) -> Option<Datagrams> {

@@ -1,33 +1,27 @@
-//! The streams of one connection. Each batch has a stream of its own; a digest is sent in a
+//! Reads the streams of one connection. Each batch has a stream of its own; a digest is sent in a
 //! datagram if it fits.
 //!
 //! One task reads all open streams concurrently, so a large batch does not delay a small one. A
 //! batch is delivered when its stream is complete. Nothing is read while the owner of the transport
 //! takes no events; flow control then stalls the peer.
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::messages::{Close, Lane};
-use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt};
+use knhk_mesh_core::messages::Lane;
+use quinn::{Connection, ReadError, RecvStream};
 use tokio::sync::mpsc::Receiver;
-use tokio::time::timeout;
 
 use super::endpoint::uni_streams;
 use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
-use crate::transport::link::Batch;
+use crate::transport::Link;
 use crate::transport::state::TransportState;
-use crate::transport::{Down, Link};
 
 /// The initial buffer size of a stream. Most small batches fit.
 const INITIAL_BUFFER_BYTES: usize = 1_024;
-/// A link ends if its peer grants no flow control credit for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The reset code of a stream that the writer abandoned.
-const ABANDONED: VarInt = VarInt::from_u32(1);
+/// The parts of a batch of this size count as the progress of a transfer.
+const LARGE_BATCH_BYTES: usize = 16 * 1_024;
 
 /// Reads batches until the connection ends or the peer breaks the protocol. If the relay task reads
 /// the connection's datagrams, those with batches arrive through `forwarded`.
@@ -52,7 +46,7 @@ pub(super) async fn read_batches(
                     continue;
                 }
             },
-            read = poll_fn(|cx| poll_any(&mut streams, cx)), if !streams.is_empty() => read,
+            read = poll_fn(|cx| poll_any(link, &mut streams, cx)), if !streams.is_empty() => read,
             accepted = connection.accept_uni(), if accepts && streams.len() < max_streams => {
                 match accepted {
                     Ok(stream) => streams.push(PartialBatch::new(stream)),
@@ -99,11 +93,12 @@ fn check_datagram(datagram: Bytes) -> Result<Option<Bytes>, BatchError> {
 
 /// Returns the content of the next complete stream, or `None` if the peer reset it.
 fn poll_any(
+    link: &Link,
     streams: &mut Vec<PartialBatch>,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Option<Bytes>, BatchError>> {
     for at in 0..streams.len() {
-        if let Poll::Ready(read) = streams[at].poll(cx) {
+        if let Poll::Ready(read) = streams[at].poll(link, cx) {
             streams.swap_remove(at);
             return Poll::Ready(read);
         }
@@ -124,7 +119,11 @@ impl PartialBatch {
         PartialBatch { stream, bytes: Vec::new(), length: None }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BatchError>> {
+    fn poll(
+        &mut self,
+        link: &Link,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, BatchError>> {
         loop {
             let filled = self.bytes.len();
             let step = self.read_size();
@@ -143,6 +142,9 @@ impl PartialBatch {
                 Poll::Ready(Ok(_)) => {
                     if let Err(error) = self.check_length() {
                         return Poll::Ready(Err(error));
+                    }
+                    if self.length >= Some(LARGE_BATCH_BYTES) {
+                        link.traffic_counters().advance(count);
                     }
                 }
                 // The end of the connection is reported elsewhere.
@@ -185,98 +187,4 @@ impl PartialBatch {
         bytes.shrink_to_fit();
         Ok(Some(bytes.into()))
     }
-}
-
-/// Why a batch could not be written.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum WriteError {
-    #[error("the connection is lost")]
-    Lost,
-    #[error("the peer gives no credit")]
-    Stalled,
-}
-
-/// Writes batches until the link ends. If this node ends it, the connection is closed only after
-/// the peer has acknowledged everything, because closing discards data in flight.
-pub(super) async fn write_batches(
-    link: Link,
-    connection: Connection,
-    compress: bool,
-    streams: u32,
-) {
-    // Keep only the last `streams`. The peer allows no more to be open, so older ones were
-    // acknowledged.
-    let mut finished: VecDeque<SendStream> = VecDeque::new();
-    while let Some(batch) = link.outbox().next().await {
-        match write_batch(&link, &connection, &batch, compress).await {
-            Ok(None) => {}
-            Ok(Some(stream)) => {
-                if finished.len() >= streams as usize {
-                    finished.pop_front();
-                }
-                finished.push_back(stream);
-            }
-            Err(WriteError::Stalled) => link.end(Down::Stalled),
-            // The reader reports the end.
-            Err(WriteError::Lost) => break,
-        }
-    }
-    if link.ended().is_none() && connection.close_reason().is_none() {
-        for stream in &finished {
-            let _ = stream.stopped().await;
-        }
-        link.end(Down::ClosedHere(Close::Leaving));
-    }
-    link.outbox().set_flushed();
-}
-
-/// Writes a batch. Returns its stream, unless it was sent in a datagram.
-async fn write_batch(
-    link: &Link,
-    connection: &Connection,
-    batch: &Batch,
-    compress: bool,
-) -> Result<Option<SendStream>, WriteError> {
-    let bytes = batch::encode(batch.lane, &batch.messages, compress);
-    link.traffic_counters().sent(bytes.len(), batch.messages.len());
-    if batch.lane == Lane::Digest && fits_datagram(connection, bytes.len()) {
-        // A lost digest does no harm, because the next one replaces it.
-        let _ = connection.send_datagram(bytes);
-        return Ok(None);
-    }
-    write_stream(connection, batch.lane, bytes).await.map(Some)
-}
-
-/// Whether a datagram fits into a packet and into the send buffer. A full buffer would drop its
-/// oldest datagram.
-fn fits_datagram(connection: &Connection, bytes: usize) -> bool {
-    connection.max_datagram_size().is_some_and(|max| bytes <= max)
-        && connection.datagram_send_buffer_space() >= bytes
-}
-
-/// Writes `bytes` as one whole stream.
-pub(super) async fn write_stream(
-    connection: &Connection,
-    lane: Lane,
-    bytes: Bytes,
-) -> Result<SendStream, WriteError> {
-    let opened = timeout(STALL_TIMEOUT, connection.open_uni()).await;
-    let mut stream = opened.map_err(|_| WriteError::Stalled)?.map_err(|_| WriteError::Lost)?;
-    let priority = match lane {
-        Lane::Control => 1,
-        Lane::Digest | Lane::Broadcast | Lane::Delta => 0,
-        Lane::Bulk => -1,
-    };
-    if priority != 0 {
-        stream.set_priority(priority).map_err(|_| WriteError::Lost)?;
-    }
-    let written = timeout(STALL_TIMEOUT, stream.write_chunk(bytes)).await;
-    let Ok(written) = written else {
-        // To the peer, a stream that is dropped looks complete, and a reset one does not.
-        let _ = stream.reset(ABANDONED);
-        return Err(WriteError::Stalled);
-    };
-    written.map_err(|_| WriteError::Lost)?;
-    stream.finish().map_err(|_| WriteError::Lost)?;
-    Ok(stream)
 }

@@ -23,6 +23,7 @@ mod early;
 mod moving;
 mod relayed;
 mod relays;
+mod slow_lines;
 
 const MESH: MeshId = MeshId([5; 32]);
 

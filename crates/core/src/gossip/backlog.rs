@@ -1,0 +1,160 @@
+//! The backlog of a node that may lack many records (ADR 0093). It begins when the first peer that
+//! the node hears has an unknown root, or when one session brings a lot. It ends when a peer has
+//! nothing more to send.
+//!
+//! Meanwhile the node has one session at a time, because all peers would send the same records, and
+//! it reports its progress.
+
+use core::time::Duration;
+
+use super::{Context, Gossip};
+use crate::config::Delivery;
+use crate::identity::PeerIx;
+use crate::links::Role;
+use crate::messages::{Digest, Sink};
+use crate::time::Time;
+
+/// A session that brings this many new bytes has probably left more behind.
+pub(super) const LARGE_REPAIR: usize = 64 * 1024;
+/// A backlog ends if less than [`LARGE_REPAIR`] arrives in this time. So a peer that only claims to
+/// have more records cannot keep the node from being ready.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A backlog is reported after this time, so that the readiness of a busy node does not flap.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// It is reported at once if the first peers have this many more records.
+const LARGE_GAP: usize = 32;
+/// A congested link gets sessions in one second of so many, so that repair cannot starve.
+const CONGESTED_CYCLE_S: u64 = 15;
+
+/// The progress of a node that lacks records which its peers have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Behind {
+    /// The number of records that it has.
+    pub records: usize,
+    /// The number that it expects. Newer versions of the records that it has do not add to it.
+    pub expected: usize,
+    /// The bytes that it has fetched so far.
+    pub bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Backlog {
+    /// The peer that has announced the most records, and their number.
+    expected: Option<(PeerIx, usize)>,
+    /// Whether it began with the first peer that the node heard.
+    is_initial: bool,
+    bytes: u64,
+    since: Time,
+    /// When `bytes` last passed a multiple of [`LARGE_REPAIR`].
+    progress: Time,
+}
+
+impl Backlog {
+    pub(super) fn new(is_initial: bool, now: Time) -> Box<Self> {
+        Box::new(Backlog { expected: None, is_initial, bytes: 0, since: now, progress: now })
+    }
+
+    pub(super) fn is_idle(&self, now: Time) -> bool {
+        now.since(self.progress) >= IDLE_TIMEOUT
+    }
+
+    /// Whether records are arriving in bulk.
+    pub(super) const fn is_large(&self) -> bool {
+        self.bytes >= LARGE_REPAIR as u64
+    }
+
+    pub(super) const fn add(&mut self, bytes: usize, now: Time) {
+        let before = self.bytes / LARGE_REPAIR as u64;
+        self.bytes += bytes as u64;
+        if self.bytes / LARGE_REPAIR as u64 > before {
+            self.progress = now;
+        }
+    }
+
+    /// Takes the number of records from a digest. Only the first digest of a link raises the
+    /// target, or a mesh that keeps growing would never let the node reach it.
+    fn note_count(&mut self, from: PeerIx, count: usize, is_first: bool) {
+        self.expected = match self.expected {
+            Some((peer, known)) if peer == from => Some((peer, known.min(count))),
+            Some((_, known)) if !is_first || count <= known => self.expected,
+            _ => Some((from, count)),
+        };
+    }
+
+    pub(super) fn forget(&mut self, peer: PeerIx) {
+        self.expected.take_if(|(source, _)| *source == peer);
+    }
+
+    /// How many records a node that has `records` lacks at least.
+    pub(super) fn gap(&self, records: usize) -> usize {
+        self.expected.map_or(0, |(_, count)| count.saturating_sub(records))
+    }
+}
+
+impl Gossip {
+    /// The progress of the node, if it is known to lack records. It has `records` of them.
+    #[must_use]
+    pub fn behind(&self, records: usize, now: Time) -> Option<Behind> {
+        let backlog = self.sessions.backlog.as_ref().filter(|backlog| !backlog.is_idle(now))?;
+        let gap = backlog.gap(records);
+        let has_lasted = now.since(backlog.since) >= REPORT_AFTER;
+        let is_behind = (backlog.is_initial && gap > LARGE_GAP)
+            || (has_lasted && (gap > 0 || backlog.is_large()));
+        is_behind.then_some(Behind { records, expected: records + gap, bytes: backlog.bytes })
+    }
+
+    /// Begins, updates or ends the backlog with a digest that the link has not recorded yet.
+    pub(super) fn track_backlog<S: Sink>(
+        &mut self,
+        context: &Context<'_, S>,
+        from: PeerIx,
+        theirs: &Digest,
+    ) {
+        let heard = || context.links.carrying(self.scope).filter(|(_, it)| it.last_root.is_some());
+        // Without the tree, an unknown root is the normal sign of a single update.
+        let is_initial =
+            context.settings.delivery == Delivery::TreeAndRounds && heard().next().is_none();
+        if !is_initial && self.sessions.backlog.is_none() {
+            return;
+        }
+        let is_first = heard().all(|(link, _)| link.peer != from);
+        let is_known = self.roots.iter().any(|past| past.tag == theirs.root.tag());
+        if is_initial && !is_known {
+            self.sessions.backlog.get_or_insert_with(|| Backlog::new(true, context.now.mono));
+        }
+        if let Some(backlog) = &mut self.sessions.backlog {
+            backlog.note_count(from, theirs.count as usize, is_first);
+        }
+        if is_known {
+            self.sessions.note_complete(context.store.len());
+        }
+    }
+
+    /// Starts the next session of a backlog. The peer is chosen at random, so that none can keep
+    /// the only session to itself by always asking first.
+    pub(super) fn continue_backlog<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+        if self.sessions.backlog.is_none() {
+            return;
+        }
+        let mine = context.store.root().tag();
+        let differing = context.links.carrying(self.scope).filter(|(link, in_scope)| {
+            link.role() != Role::Bridge
+                && in_scope.last_root.is_some_and(|(root, _)| root != mine)
+                && context.debts.allows_own_session(link.peer, context.now.mono)
+        });
+        let peers: Vec<PeerIx> = differing.map(|(link, _)| link.peer).collect();
+        if !peers.is_empty() {
+            let peer = peers[context.rng.below(peers.len() as u32) as usize];
+            self.start_session(context, peer);
+        }
+    }
+}
+
+impl<S: Sink> Context<'_, S> {
+    /// Whether a session with `peer` has to wait. Its digests do not show the records that are
+    /// still queued for it, so the session would send them again.
+    pub(super) fn defers_session(&self, peer: PeerIx) -> bool {
+        let second = self.now.mono.since(Time::ZERO).as_secs();
+        !second.is_multiple_of(CONGESTED_CYCLE_S) && self.sink.is_congested(peer)
+    }
+}

@@ -1,0 +1,135 @@
+//! The table of a node's reconciliation sessions, with their limits and timeouts.
+
+use core::time::Duration;
+
+use super::backlog::{Backlog, LARGE_REPAIR};
+use crate::identity::PeerIx;
+use crate::time::Time;
+
+/// The maximum number of sessions of a node.
+pub const MAX_SESSIONS: usize = 8;
+/// The maximum number of active sessions: `[started by this node, started by peers]`. A node with a
+/// backlog has one in all.
+const MAX_ACTIVE: [usize; 2] = [1, 2];
+/// The longest duration of a session that brings no records.
+pub const MAX_AGE: Duration = Duration::from_secs(10);
+/// Each KiB of new records extends a session by this time, so it lives on a line of 128 kbit/s.
+const TIME_PER_KIB: Duration = Duration::from_millis(64);
+/// The limit of that extension.
+const MAX_EXTENSION: Duration = Duration::from_secs(300);
+/// A session without a step or a new record ends after this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same while records arrive in bulk, which may be in frames of 256 KiB.
+const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Sessions {
+    pub(super) running: Vec<Session>,
+    pub(super) backlog: Option<Box<Backlog>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) peer: PeerIx,
+    pub(super) id: u32,
+    /// Whether this node started the session.
+    pub(super) mine: bool,
+    /// The next step that the peer has to send.
+    pub(super) expects: u8,
+    pub(super) digest_bytes: usize,
+    pub(super) record_bytes: usize,
+    pub(super) sent: u32,
+    /// The bytes of new records that the peer has sent.
+    pub(super) received: usize,
+    pub(super) started: Time,
+    pub(super) progress: Time,
+}
+
+impl Session {
+    pub(super) fn new(peer: PeerIx, id: u32, mine: bool, now: Time) -> Self {
+        Session {
+            peer,
+            id,
+            mine,
+            expects: u8::from(mine),
+            digest_bytes: 0,
+            record_bytes: 0,
+            sent: 0,
+            received: 0,
+            started: now,
+            progress: now,
+        }
+    }
+
+    /// Whether this node started the session, and the peer has sent nothing for it yet.
+    pub(super) const fn is_unanswered(&self) -> bool {
+        self.mine && self.expects == 1 && self.received == 0
+    }
+
+    fn deadline(&self, stall_timeout: Duration) -> Time {
+        let kib = u32::try_from(self.received / 1024).unwrap_or(u32::MAX);
+        let extension = (TIME_PER_KIB * kib).min(MAX_EXTENSION);
+        (self.started + MAX_AGE + extension).min(self.progress + stall_timeout)
+    }
+}
+
+impl Sessions {
+    fn stall_timeout(&self) -> Duration {
+        let is_bulk = self.backlog.as_ref().is_some_and(|backlog| backlog.is_large());
+        if is_bulk { BULK_STALL_TIMEOUT } else { STALL_TIMEOUT }
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Time> {
+        self.running.iter().map(|session| session.deadline(self.stall_timeout())).min()
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        self.backlog.take_if(|backlog| backlog.is_idle(now));
+        let stall_timeout = self.stall_timeout();
+        self.running.retain(|session| now < session.deadline(stall_timeout));
+    }
+
+    /// Whether the session counts towards [`MAX_ACTIVE`]: its peer answered recently, or the node
+    /// has a backlog, whose records take a while to arrive.
+    pub(super) fn is_active(&self, at: usize, now: Time, interval: Duration) -> bool {
+        self.backlog.is_some() || now.since(self.running[at].progress) < 2 * interval
+    }
+
+    /// Whether the limits forbid another session that this node starts (`mine`) or answers.
+    pub(super) fn full(&self, mine: bool, now: Time, interval: Duration) -> bool {
+        if self.backlog.is_some() {
+            return !self.running.is_empty();
+        }
+        let counts =
+            |at: &usize| self.running[*at].mine == mine && self.is_active(*at, now, interval);
+        let active = (0..self.running.len()).filter(counts).count();
+        active >= MAX_ACTIVE[usize::from(!mine)] || self.running.len() >= MAX_SESSIONS
+    }
+
+    pub(super) fn with(&self, peer: PeerIx) -> Option<usize> {
+        self.running.iter().position(|s| s.peer == peer)
+    }
+
+    /// Counts `bytes` of new records that repair has brought from `peer`.
+    pub(super) fn note_received(&mut self, peer: PeerIx, bytes: usize, now: Time) {
+        let session = self.running.iter_mut().find(|session| session.peer == peer);
+        let in_session = session.map_or(0, |session| {
+            session.received += bytes;
+            session.progress = now;
+            session.received
+        });
+        match &mut self.backlog {
+            Some(backlog) => backlog.add(bytes, now),
+            None if in_session >= LARGE_REPAIR => {
+                self.backlog.insert(Backlog::new(false, now)).add(in_session, now);
+            }
+            None => {}
+        }
+    }
+
+    /// A peer had nothing more to send. That ends the backlog, unless the `records` of the node are
+    /// fewer than another peer has announced.
+    pub(super) fn note_complete(&mut self, records: usize) {
+        self.backlog.take_if(|backlog| backlog.gap(records) == 0);
+    }
+}
