@@ -1,20 +1,42 @@
 # The targets of the labs. The Makefile includes this file, so run them from the repository's root.
 
 .PHONY: faults faults-rules networks cluster agents-lab s3-lab unit-check bench-peers bench-clients \
-	bench-queues bench-work bench-files bench-room bench-checker bench-turnover release-binary
+	bench-queues bench-work bench-files bench-room bench-checker bench-turnover release-binary \
+	survival bad-line at-rest partition-time failover-time calibration bench-operations bench-churn
 
 # The labs run BINARY. Without it, tests build and run a debug binary, and benchmarks a release one.
 LAB_BUILD := $(if $(BINARY),,binary)
 LAB_BINARY := "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)"
 BENCH_BINARY := "$(or $(BINARY),target/release/knhk-mesh)"
 BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.clients
+LAB_SEEDS = $(if $(SEED),--seeds "$(SEED)-$(SEED)",$(if $(SEEDS),--seeds "$(SEEDS)"))
+# The cases of labs/conditions have limits in real time, so they run a release binary.
+CONDITIONS = $(PYTHON) -B -m labs.conditions $(@:bench-%=%) $(BENCH_BINARY) $(LAB_SEEDS) $(CONDITIONS_ARGS)
+lab_size = $(if $(2),--$(1) "$(2)")
 
-faults: SEEDS ?= 10
 faults: $(LAB_BUILD) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
-	$(PYTHON) -B -m labs.faults $(LAB_BINARY) --seeds "$(if $(SEED),$(SEED)-$(SEED),$(SEEDS))" $(FAULTS_ARGS)
+	$(PYTHON) -B -m labs.faults $(LAB_BINARY) $(LAB_SEEDS) $(FAULTS_ARGS)
 
 faults-rules: ## Checks that each rule of `make faults` finds a violation.
 	$(PYTHON) -B -m unittest -q labs.faults.test_rules
+
+survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
+	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
+
+bad-line: release-binary ## Holds claims and tasks while files fill slow, lossy lines; SEED, DURATION (600 s), BINARY.
+	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))
+
+at-rest: release-binary ## Measures the traffic and wake-ups of idle nodes; SEED, DURATION (600 s), KEYS (100000), FILES (1000), BINARY.
+	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION)) $(call lab_size,keys,$(KEYS)) $(call lab_size,files,$(FILES))
+
+partition-time: release-binary ## Checks that a partition on a local network is noticed within 1 s; SEED, TRIALS (10), BINARY.
+	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
+
+failover-time: release-binary ## Checks that a dead leader on a local network is replaced within 1 s; SEED, TRIALS (10), BINARY.
+	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
+
+calibration: ## Checks the slow lines and disks of the labs, without a node.
+	@$(PYTHON) -B -m labs.conditions $@ "$$(command -v sh)"
 
 networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
 	$(PYTHON) -B -m labs.networks $(LAB_BINARY) $(CASES) $(NETWORKS_ARGS)
@@ -33,6 +55,12 @@ unit-check: $(LAB_BUILD) ## Rates the systemd unit, and runs a node within its l
 
 release-binary:
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+
+bench-operations: release-binary ## Measures the time, syncs and traffic of each operation on a slow line; BINARY, CONDITIONS_ARGS.
+	@$(CONDITIONS)
+
+bench-churn: release-binary ## Measures the space and memory that stay after keys, tasks and files have gone; BINARY, CONDITIONS_ARGS.
+	@$(CONDITIONS)
 
 bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
 	cd labs/bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)

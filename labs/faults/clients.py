@@ -17,6 +17,8 @@ TOPIC = "news"
 SET = "members"
 # An increment is a bit of its own, so a sum shows which ones counted. JSON keeps this many exact.
 BITS_PER_COUNTER = 48
+# A claim passes the full buffer of a leader twice.
+PROBE_TIMEOUT = 8
 
 _tokens = itertools.count(1)
 _increments = itertools.count()
@@ -52,10 +54,10 @@ class Clients:
         thread.start()
         return thread
 
-    def _act(self, action: str, name: str, nonce: int, ttl: int, op: str = "") -> Call:
+    def _act(self, action: str, name: str, nonce: int, ttl: int) -> Call:
         body = {"action": action, "nonce": nonce, "ttl_ms": 1000 * ttl}
         request = f"POST claims/{name}"
-        return self.node.call(op or action, request, body, name=name, token=nonce, ttl=ttl)
+        return self.node.call(action, request, body, name=name, token=nonce, ttl=ttl)
 
     def claim(self, rng: Random) -> None:
         """Competes for a few locks, and for tasks of which each may be done once."""
@@ -121,9 +123,10 @@ class Clients:
     def probe(self, _: Random) -> None:
         """Writes and claims what nobody else wants, so that only a fault can make it fail."""
         name = f"probe/{self.node.name}"
+        take = {"action": "take", "nonce": 1, "ttl_ms": 1000 * PROBE_TIMEOUT}
         while not self.node.quiet.wait(0.5):
             self.node.call("probe_write", f"PUT keys/{name}", str(next(_tokens)))
-            self._act("take", name, nonce=1, ttl=1, op="probe_claim")
+            self.node.call("probe_claim", f"POST claims/{name}", take, timeout=PROBE_TIMEOUT)
 
     def watch_status(self, _: Random) -> None:
         while not self.node.gone.wait(1):

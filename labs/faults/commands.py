@@ -44,7 +44,6 @@ class Commands:
     def __init__(self, mesh: Mesh, count: int, seconds: float) -> None:
         self.mesh = mesh
         self.history = mesh.history
-        self.founder = mesh.members[0]
         self.count = count
         self.seconds = seconds
         self.lines: dict[str, int] = {}
@@ -87,12 +86,15 @@ class Commands:
         return node.spawn("workers", options, ["bash", "-c", script, name, f"/run/{name}"])
 
     def _keep(self, name: str, script: str) -> None:
-        worker = self._work(self.founder, name, script)
-        self.over.wait()
-        if worker.poll() is not None:
-            self.history.mishaps.append(f"the worker {name} ended with code {worker.returncode}")
-        worker.terminate()
-        worker.wait(TIMEOUT)
+        while not self.over.is_set():
+            node = self.mesh.members[0]
+            worker = self._work(node, name, script)
+            while not (self.over.wait(0.2) or node.gone.is_set()):
+                pass
+            if (code := worker.poll()) is not None and not node.gone.is_set():
+                self.history.mishaps.append(f"the worker {name} ended with code {code}")
+            worker.terminate()
+            worker.wait(TIMEOUT)
 
     def _stop_and_replace(self, rng: Random) -> None:
         while not self.over.is_set():
@@ -116,7 +118,7 @@ class Commands:
             return
 
         def is_empty() -> bool:
-            counts = not self.threads[0].is_alive() and self.founder.read(f"queues/{QUEUE}")
+            counts = not self.threads[0].is_alive() and self.mesh.members[0].read(f"queues/{QUEUE}")
             return bool(counts and not counts["waiting"] + counts["held"])
 
         if not until(is_empty, DRAIN_TIMEOUT):
@@ -127,12 +129,12 @@ class Commands:
         self.history.commands = [self._read(name, lines) for name, lines in self.lines.items()]
 
     def _read(self, name: str, lines: int) -> CommandTask:
-        task = self.founder.read(f"tasks/{QUEUE}/{name}", TIMEOUT)
+        task = self.mesh.members[0].read(f"tasks/{QUEUE}/{name}", TIMEOUT)
         if task is None:
             return CommandTask(name, lines, "unknown", 0, 0, None, [])
         result = task["result"]
         if task["result_file"]:
-            printed = self.founder.run("task", "result", QUEUE, name)
+            printed = self.mesh.members[0].run("task", "result", QUEUE, name)
             result = printed.stdout if printed.returncode == 0 else printed.stderr
         start_of_run = time.time() - now()
         attempts = []

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
 
-from labs.harness.waiting import until
+from labs.harness.line import CLEAR, Shape, path
+from labs.harness.waiting import TIMEOUT, require, until
 
+from .history import now
 from .mesh import Mesh
 from .node import Node
 from .rules.health import WITHIN
+from .rules.messages import undelivered
 
 # A voter that is silent for 30 s is replaced.
 REPLACED = 33.0
 # Long enough for the rules about health to apply.
 LONG = WITHIN + 4
-MIN_MEMBERS = 4
+MIN_MEMBERS, MAX_MEMBERS = 4, 6
+BAD_LINE = path(round_trip_ms=300, loss=0.02, up_mbit=10, buffer_ms=2000)
+BAD_SYNC_MS = 20
 
 
 @dataclass
@@ -112,25 +118,69 @@ def bridge(scene: Scene) -> None:
     _heal_later(scene)
 
 
+@contextmanager
+def _slowed(nodes: list[Node], shape: Shape = CLEAR, sync_ms: float = 0) -> Iterator[None]:
+    for node in nodes:
+        node.machine.line.shape(shape)
+        node.machine.disk.slow(sync_ms)
+    yield
+    for node in nodes:
+        node.machine.line.shape(CLEAR)
+        node.machine.disk.slow(0)
+
+
 def loss(scene: Scene) -> None:
-    for node in scene.mesh.members:
-        node.machine.drop(percent=25)
-    _heal_later(scene)
+    with _slowed(scene.mesh.members, path(loss=0.25)):
+        time.sleep(scene.seconds)
+
+
+def delay(scene: Scene) -> None:
+    """A round trip between the victim and any other member takes 1.2 s."""
+    with _slowed(scene.victims, Shape(delay_ms=600, jitter_ms=20)):
+        time.sleep(scene.seconds)
+
+
+def bad_line(scene: Scene) -> None:
+    with _slowed(scene.mesh.members, BAD_LINE, BAD_SYNC_MS):
+        time.sleep(scene.seconds)
+
+
+def full_buffer(scene: Scene) -> None:
+    """The victim puts a file, while another program fills the buffer of its uplink each second."""
+    [node] = scene.victims
+    with _slowed([node], Shape(delay_ms=20, up_mbit=10, buffer_ms=2000)):
+        put = node.put_file("upload", 4)
+        for _ in range(int(scene.seconds)):
+            node.machine.line.fill_buffer()
+            time.sleep(1)
+    put.communicate(timeout=2 * TIMEOUT)
+    if put.returncode:
+        scene.mesh.history.mishaps.append(f"`file put` at {node.name} has failed; see files.log")
+
+
+def slow_disk(scene: Scene) -> None:
+    with _slowed(scene.victims, sync_ms=200), _slowed(scene.others, sync_ms=BAD_SYNC_MS):
+        time.sleep(scene.seconds)
+
+
+def stalled_disk(scene: Scene) -> None:
+    for node in scene.victims:
+        node.machine.disk.stall(scene.seconds)
+    time.sleep(scene.seconds)
 
 
 def full_disk(scene: Scene) -> None:
     for _ in range(int(scene.seconds) + 1):
         # A node may free some space by itself.
         for node in scene.victims:
-            node.machine.fill_disk()
+            node.machine.disk.fill()
         time.sleep(1)
     for node in scene.victims:
-        node.machine.free_disk()
+        node.machine.disk.free()
 
 
 def join(scene: Scene) -> None:
-    # One machine stays free for guests.
-    if len(scene.mesh.members) < len(scene.mesh.machines) - 1:
+    if len(scene.mesh.members) < MAX_MEMBERS:
         scene.mesh.use(scene.mesh.join())
 
 
@@ -149,7 +199,7 @@ def leave(scene: Scene) -> None:
 
 
 def _visit(scene: Scene) -> Node:
-    node = scene.mesh.join(ephemeral=True)
+    node = scene.mesh.join("--ephemeral")
     scene.mesh.use(node)
     time.sleep(scene.seconds)
     return node
@@ -184,10 +234,40 @@ def killed_guest(scene: Scene) -> None:
     scene.mesh.remove(node)
 
 
+def destroy(scene: Scene) -> None:
+    """A machine is lost for good while its clients work. It is retired, and a new one joins."""
+    mesh, [node] = scene.mesh, scene.victims
+    since = now()
+
+    def has_handed_over() -> bool:
+        digest = node.read("digest")
+        mail = [call for call in undelivered(mesh.history) if call.ended < since]
+        is_copied = digest and any(other.read("digest") == digest for other in scene.others)
+        return bool(is_copied) and all(call.node != node.name for call in mail)
+
+    require(f"what {node.name} wrote reaches another member", has_handed_over, interval=0.05)
+    mesh.await_voters(3)
+    mesh.destroy(node)
+    mesh.history.doubt(node.name, since)
+    time.sleep(scene.seconds)
+    # A member counts as here until its heartbeats have timed out.
+    require(
+        f"{node.name} is retired",
+        lambda: not mesh.members[0].run("retire", node.name).returncode,
+        interval=1,
+    )
+    node.machine.line.shape(CLEAR)
+    mesh.use(mesh.join())
+    mesh.await_voters(3)
+
+
 Fault = Callable[[Scene], None]
 LASTING: list[Fault] = [kill, stop, pause, split, split_and_kill, deaf, mute, bridge, full_disk]
-OF_MEMBERS: list[Fault] = [join, leave, guest, killed_guest]
-ALL: list[Fault] = [*LASTING, *OF_MEMBERS, kill_all, stop_all, loss]
+OF_MEMBERS: list[Fault] = [join, leave, guest, killed_guest, destroy]
+# During these, every member holds a claim and a task.
+SLOW: list[Fault] = [delay, bad_line, full_buffer, slow_disk, stalled_disk]
+WITH_ONE_VICTIM: list[Fault] = [delay, full_buffer, slow_disk, stalled_disk, destroy]
+ALL: list[Fault] = [*LASTING, *OF_MEMBERS, *SLOW, kill_all, stop_all, loss]
 
 
 @dataclass
@@ -199,7 +279,7 @@ class Step:
 
 
 def plan(rng: Random, only: list[Fault]) -> list[Step]:
-    """Each run has members that come and go, a full disk, long faults and short ones."""
+    """Each run has members that come and go, a full disk, each slow fault, and some others."""
 
     def short(fault: Fault) -> Step:
         return Step(fault, rng.uniform(1, 6), rng.uniform(1.5, 4))
@@ -211,13 +291,21 @@ def plan(rng: Random, only: list[Fault]) -> list[Step]:
     steps += [short(fault) for fault in rng.sample([*LASTING, kill_all, stop_all, loss], 5)]
     steps.append(Step(full_disk, LONG, LONG))
     steps.append(Step(rng.choice(LASTING), rng.choice([LONG, REPLACED]), LONG))
+    long, *others = rng.sample([fault for fault in SLOW if fault is not stalled_disk], 4)
+    steps += [Step(stalled_disk, LONG, LONG), Step(long, LONG, 3), *map(short, others)]
     rng.shuffle(steps)
     steps[-1].calm = LONG
     return steps
 
 
-def choose_victims(mesh: Mesh, rng: Random) -> list[Node]:
-    """The leader, another voter, both, or any two members."""
+def choose_victims(mesh: Mesh, fault: Fault, rng: Random) -> list[Node]:
+    """The leader, another voter, both, or any two members; for some faults only the first."""
     anybody = rng.sample(mesh.members, 2)
     voters = mesh.voters() or anybody
-    return rng.choice([voters[:1], voters[:1], voters[-1:], voters[:2], anybody])
+    victims = rng.choice([voters[:1], voters[:1], voters[-1:], voters[:2], anybody])
+    if fault is destroy:
+        # Every third seed loses the founder. Somebody has to be left who can invite.
+        oldest, second = mesh.members[:2]
+        victims = [oldest] if mesh.seed % 3 == 0 else victims
+        victims = [second] if victims[0] is oldest and not second.can_invite else victims
+    return victims[:1] if fault in WITH_ONE_VICTIM else victims

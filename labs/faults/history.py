@@ -12,11 +12,19 @@ REFUSALS = frozenset(
     "wrong_clock".split()
 )
 
+# A node acknowledges these when they are on its own disk, and sends them on afterwards.
+LOCAL_WRITES = ("increment", "add", "remove", "set", "delete", "send", "publish")
+
 _BEGUN = time.monotonic()
 
 
 def now() -> float:
     return time.monotonic() - _BEGUN
+
+
+def say(text: str) -> None:
+    """Prints a step of the run, with the time of the nodes' logs and that of the history."""
+    print(f"{time.strftime('%H:%M:%S', time.gmtime())} {now():6.1f} s  {text}", flush=True)
 
 
 @dataclass
@@ -27,7 +35,7 @@ class Call:
     node: str
     began: float
     ended: float
-    # `ok`, the code of an error, `off` if no node listens, or `no_answer`.
+    # `ok`, the code of an error, `off` if no node listens, `no_answer`, or `unconfirmed`.
     code: str
     answer: Any = None
     # The key, the claim, or the receiver.
@@ -85,6 +93,16 @@ class Span:
 
 
 @dataclass
+class Hold:
+    """A `claim` or a `task` that a command had to keep, and each time that it did not."""
+
+    kind: str
+    node: str
+    began: float
+    losses: list[str] = field(default_factory=list)
+
+
+@dataclass
 class FinalState:
     """What a node shows after all faults: its keys, and the fences of the claims that are done."""
 
@@ -124,6 +142,7 @@ class History:
     subscriptions: list[Subscription] = field(default_factory=list)
     faults: list[Span] = field(default_factory=list)
     outages: list[Span] = field(default_factory=list)
+    holds: list[Hold] = field(default_factory=list)
     finals: list[FinalState] = field(default_factory=list)
     # The tasks as the leader lists them at the end; `None` in a run without tasks.
     tasks: list[dict[str, Any]] | None = None
@@ -139,3 +158,9 @@ class History:
 
     def of(self, *ops: str) -> list[Call]:
         return [call for call in self.calls if call.op in ops]
+
+    def doubt(self, node: str, since: float) -> None:
+        """The disk of `node` is lost, and maybe what only that disk had got `since` then."""
+        for call in self.of(*LOCAL_WRITES):
+            if call.ok and call.node == node and call.ended >= since:
+                call.code = "unconfirmed"

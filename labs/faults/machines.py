@@ -1,65 +1,51 @@
-"""Machines on one switch. Each has a network namespace and a small disk of its own.
+"""Machines with a line and a disk of their own, and the network between them.
 
-This changes the mounts and the network of its process, which `__main__` has put into namespaces.
+This changes the mounts and the network of its process, which has to run under `UNSHARE`.
 """
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterable
-from pathlib import Path
 
-from labs.harness.wiring import run
+from labs.harness.disk import Disk
+from labs.harness.line import Line
+from labs.harness.wiring import Box, hide_behind, prepare
 
-PORT = 9000
-DISK_SIZE = "96m"
-
-
-def _run(line: str, text: str | None = None) -> None:
-    run(line.split(), text)
+# The IPv4 networks of a local network, and of the internet (RFC 5737).
+LOCAL, PUBLIC = "10.0.0.", "203.0.113."
 
 
-class Machine:
-    def __init__(self, number: int) -> None:
-        self.address = f"10.0.0.{number + 1}"
-        self.disk = Path(f"/run/disk{number}")
-        name = f"machine{number}"
-        # The prefix of a command that runs on this machine.
-        self.enter = f"nsenter --net=/run/netns/{name}"
-        self.disk.mkdir()
-        _run(f"mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {self.disk}")
-        _run(f"ip netns add {name}")
-        _run(f"ip link add port{number} up master switch type veth peer name eth0 netns {name}")
-        setup = [f"address add {self.address}/24 dev eth0", "link set eth0 up", "link set lo up"]
-        _run(f"{self.enter} ip -batch -", "\n".join(setup))
+class Machine(Box):
+    def __init__(self, name: str, network: Network, address: str, behind_router: bool) -> None:
+        super().__init__(name)
+        # Where the others see this machine, or its router.
+        self.address = address
+        self.disk = Disk(name, network.disk_mib)
+        outermost: Box = self
+        if behind_router:
+            outermost = Box(f"{name}-nat", routes=True)
+            self.uplink(outermost, "192.168.1.")
+            hide_behind(outermost)
+        self.line = Line(outermost, network.middle, address, network.seed)
 
-    def drop(self, senders: Iterable[Machine] = (), percent: int = 0) -> None:
-        """Drops all that `senders` send to this machine, and `percent` of the rest."""
-        rules = [f"ip saddr {sender.address} drop" for sender in senders]
-        if percent:
-            rules.append(f"iifname eth0 numgen random mod 100 < {percent} drop")
-        lines = [
-            "flush ruleset",
-            "add table ip faults",
-            "add chain ip faults input { type filter hook input priority 0; }",
-            *(f"add rule ip faults input {rule}" for rule in rules),
-        ]
-        _run(f"{self.enter} nft -f -", "\n".join(lines) + "\n")
-
-    def fill_disk(self) -> None:
-        with open(self.disk / "filler", "ab", buffering=0) as filler:
-            try:
-                while True:
-                    filler.write(bytes(1 << 20))
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-
-    def free_disk(self) -> None:
-        (self.disk / "filler").unlink()
+    def drop(self, senders: Iterable[Machine]) -> None:
+        """Drops all that `senders` send to this machine, and nothing else."""
+        self.filter("input", *(f"ip saddr {sender.address} drop" for sender in senders))
 
 
-def build(count: int) -> list[Machine]:
-    _run("mount -t tmpfs run /run")
-    _run("ip link add switch up type bridge")
-    return [Machine(number) for number in range(count)]
+class Network:
+    """Each machine has a line to one router in the middle."""
+
+    def __init__(self, prefix: str, seed: int, disk_mib: int) -> None:
+        prepare()
+        self.prefix = prefix
+        self.seed = seed
+        self.disk_mib = disk_mib
+        self.middle = Box("middle", routes=True)
+        self.machines: list[Machine] = []
+
+    def add(self, *, behind_router: bool = False) -> Machine:
+        number = len(self.machines) + 1
+        machine = Machine(f"machine{number}", self, f"{self.prefix}{number}", behind_router)
+        self.machines.append(machine)
+        return machine

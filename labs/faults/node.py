@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from labs.harness import node as harness
-from labs.harness.waiting import TIMEOUT, require
+from labs.harness.waiting import TIMEOUT, Failed, require
 
 from .history import Call, History, Span, now
-from .machines import PORT, Machine
+from .machines import Machine
 
 # How many seconds a request may take.
 REQUEST_TIMEOUT = 4.0
@@ -24,19 +25,21 @@ class Setting:
     """What all nodes of a run share."""
 
     binary: Path
-    environment: dict[str, str]
     logs: Path
-    history: History
+    # Variables with configuration keys.
+    variables: dict[str, str] = field(default_factory=dict)
+    history: History = field(default_factory=History)
 
 
 class Node(harness.Node):
     def __init__(self, name: str, machine: Machine, setting: Setting) -> None:
-        self.folder = machine.disk / name
+        self.folder = machine.disk.folder / name
+        user = harness.environment_in(Path("/run")) | {"XDG_DATA_HOME": "/run"}
         super().__init__(
             setting.binary,
             self.folder,
-            env=setting.environment,
-            enter=machine.enter.split(),
+            env=user | machine.disk.env | setting.variables,
+            enter=machine.enter,
             log=setting.logs / f"{name}.log",
             timeout=2 * TIMEOUT,
         )
@@ -48,30 +51,41 @@ class Node(harness.Node):
         self.quiet = threading.Event()
         self.gone = threading.Event()
         self.writers: list[threading.Thread] = []
+        self.spawned: list[subprocess.Popen[bytes]] = []
+        self.can_invite = False
         self._outage: Span | None = None
 
     @property
     def is_guest(self) -> bool:
         return self.name.startswith("guest")
 
-    def begin_start(self, invitation: str | None = None) -> None:
-        verb = ["join", invitation] if invitation else ["up"]
-        self.launch(*verb, "--name", self.name, "--bind", f"{self.machine.address}:{PORT}")
+    def begin_start(self, *words: str) -> None:
+        self.launch(*(words or ["up"]), "--name", self.name)
 
     def await_start(self) -> None:
-        require(f"{self.name} starts", lambda: self.ask("GET", "digest")[0] == "ok")
+        def answers() -> bool:
+            if self.process.poll() is not None:
+                said = " ".join(self.log.read_text().splitlines()[-3:])
+                raise Failed(f"{self.name} does not start: {said}")
+            return self.ask("GET", "digest")[0] == "ok"
+
+        require(f"{self.name} starts", answers)
+        # Otherwise the faults of the disk would silently have no effect.
+        require(f"{self.name} syncs through the shared C library", lambda: self.machine.disk.syncs)
         self._end_outage()
 
     def spawn(self, log: str, words: list[str], command: list[str]) -> subprocess.Popen[bytes]:
         """Starts a command of the binary for this node, with `command` after its `--`."""
         with open(self.setting.logs / f"{log}.log", "ab") as out:
-            return subprocess.Popen(
+            process = subprocess.Popen(
                 [*self.command(*words), "--", *command],
                 env=self.env,
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
             )
+        self.spawned.append(process)
+        return process
 
     def send(self, number: signal.Signals) -> None:
         if self.process.poll() is not None:
@@ -110,6 +124,22 @@ class Node(harness.Node):
         code, answer = self.ask("GET", path, timeout=timeout)
         return answer if code == "ok" else None
 
+    def group(self, timeout: float = REQUEST_TIMEOUT) -> dict[str, Any]:
+        """The leaders of the mesh as this node sees them; empty after an error."""
+        return next(iter(self.read("leaders", timeout) or []), {})
+
+    def invite(self, *options: str) -> str:
+        return str(self.json("invite", *options)["invitation"])
+
+    def put_file(self, name: str, mib: int) -> subprocess.Popen[bytes]:
+        """Starts a `file put` of random bytes, whose standard output has its JSON."""
+        source = Path(f"/run/source-{self.name}")
+        source.unlink(missing_ok=True)
+        source.write_bytes(os.urandom(mib << 20))
+        line = self.command("file", "put", name, source, "-o", "json")
+        with open(self.setting.logs / "files.log", "ab") as log:
+            return subprocess.Popen(line, env=self.env, stdout=subprocess.PIPE, stderr=log)
+
     def call(
         self,
         op: str,
@@ -119,11 +149,12 @@ class Node(harness.Node):
         name: str = "",
         token: int = 0,
         ttl: float = 0,
+        timeout: float = REQUEST_TIMEOUT,
     ) -> Call:
         """Makes a request such as `PUT keys/a`, and adds it to the history."""
         method, path = request.split()
         began = now()
-        code, answer = self.ask(method, path, body)
+        code, answer = self.ask(method, path, body, timeout)
         call = Call(op, self.name, began, now(), code, answer, name, token, ttl)
         self.history.calls.append(call)
         return call

@@ -11,39 +11,44 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from labs.harness.node import environment_in
+from labs.harness.seeds import Outcome
 from labs.harness.waiting import TIMEOUT, until
 
-from . import faults, machines, rules
+from . import faults, rules
 from .clients import publish
 from .commands import Commands
-from .history import FinalState, History, Span, now
+from .history import History, Span, now, say
+from .holders import holding
+from .machines import LOCAL, Network
 from .mesh import Mesh
 from .node import Setting
 from .rules import health, messages
 from .workers import Workload
 
-MACHINES = 7
+DISK_MIB = 96
 FIRST_MEMBERS = 5
-SHOWN_PER_RULE = 3
 TASKS_PER_COMMAND = 40
-
-
-def _say(text: str) -> None:
-    print(f"{time.strftime('%H:%M:%S', time.gmtime())} {now():6.1f} s  {text}", flush=True)
 
 
 def _make_faults(mesh: Mesh, steps: list[faults.Step], rng: Random) -> None:
     for step in steps:
-        victims = faults.choose_victims(mesh, rng)
-        span = Span(step.fault.__name__, [node.name for node in victims], now())
-        whom = f" of {' and '.join(span.nodes)}" if step.fault in faults.LASTING else ""
-        voters = " ".join(node.name for node in mesh.voters())
-        _say(f"{span.kind}{whom}, {step.seconds:.0f} s (voters: {voters})")
-        mesh.history.faults.append(span)
-        step.fault(faults.Scene(mesh, victims, step.seconds))
-        span.ended = now()
+        scene = faults.Scene(mesh, faults.choose_victims(mesh, step.fault, rng), step.seconds)
+        holders = scene.others if step.fault is faults.stalled_disk else mesh.members
+        kinds = ["claim", "task"] if step.fault in faults.SLOW else []
+        with holding(holders, kinds, "--ttl", "10s"):
+            _make_fault(step.fault, scene)
         time.sleep(step.calm)
+
+
+def _make_fault(fault: faults.Fault, scene: faults.Scene) -> None:
+    span = Span(fault.__name__, [node.name for node in scene.victims], now())
+    has_victims = fault in faults.LASTING + faults.WITH_ONE_VICTIM
+    whom = f" of {' and '.join(span.nodes)}" if has_victims else ""
+    voters = " ".join(node.name for node in scene.mesh.voters())
+    say(f"{span.kind}{whom}, {scene.seconds:.0f} s (voters: {voters})")
+    scene.mesh.history.faults.append(span)
+    fault(scene)
+    span.ended = now()
 
 
 def _settle(mesh: Mesh) -> None:
@@ -54,65 +59,47 @@ def _settle(mesh: Mesh) -> None:
     for node in members:
         node.stop_writers()
     last = {publish(node).token for node in members}
-    take = {"action": "take", "nonce": 1, "ttl_ms": 1000}
-
-    def claims_work() -> bool:
-        return all(
-            node.ask("POST", f"claims/last/{node.name}", take)[0] == "ok" for node in members
-        )
-
-    def records_agree() -> bool:
-        digests = [node.read("digest") for node in members]
-        return all(digest and digest == digests[0] for digest in digests)
 
     def topics_arrive() -> bool:
         newest = {one.node: {token for _, token in one.events} for one in history.subscriptions}
         return all(last <= newest[node.name] for node in members)
 
     conditions: dict[str, Callable[[], bool]] = {
-        "claims do not work": claims_work,
-        "the records differ": records_agree,
+        "claims do not work": mesh.claims_work,
+        "the records differ": mesh.records_agree,
         "new messages on a topic do not arrive": topics_arrive,
         "mail does not arrive": lambda: not messages.undelivered(history),
     }
     for failure, condition in conditions.items():
         if not until(condition):
             history.mishaps.append(f"{failure}, {TIMEOUT:.0f} s after the clients have stopped")
-    for node in members:
-        keys = {one["key"]: one["value"] for one in node.read("keys", TIMEOUT) or []}
-        claims = node.read("claims", TIMEOUT) or []
-        done = {one["name"]: one["fence"] for one in claims if one["state"] == "done"}
-        history.finals.append(FinalState(node.name, keys, done))
+    mesh.note_final_states()
 
 
-def _report(seed: int, history: History) -> bool:
-    outcomes = Counter(call.code for call in history.calls)
-    _say("answers: " + ", ".join(f"{count} {code}" for code, count in outcomes.most_common()))
+def _outcome(seed: int, history: History) -> Outcome:
+    codes = Counter(call.code for call in history.calls)
+    say("answers: " + ", ".join(f"{count} {code}" for code, count in codes.most_common()))
     found = rules.check(history)
-    for rule, texts in found.items():
-        for text in texts[:SHOWN_PER_RULE]:
-            print(f"VIOLATION of {rule} ({len(texts)} times): {text}")
     failing, calm = len(list(health.while_failing(history))), len(health.while_calm(history))
-    print(
-        f"seed {seed}: {sum(map(len, found.values()))} violations in {len(history.calls)} requests "
+    summary = (
+        f"{sum(map(len, found.values()))} violations in {len(history.calls)} requests "
         f"and {len(history.faults)} faults; status checked {failing} times in a lasting failure "
-        f"and {calm} times after one{rules.tasks.summary(history)}"
-        f"{rules.commands.summary(history)}"
+        f"and {calm} times after one; {len(history.holds)} claims and tasks held during slow "
+        f"faults{rules.tasks.summary(history)}{rules.commands.summary(history)}"
     )
-    return not found
+    figures: dict[str, float] = {"requests": len(history.calls), "faults": len(history.faults)}
+    return Outcome(seed, summary, figures, found)
 
 
-def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: Path) -> bool:
-    """Returns whether all rules were kept. The logs and the history go into `folder`."""
+def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: Path) -> Outcome:
+    """The logs and the history go into `folder`."""
     mode = "read_only" if seed % 2 else "available"
-    environment = environment_in(Path("/run"))
-    environment |= {"XDG_DATA_HOME": "/run", "KNHK_MESH_PARTITION__MODE": mode}
-    history = History()
-    mesh = Mesh(machines.build(MACHINES), Setting(binary, environment, folder, history), seed)
-    _say(f"seed {seed}, with partition.mode {mode}")
+    setting = Setting(binary, folder, {"KNHK_MESH_PARTITION__MODE": mode})
+    mesh, history = Mesh(Network(LOCAL, seed, DISK_MIB), setting), setting.history
+    say(f"seed {seed}, with partition.mode {mode}")
     try:
         for _ in range(FIRST_MEMBERS):
-            mesh.join()
+            mesh.join("--inviter")
         mesh.await_voters(3)
         history.faults.append(Span("start", [], 0, now()))
         for node in mesh.members:
@@ -134,4 +121,4 @@ def run(binary: Path, seed: int, only: list[faults.Fault], tasks: int, folder: P
         node.quiet.set()
         node.gone.set()
     (folder / "history.json").write_text(json.dumps(dataclasses.asdict(history)))
-    return _report(seed, history)
+    return _outcome(seed, history)

@@ -2,8 +2,18 @@
 
 import unittest
 
-from . import rules
-from .history import Attempt, Call, CommandTask, FinalState, History, Letter, Span, Subscription
+from . import faults, rules
+from .history import (
+    Attempt,
+    Call,
+    CommandTask,
+    FinalState,
+    History,
+    Hold,
+    Letter,
+    Span,
+    Subscription,
+)
 
 PROBLEM = [{"code": "disk_failed", "message": "the disk is full"}]
 
@@ -77,6 +87,7 @@ def good():
         faults=[Span("full_disk", ["ada"], 20, 35)],
         # Both share their keys, so that a change is made at both.
         finals=[FinalState(node, keys, {"task": 2}) for node in ("ada", "bob")],
+        holds=[Hold("claim", "ada", 50), Hold("task", "bob", 50)],
         gone=["guest"],
         commands=commands(),
         stops=[Span("stop", ["stopped0@bob"], 5, 5.2), Span("stop", ["stopped1@ada"], 22, 27)],
@@ -101,7 +112,19 @@ def keys(history):
     return history.finals[0].keys
 
 
+def refuse_claims(history, kind, node, seconds):
+    """The fault hits ada from 50 to 64 s."""
+    history.faults.append(Span(kind, ["ada"], 50, 64))
+    history.calls += [call("probe_claim", 50 + n, "no_majority", node=node) for n in range(seconds)]
+
+
 BREACHES = [
+    ("held_claim_lasts", lambda h: h.holds[0].losses.append("code 11")),
+    ("held_task_lasts", lambda h: h.holds[1].losses.append("2 starts")),
+    ("claims_go_on", lambda h: refuse_claims(h, "stalled_disk", "bob", 12)),
+    ("claims_go_on", lambda h: refuse_claims(h, "destroy", "bob", 12)),
+    ("claims_go_on", lambda h: refuse_claims(h, "delay", "ada", 12)),
+    ("fences_rise", lambda h: h.calls.append(taken(10, "a", 12, 2))),
     ("keeps_running", lambda h: h.mishaps.append("ada ended by itself")),
     ("fences_rise", lambda h: grant(h, 9, 0, "other")),
     ("fences_rise", lambda h: grant(h, 5, 2, "other")),
@@ -166,6 +189,27 @@ class Rules(unittest.TestCase):
                 history = good()
                 breach(history)
                 self.assertIn(rule, rules.check(history))
+
+    def test_claims_may_stop_briefly_or_at_a_stalled_disk_or_in_a_split(self):
+        for excused in [("delay", "ada", 9), ("stalled_disk", "ada", 14), ("split", "bob", 14)]:
+            history = good()
+            refuse_claims(history, *excused)
+            self.assertEqual(rules.check(history), {})
+
+    def test_a_destroyed_machine_may_lose_its_last_writes_but_no_claim_or_result(self):
+        history = good()
+        keys(history).update(kept="5")
+        history.finals[0].done.clear()
+        history.tasks[0].update(result="a 11")
+        for node, since in [("bob", 0), ("ada", 2.5)]:
+            history.doubt(node, since)
+            self.assertIn("newest_value_wins", rules.check(history))
+        history.doubt("ada", 2)
+        self.assertEqual(set(rules.check(history)), {"done_stays", "one_result"})
+
+    def test_the_rules_of_progress_name_existing_faults(self):
+        expected = {fault.__name__ for fault in [*faults.SLOW, faults.destroy]}
+        self.assertEqual(set(rules.progress.GO_ON), expected)
 
     def test_the_time_in_which_a_process_was_paused_is_no_failure_that_it_has_to_show(self):
         history = good()

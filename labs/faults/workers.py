@@ -69,12 +69,12 @@ class Workload:
             self.history.added |= {task["id"]: task["after"] for task in tasks}
 
     def _work(self, rng: Random, number: int) -> None:
-        nonce = next(_nonces)
+        # A repeated request may return what an earlier one with its nonce has taken.
+        nonce, began = next(_nonces), now()
         while not self.over.is_set():
             members = self.mesh.members
             node = members[number % len(members)]
             request = {"nonce": nonce, "ttl_ms": 1000 * TTL, "wait_ms": 2000}
-            began = now()
             code, answer = node.ask("POST", f"attempts/{QUEUE}", request)
             if code != "ok":
                 self.over.wait(0.2)
@@ -84,7 +84,7 @@ class Workload:
                 call.token = task["fence"]
                 self.history.calls.append(call)
                 self._attempt(node, task, rng.random())
-                nonce = next(_nonces)
+                nonce, began = next(_nonces), now()
 
     def _attempt(self, node: Node, task: dict[str, Any], luck: float) -> None:
         name, fence = task["id"], task["fence"]

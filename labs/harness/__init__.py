@@ -1,5 +1,6 @@
 """What the labs and the release checks share.
 
 `node` starts a node and talks to it, and `waiting` waits with a time limit. `namespaces` isolates a
-run from its machine, and `wiring` builds a network inside that.
+run from its machine, `seeds` starts such runs, and `wiring` builds a network inside one. `line` and
+`disk` make a network and a disk slow, with C programs that `native` compiles.
 """

@@ -14,7 +14,7 @@ WITHIN = 10.0
 DECIDED = ("ok", "taken", "done", "lost")
 
 
-def _failures(history: History) -> Iterator[list[Call]]:
+def failures(history: History) -> Iterator[list[Call]]:
     """The series of probes of one kind that all failed at a process that ran."""
     probes = history.of("probe_write", "probe_claim")
     # A claim of another client that the leaders decided also ends a series.
@@ -39,7 +39,7 @@ def _failures(history: History) -> Iterator[list[Call]]:
 def while_failing(history: History) -> Iterator[tuple[Call, Call]]:
     """Each status that has to show a problem, with the probe that failed first."""
     statuses = grouped(history.of("status"), lambda call: call.node)
-    for series in _failures(history):
+    for series in failures(history):
         first, last = series[0], series[-1]
         outages = [span for span in history.outages if first.node in span.nodes]
         for status in statuses.get(first.node, []):

@@ -5,6 +5,7 @@ The token of a call is the fence of its attempt, and a result is the id and that
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from typing import Any
 
@@ -28,6 +29,7 @@ def check(history: History) -> Violations:
         after = [tasks[other] for other in history.added.get(name, []) if other in tasks]
         yield from _ends(task, after)
         yield from _one_result(task, takes.get(name, []), finishes.get(name, []))
+        yield from _fences_rise(takes.get(name, []))
         for take in takes.get(name, []):
             if take.answer["attempts"] > task["max_attempts"]:
                 yield "attempts_are_limited", f"{told(take)} is attempt {take.answer['attempts']}"
@@ -56,6 +58,12 @@ def _one_result(task: Task, takes: list[Call], finishes: list[Call]) -> Violatio
     sent = {f"{task['id']} {call.token}" for call in finishes if call.may_count}
     if is_done and task["result"] not in sent:
         yield "one_result", f"{task['id']} has {task['result']}, which was refused or never sent"
+
+
+def _fences_rise(takes: list[Call]) -> Violations:
+    for one, other in itertools.permutations(takes, 2):
+        if one.ended < other.began and one.token >= other.token:
+            yield "fences_rise", f"{told(other)} has no higher fence than {told(one)}"
 
 
 def _follows(take: Call, dependency: Task, finishes: list[Call]) -> Violations:
