@@ -321,9 +321,15 @@ impl Gossip {
         let steps = u32::from(session.expects);
         context.sink.emit(Event::Session { steps, sent: session.sent });
         if session.received >= LARGE_REPAIR {
-            self.continue_backlog(context);
-        } else if session.expects > 1 {
+            return self.continue_backlog(context);
+        }
+        if session.expects > 1 {
             self.sessions.note_complete(context.store.len());
+        }
+        // A peer must not keep the only session by asking again at once. The coin stops two nodes
+        // with backlogs from taking turns without end.
+        if !session.mine && self.sessions.backlog.is_some() && context.rng.below(2) == 0 {
+            self.continue_backlog(context);
         }
     }
 

@@ -156,8 +156,7 @@ impl ScopeWriter {
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
         let is_retired = self.is_retired(&self.id());
-        if self.replicas[scope as usize].writer.slots.has_ended_records() && self.trusts_clock(now)
-        {
+        if self.may_drop_expired(now, scope) {
             let mesh_time = self.mesh_time(now);
             self.replicas[scope as usize].writer.collect_expired(mesh_time);
         }
@@ -196,10 +195,16 @@ impl Node {
         self.sign_all(now, sink);
     }
 
-    /// Whether the other members confirm the time, or there are none. A clock that is ahead must
-    /// not drop values that have not expired elsewhere.
-    fn trusts_clock(&self, now: Now) -> bool {
+    /// Whether the other members confirm the time and the records from disk, or there are none. A
+    /// clock that is ahead would drop values that have not expired elsewhere, and an outdated disk
+    /// would overwrite the newer records of their slots.
+    fn may_drop_expired(&self, now: Now, scope: Scope) -> bool {
+        let Replica { writer, gossip, .. } = &self.replicas[scope as usize];
+        if !writer.slots.has_ended_records() {
+            return false;
+        }
         match self.clock_skew_ms(now) {
+            Some(_) if gossip.is_catching_up() => false,
             Some(skew) => u128::from(skew.unsigned_abs()) <= MAX_AHEAD.as_millis(),
             None => self.store(Scope::Mesh).author_count() <= 1,
         }

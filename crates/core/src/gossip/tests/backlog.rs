@@ -68,6 +68,19 @@ fn a_peer_that_trickles_records_loses_its_session_and_delays_readiness_for_half_
 }
 
 #[test]
+fn a_peer_that_keeps_asking_does_not_keep_the_only_session() {
+    let [mut a, _] = joiner_and_peer();
+    a.later(2 * SECOND);
+    assert_eq!(a.running(), 0);
+    let asks_another = (0..20).any(|_| {
+        a.later(SECOND);
+        answered(&mut a, 1, 0, 1);
+        a.peers_in_session() == [peer(0)]
+    });
+    assert!(asks_another);
+}
+
+#[test]
 fn a_congested_link_gets_few_sessions_and_no_frame_twice() {
     let [mut a, ..] = sides(&vec![(0, 16, true, false)]);
     a.wire.is_congested = true;
