@@ -102,14 +102,23 @@ def test_a_wait_outlasts_the_absence_of_the_leaders(machines, monkeypatch, caplo
     invitation = cloud.json("invite")["invitation"]
     ada.run("join", invitation, "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
     ada.run("task", "add", "q", "x", "--timeout", "1m")
-    cloud.run("down")
+    sleep = asyncio.sleep
+
+    async def stop_between_polls(seconds):
+        monkeypatch.setattr(asyncio, "sleep", sleep)
+        monkeypatch.setattr("knhk_mesh._client.TIMEOUT", 3)
+        cloud.run("down")
 
     async def main():
         async with connect(data_dir=ada.data_dir) as mesh:
-            monkeypatch.setattr("knhk_mesh._client.TIMEOUT", 3)
+            monkeypatch.setattr(asyncio, "sleep", stop_between_polls)
             waiting = asyncio.create_task(mesh.wait_for_tasks("q"))
             while "waiting: " not in caplog.text and not waiting.done():
-                await asyncio.sleep(0.1)
+                await sleep(0.1)
+            # A wait that begins without leaders fails.
+            with pytest.raises(MeshError):
+                await mesh.wait_for_tasks("q")
+            assert ada.run("task", "wait", "q", check=False).returncode == 7
             await asyncio.to_thread(cloud.run, "up", "--detach")
             await asyncio.to_thread(ada.run, "work", "q", "--until-empty", "--", "cat")
             assert (await waiting).done == 1

@@ -450,7 +450,8 @@ class Mesh:
     async def wait_for_tasks(self, queue: str, *, batch: str | None = None) -> Queue:
         """Waits until no task of a queue or a batch waits or is held, and returns its counts.
 
-        It goes on while the leaders are absent. If tasks vanish, it raises the error `not_found`.
+        Once the leaders have answered, it goes on while they are absent. If tasks vanish, it
+        raises the error `not_found`.
         """
         if batch is None:
             return await _queues.wait(self._client, queue)

@@ -273,7 +273,7 @@ def _vanished(queue: str, count: int) -> MeshError:
 
 
 async def wait(client: Client, queue: str) -> Queue:
-    counts = await outlast(lambda: _counts(client, queue))
+    counts = await _counts(client, queue)
     if not _total(counts):
         logger.warning("the queue %s has no tasks, so there is nothing to wait for", queue)
     while open := counts.waiting + counts.held:
@@ -283,7 +283,7 @@ async def wait(client: Client, queue: str) -> Queue:
         expected = 0 if counts.waiting + counts.held else open
         if counts.epoch != before.epoch:
             expected = _total(before)
-        if (lost := expected - _total(counts) - counts.forgotten) > 0:
+        if (lost := expected - _total(counts) - max(0, counts.forgotten - before.forgotten)) > 0:
             raise _vanished(queue, lost)
     return counts
 
@@ -291,6 +291,7 @@ async def wait(client: Client, queue: str) -> Queue:
 async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
     # The tasks that were open, and were not seen to finish.
     unseen: set[str] = set()
+    first = await _counts(client, queue)
     while True:
         members = await outlast(lambda: _batch(client, queue, batch))
         unseen -= {it["id"] for it in members}
@@ -306,7 +307,7 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
             if open and min(open) <= last:
                 await asyncio.sleep(RETRY)
     counts = await outlast(lambda: _counts(client, queue))
-    if len(unseen) > counts.forgotten:
+    if len(unseen) > max(0, counts.forgotten - first.forgotten):
         raise _vanished(queue, len(unseen))
     found = Counter(it["state"] for it in members)
     return counts.model_copy(update={"ready": 0, **{state: found[state] for state in STATES}})

@@ -13,7 +13,7 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::batcher::Op;
 use super::table::Table;
@@ -21,7 +21,7 @@ use super::timeouts::until_overdue;
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
-use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
 use crate::protocol::{
     Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
     Query, Request, Typed, typed,
@@ -100,13 +100,16 @@ impl Context {
                     async { while leader() == before && groups.changed().await.is_ok() {} };
                 tokio::select! {
                     biased;
-                    answer = self.ask_once(node, group, query.clone()) => {
+                    answer = self.ask_once(node, group.clone(), query.clone()) => {
                         if let Some(answer) = answer.filter(is_final) {
                             return Ok(answer);
                         }
                     }
                     () = replaced => if began.elapsed() < self.longest_request() { continue },
                     () = self.until_overdue(node) => {}
+                    answer = self.resend(node, &group, &query), if is_renewal(&query) => {
+                        return Ok(answer);
+                    }
                 }
                 self.leader_missed.notify_one();
             }
@@ -130,6 +133,23 @@ impl Context {
             }
         };
         self.batcher.ask((node, group), op).await.map(Answer::Outcome)
+    }
+
+    /// Sends a request again and again while its first copy is still awaited. A node drops requests
+    /// and answers beyond its rate limit, and a short lease cannot wait until that is certain.
+    async fn resend(&self, node: NodeKey, group: &str, query: &Query) -> Answer {
+        let mut due = Instant::now() + self.shortest_request();
+        loop {
+            sleep_until(due).await;
+            let round_trips = 4 * self.handle.rtt(node).await;
+            sleep(round_trips).await;
+            due = Instant::now() + self.shortest_request();
+            let asked = boxed(self.ask_once(node, group.into(), query.clone()));
+            let answer = timeout_at(due + round_trips, asked).await;
+            if let Some(answer) = answer.ok().flatten().filter(is_final) {
+                return answer;
+            }
+        }
     }
 
     /// Waits for `delay` after a transient error, or until a leader is announced.
@@ -281,6 +301,17 @@ fn fence_in(outcome: Outcome) -> Result<Option<u64>, ClaimError> {
     }
 }
 
+/// Whether a request only extends a lease, so that a second copy of it does no harm.
+fn is_renewal(query: &Query) -> bool {
+    match query {
+        Query::Claim(_, _, action) => matches!(action, Action::Renew(_)),
+        Query::TaskRequests(all) => all.iter().all(|TaskRequest { op, .. }| {
+            matches!(op, TaskOp::Act(_, TaskAction::Renew(..)) | TaskOp::Paths(_, Action::Renew(_)))
+        }),
+        _ => false,
+    }
+}
+
 /// Whether an answer settles the request. Otherwise the node is not the leader, or not yet.
 const fn is_final(answer: &Answer) -> bool {
     !matches!(answer, Answer::Outcome(Outcome::Elsewhere))
@@ -309,7 +340,13 @@ impl Claim {
         // If the answer is lost or the caller stops waiting, dropping this frees the claim.
         let mut claim = Claim { context, name, holder, fence: 0, deadline, may_be_held: true };
         claim.fence = claim.act(Action::Take(ttl)).await?.ok_or(ClaimError::Unavailable)?;
+        claim.check_in_time()?;
         Ok(claim)
+    }
+
+    /// Fails if a grant took longer than the lease lasts. Somebody else may have the claim by now.
+    fn check_in_time(&self) -> Result<(), ClaimError> {
+        if self.left().is_zero() { Err(ClaimError::Unavailable) } else { Ok(()) }
     }
 
     /// A number that is greater than that of every earlier holder. A process can be paused at any
@@ -345,7 +382,7 @@ impl Claim {
         // A delayed copy of the first request may have taken the claim again after another holder.
         self.may_be_held &= fence == Some(self.fence);
         self.deadline = deadline;
-        if self.may_be_held { Ok(()) } else { Err(ClaimError::Lost) }
+        if self.may_be_held { self.check_in_time() } else { Err(ClaimError::Lost) }
     }
 
     /// Renews the claim whenever a third of its time is over, and returns when it is lost. Cancel

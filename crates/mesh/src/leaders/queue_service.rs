@@ -112,7 +112,7 @@ impl Voter {
             if !self.is_current() {
                 return None;
             }
-            let reply = {
+            let mut reply = {
                 let state = self.log.state();
                 if !state.table.decides(&name.region) {
                     return None;
@@ -127,6 +127,10 @@ impl Voter {
                     _ => state.table.task_query(name, task_query, elapsed),
                 }
             };
+            if let TaskReply::AllCounts(.., epoch) = &mut reply {
+                // After a recovery at the same node, the answer may come before the announcement.
+                *epoch = self.log.owner.group.epoch;
+            }
             let goes_on = match (task_query, &reply) {
                 (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
                     counts.ready == 0 && !(*until_empty && counts.is_empty())

@@ -29,6 +29,11 @@ impl SeenQueues {
         entry(&mut lock(&self.0), key, Counts { held: 1, epoch, ..Counts::default() });
     }
 
+    /// How many tasks the queue had when the worker last saw it.
+    pub(crate) fn total(&self, key: &Key) -> u64 {
+        lock(&self.0).get(key).map_or(0, |seen| seen.last.total())
+    }
+
     /// The worker has got no task. If the queue is empty, this forgets the worker, and returns how
     /// many tasks were lost while it worked. Otherwise it returns 0.
     pub(crate) fn note_counts(&self, key: Key, counts: Counts) -> u64 {

@@ -361,7 +361,7 @@ impl Counts {
     /// successive counts while you wait, or lost tasks look like an empty queue.
     #[must_use]
     pub const fn lost_since(&self, earlier: &Counts) -> u64 {
-        let known = self.total().saturating_add(self.forgotten);
+        let known = self.total().saturating_add(self.forgotten.saturating_sub(earlier.forgotten));
         if self.epoch == earlier.epoch { 0 } else { earlier.total().saturating_sub(known) }
     }
 
@@ -388,7 +388,8 @@ pub(crate) enum TaskQuery {
     Task(String),
     /// Some held, failed and done tasks, with the starts of their texts.
     Sample,
-    /// The counts, and the number of forgotten tasks. Since version 3, like all that follow.
+    /// The counts, the number of forgotten tasks, and the epoch of the group. Since version 3, like
+    /// all that follow.
     AllCounts,
     /// Like [`TaskQuery::Tasks`] with the details, and with the history if that is wanted.
     TasksInFull(Option<TaskState>, u64, bool),
@@ -428,7 +429,7 @@ pub(crate) enum TaskReply {
     Counts(Counts),
     Queues(Vec<(String, Counts)>),
     Tasks(Vec<Task>),
-    AllCounts(Counts, u64),
+    AllCounts(Counts, u64, u16),
     Compared(Vec<Novelty>),
     Workers(Vec<WorkerRow>),
     /// Also has a digest of all contents in use. While it stays the same, so do the answers.

@@ -222,7 +222,9 @@ pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
     typed!(
         query,
         Answer::TaskReply(TaskReply::Counts(counts)) => counts,
-        Answer::TaskReply(TaskReply::AllCounts(all, forgotten)) => Counts { forgotten, ..all },
+        Answer::TaskReply(TaskReply::AllCounts(all, forgotten, epoch)) => {
+            Counts { forgotten, epoch, ..all }
+        },
     )
 }
 

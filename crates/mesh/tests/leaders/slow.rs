@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use knhk_mesh::Mesh;
+use knhk_mesh::config::Config;
 use knhk_mesh::tasks::{Attempt, NewTask, TaskError};
-use knhk_mesh::transport::quic::faults::Conditions;
-use knhk_mesh_testkit::{InTime, eventually, problem_names};
+use knhk_mesh::transport::quic::faults::{Conditions, Network};
+use knhk_mesh_testkit::{InTime, eventually, over, problem_names};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, address};
@@ -43,6 +45,36 @@ async fn leases_outlast_a_line_that_suddenly_becomes_slow() {
         assert_eq!(node.check_claims().await.unwrap().obstacle, None);
         assert_eq!(problem_names(node).await, [""; 0]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_that_comes_after_its_lease_has_ended_is_an_error() {
+    let cluster = Cluster::without_disks("Aa").await;
+    set_line(&cluster, 1_200, 0.0);
+    sleep(TTL).await;
+    let node = &cluster.nodes[1];
+    assert!(!node.claim("long", TTL).await.unwrap().left().is_zero());
+    assert!(node.claim("short", seconds(1)).await.unwrap_err().is_transient());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_the_rate_limit_drops_is_sent_again() {
+    let (net, strict) =
+        (Network::in_memory(1), Config { rate_limit_per_peer: 20, ..Config::default() });
+    let leader = over(&net, 0).bind(address(0)).config(strict).join().await.unwrap();
+    let node = over(&net, 1).bind(address(1)).seeds([address(0)]).join().await.unwrap();
+    leader.init_leaders(None).await.unwrap();
+    sleep(seconds(10)).await;
+    let (mut held, queue) = (node.claim("job", seconds(5)).await.unwrap(), node.queue("q"));
+    let flood = timeout(seconds(1) / 2, join_all((0..500).map(|_| queue.counts())));
+    let renew = async {
+        sleep(Duration::from_millis(1)).await;
+        let began = Instant::now();
+        held.renew().await.unwrap();
+        began.elapsed()
+    };
+    let (_, took) = tokio::join!(flood, renew);
+    assert!((seconds(1) / 2..seconds(3)).contains(&took), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,11 +10,11 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{SCOPE, table, warn};
+use super::{SCOPE, table};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
 use crate::control::payloads;
-use crate::failure::{Code, Failure, Local};
+use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::formatting::{counted, whole};
 use crate::output::terminal::{escaped, escaped_json};
@@ -138,28 +138,9 @@ pub(super) fn progress_bar(length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-/// The counts of a queue at the start of a wait. A node that is down now is an error, and so is a
-/// mesh that never had leaders. Absent leaders are awaited, for `--timeout` if there is one.
-pub(super) async fn first_counts(link: &Link, queue: &str, json: bool) -> Result<Queue, Failure> {
-    let mut has_warned = false;
-    loop {
-        match link.call_retrying(GetQueue::new(queue)).await {
-            Err(why)
-                if link.connection.timeout.is_none()
-                    && (why.is(Code::NoMajority) || why.is(Local::Timeout)) =>
-            {
-                if !std::mem::replace(&mut has_warned, true) {
-                    warn(&format!("waiting: {why}"), json);
-                }
-            }
-            answer => return answer,
-        }
-    }
-}
-
 /// Fails if tasks have left the queue between two polls, and may not be done.
 fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
-    let known = total(now) + now.forgotten;
+    let known = total(now) + now.forgotten.saturating_sub(before.forgotten);
     let (expected, what) = if now.epoch != before.epoch {
         (total(before), "lost with the former leaders")
     } else if now.waiting + now.held == 0 {
@@ -179,7 +160,7 @@ fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
     let link = Link::in_scope(&at)?.persistent();
-    let first = first_counts(&link, &queue, json).await?;
+    let first = link.call_retrying(GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
@@ -290,5 +271,7 @@ mod tests {
         for now in [[0, 0, 0, 0], [0, 0, 2, 0], [1, 0, 0, 0], [1, 0, 5, 0], [1, 2, 5, 0]] {
             assert!(!passes(now), "{now:?}");
         }
+        let (before, now) = (queue([0, 3, 5, 90]), queue([1, 0, 5, 90]));
+        assert!(check_none_vanished(&before, &now).is_err(), "these were forgotten earlier");
     }
 }

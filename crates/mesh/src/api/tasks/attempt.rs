@@ -222,18 +222,21 @@ impl Queue {
         guard.nonce = None;
         let outcome = outcome?;
         if until_empty {
-            self.check_for_lost_tasks(worker, &outcome)?;
+            self.check_for_lost_tasks(worker, &outcome).await?;
         }
         Ok(outcome)
     }
 
     /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
-    fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
+    async fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
         let (seen, epoch) = (&self.mesh.inner.leaders.context.seen_queues, self.epoch());
         let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
             Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused(_, counts)) => {
+                // This node may not have heard of the recovery yet, so it asks the leader.
+                let has_shrunk = seen.total(&key) > counts.total();
+                let epoch = if has_shrunk { self.counts().await?.epoch } else { epoch };
                 if let lost @ 1.. = seen.note_counts(key, Counts { epoch, ..*counts }) {
                     return Err(TaskError::Vanished(lost));
                 }

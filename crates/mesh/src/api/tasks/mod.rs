@@ -165,7 +165,8 @@ impl Queue {
     pub async fn counts(&self) -> Result<Counts, TaskError> {
         let counts =
             self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?;
-        Ok(Counts { epoch: self.epoch(), ..counts })
+        // A leader of protocol version 2 names no epoch.
+        Ok(Counts { epoch: counts.epoch.max(self.epoch()), ..counts })
     }
 
     fn epoch(&self) -> u16 {

@@ -270,10 +270,9 @@ impl Tasks {
                 );
             }
             TaskQuery::AllCounts => {
-                return TaskReply::AllCounts(
-                    self.counts(name),
-                    queue.map_or(0, |queue| queue.forgotten),
-                );
+                // The voter fills in the epoch.
+                let forgotten = queue.map_or(0, |queue| queue.forgotten);
+                return TaskReply::AllCounts(self.counts(name), forgotten, 0);
             }
             TaskQuery::Compare(tasks) => {
                 let novelty = |(id, body): &(String, Fingerprint)| {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
+use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
 use tokio::sync::Notify;
@@ -23,7 +24,7 @@ use tokio::time::sleep;
 
 use super::add::{MAX_LIST, Settings, Source};
 use super::outcome::{End, Outcome, Tally};
-use super::read::{NO_LIMIT, first_counts, progress_bar};
+use super::read::{NO_LIMIT, progress_bar};
 use super::{SCOPE, batch, table, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
@@ -106,7 +107,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     let bodies = if run.resume.is_some() { Vec::new() } else { run.source.list(json)? };
     let link = Link::in_scope(&run.at)?.persistent();
     // A node that is down now is an error. Later, it is taken to be restarting.
-    first_counts(&link, &run.queue, json).await?;
+    link.call_retrying(GetQueue::new(&run.queue)).await?;
     let (batch, tasks) = match &run.resume {
         Some(batch) => (batch.clone(), Vec::new()),
         None => run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?,

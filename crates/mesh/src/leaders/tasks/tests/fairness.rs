@@ -293,7 +293,7 @@ fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted(
     assert_ne!(before.1, after.1);
     assert!(matches!(
         leader.bench.0.task_query(&name(), &TaskQuery::AllCounts, TTL),
-        TaskReply::AllCounts(_, 1)
+        TaskReply::AllCounts(_, 1, _)
     ));
 }
 
