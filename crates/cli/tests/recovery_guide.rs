@@ -64,6 +64,9 @@ fn an_admin_recovers_the_queues_and_adds_a_new_cloud_machine() {
     cloud.await_members(3);
     assert!(cloud.tell(&["status"]).contains("\nadmins: ada, bob\n"));
     assert_eq!(cloud.json(&["peers"])[0]["admin"], true);
+    until_within(DETECTION_TIMEOUT, "three copies", || {
+        cloud.tell(&["status"]).contains("are stored on cloud, ada, bob\n").then_some(())
+    });
     all.home.tell("task add jobs before --data-dir bob");
     cloud.kill();
     std::fs::remove_dir_all(folder).unwrap();
@@ -73,7 +76,7 @@ fn an_admin_recovers_the_queues_and_adds_a_new_cloud_machine() {
     all.follow("Add a new cloud machine");
     all.await_voter("new", "cloud");
     let tasks = all.home.tell("task list jobs -o json --data-dir new").0;
-    assert!(tasks.contains("between"), "{tasks}");
+    assert!(tasks.contains("before") && tasks.contains("between"), "{tasks}");
     // Whether bob still has a direct link with ada depends on timing.
     all.home.tell("down --data-dir bob");
     all.home.tell(&format!("up --detach --via {} --data-dir bob", all.public));

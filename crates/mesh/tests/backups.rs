@@ -168,6 +168,29 @@ async fn a_newer_backup_adds_its_tasks_and_results_and_nothing_that_was_cleared_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_later_backup_of_a_stale_learner_does_not_hide_the_tasks_of_an_earlier_one() {
+    let site = Site::new();
+    let [ada, bob] = site.two().await;
+    let add = async |id: &str| ada.queue("q").add(NewTask::new("x").id(id)).await.is_ok();
+    eventually(|| async { ada.copies().await.unwrap()[0].current.len() == 2 }).await;
+    eventually(|| add("first")).await;
+    sleep(Duration::from_secs(5)).await;
+    bob.close().await;
+    assert!(add("second").await);
+    ada.back_up_with(site.path("earlier"), Keys::Included).await.unwrap();
+    ada.close().await;
+    let bob = site.node(2, "bob").join().await.unwrap();
+    bob.back_up_with(site.path("later"), Keys::Included).await.unwrap();
+    bob.close().await;
+
+    let key = knhk_mesh::key_file::load(&site.path("ada/operator.key")).unwrap();
+    let bob = site.restored(2, "later", "b").await;
+    bob.recover_leaders(Some(&key)).await.unwrap();
+    let _ada = site.restored(1, "earlier", "a").await;
+    eventually(|| async { bob.queue("q").counts().await.is_ok_and(|all| all.waiting == 2) }).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_send_the_operator_to_the_restored_voter_and_not_to_themselves() {
     let site = Site::new();
     let [ada, bob] = site.two().await;

@@ -68,6 +68,29 @@ fn a_joiner_catches_up_and_files_pass_between_the_releases() {
 
 #[test]
 #[ignore = "make compat"]
+fn a_recovery_does_not_discard_the_log_of_an_old_voter_that_runs() {
+    let folder = Folder::new();
+    let (ada, greeting) = start(&folder, "ada", &["up"], last_release);
+    let join = ["join", greeting["invitation"].as_str().unwrap()];
+    let lost = ["bob", "cat"].map(|name| start(&folder, name, &join, last_release).0);
+    let has_three_voters =
+        |node: &Node| (node.json(&["leaders"])[0]["voters"].as_array()?.len() == 3).then_some(());
+    until("three voters", || has_three_voters(&ada));
+    let (new, _) = start(&folder, "new", &join, command);
+    until("three voters", || has_three_voters(&new));
+    until("a task", || new.ask(&["task", "add", "jobs", "kept"]).status.success().then_some(()));
+    lost.into_iter().for_each(Node::kill);
+    let key = ada.data.join("operator.key");
+    let recover = ["leaders", "recover", "--yes", "--key", key.to_str().unwrap()];
+    until("the refusal", || {
+        let refused = new.ask(&recover);
+        assert!(!refused.status.success());
+        text(&refused.stderr).contains("ada does not send its log").then_some(())
+    });
+}
+
+#[test]
+#[ignore = "make compat"]
 fn an_old_node_works_beside_admins_until_one_has_acted_and_is_refused_then() {
     let folder = Folder::new();
     let invite = |node: &Node, args: &[&str]| node.tell(&[&["invite"], args].concat());

@@ -191,17 +191,21 @@ impl Leaders {
             let region = self.context.region_of(scope);
             let asked = async {
                 let leases = self.context.leases(region, "").await.ok()?;
-                Some((leases, self.context.tasks(region).await.ok()?))
+                Some(SavedClaims { taken, leases, tasks: self.context.tasks(region).await.ok()? })
             };
             let known = match asked.await {
                 None => self.known_leases(scope).await,
                 asked => asked,
             };
             // If the region's claims are unknown, still save those of the mesh.
-            let (leases, tasks) =
-                known.or_else(|| (scope == Scope::Region).then(Default::default))?;
-            saved.leases.extend(leases);
-            saved.tasks.extend(tasks);
+            if known.is_none() && scope == Scope::Region {
+                break;
+            }
+            let known = known?;
+            // A stale log must not count as newer than the backups of other nodes.
+            saved.taken = saved.taken.min(known.taken);
+            saved.leases.extend(known.leases);
+            saved.tasks.extend(known.tasks);
         }
         Some(saved)
     }
@@ -217,19 +221,21 @@ impl Leaders {
     }
 
     /// The claims and tasks of `scope` in this node's log, or in the backup that it came from.
-    async fn known_leases(&self, scope: Scope) -> Option<(Vec<Lease>, Vec<Part>)> {
+    async fn known_leases(&self, scope: Scope) -> Option<SavedClaims> {
         let region = self.context.region_of(scope);
         for of in [scope, Scope::Mesh] {
             let table = self.last_table(of).await.or_warn("the log of claims cannot be read");
             if let Some(table) = table.filter(|table| table.decides(region)) {
-                return Some((table.leases_of(region), table.tasks_of(region)));
+                let taken = table.unix_ms(Duration::ZERO).unwrap_or(self.context.clock.now().0);
+                let (leases, tasks) = (table.leases_of(region), table.tasks_of(region));
+                return Some(SavedClaims { taken, leases, tasks });
             }
         }
         let note = self.note().await.or_warn("the restored claims cannot be read")??;
-        let SavedClaims { mut leases, mut tasks, .. } = note.claims?;
-        leases.retain(|lease| lease.name.region == region);
-        tasks.retain(|(name, _)| name.region == region);
-        Some((leases, tasks))
+        let mut saved = note.claims?;
+        saved.leases.retain(|lease| lease.name.region == region);
+        saved.tasks.retain(|(name, _)| name.region == region);
+        Some(saved)
     }
 
     /// The epoch of a new group, where `next` follows the last one that is known.

@@ -35,6 +35,8 @@ pub(super) async fn until_leading(voter: &Voter) -> Option<()> {
 /// Announces the group whenever it changes, and advances the clock of its table.
 pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
+    // After a restart, only the last announcement has the origin of the group.
+    voter.context.read_announcements().await;
     while until_leading(&voter).await.is_some() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();

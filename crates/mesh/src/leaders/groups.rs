@@ -1,5 +1,6 @@
 //! Lists the groups of leaders, and starts new ones.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -49,8 +50,8 @@ pub enum FoundError {
         /// The name of that member.
         member: String,
     },
-    /// This node of a fleet has no log, and a voter that runs has one.
-    #[error("this node has no log, so the claims and tasks that {member} holds would be lost")]
+    /// This node has no voter's log, and a voter that runs has one, but does not send it.
+    #[error("{member} does not send its log, so the claims and tasks that it holds would be lost")]
     #[non_exhaustive]
     LogElsewhere {
         /// The name of that voter.
@@ -154,9 +155,8 @@ impl Leaders {
             return Ok(Recovery::of(&Table::default(), source, Vec::new()));
         };
         let newest = self.newest_copy(scope, &offers).await?;
-        if newest.is_none()
-            && let Some(member) = self.voter_that_knows_more(scope).await
-        {
+        let holder = newest.as_ref().map(|(_, holder)| *holder);
+        if let Some(member) = self.voter_that_knows_more(scope, holder, &offers.unreached).await {
             return Err(FoundError::LogElsewhere { member });
         }
         let epoch = self.last_epoch().unwrap_or(0).saturating_add(1);
@@ -168,18 +168,24 @@ impl Leaders {
         Ok(recovery)
     }
 
-    /// If this node of a fleet has found no copy: the name of a voter that has one, and is too old
-    /// to send it. To the operator, a node that has lost its disk looks like any other.
-    async fn voter_that_knows_more(&self, scope: Scope) -> Option<String> {
-        if self.is_restored() || !self.is_of_fleet.load(Relaxed) {
+    /// Unless the `holder` of the newest copy is a voter: the name of one that runs, and is among
+    /// the `unreached`. A release before protocol version 3 offers no copy, and deletes its log
+    /// when it hears of a new group.
+    async fn voter_that_knows_more(
+        &self,
+        scope: Scope,
+        holder: Option<NodeKey>,
+        unreached: &BTreeSet<NodeKey>,
+    ) -> Option<String> {
+        let context = Arc::clone(&self.context);
+        let mut voters = context.announced(context.region_of(scope))?.voters;
+        if self.is_restored() || voters.iter().any(|(_, node)| Some(*node) == holder) {
             return None;
         }
-        let context = Arc::clone(&self.context);
-        let voters = context.announced(context.region_of(scope))?.voters;
+        voters.retain(|(_, node)| unreached.contains(node));
         let find = self.context.handle.read(move |view| {
-            let votes = |&(id, node): &(_, _)| {
-                node != context.me && context.state_of(view, id, node) == Some(SeatState::Votes)
-            };
+            let votes =
+                |&(id, node): &(_, _)| context.state_of(view, id, node) == Some(SeatState::Votes);
             voters.into_iter().find(votes).map(|(_, node)| label(view.node, node))
         });
         find.await?

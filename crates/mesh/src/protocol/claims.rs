@@ -205,7 +205,7 @@ pub(crate) struct Batch {
 /// The claims in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedClaims {
-    /// When they were read, in milliseconds since 1970.
+    /// When they were last known to be current, in milliseconds since 1970.
     pub(crate) taken: u64,
     pub(crate) leases: Vec<Lease>,
     /// These are appended to the file separately, so that a backup without tasks keeps its format.
