@@ -28,3 +28,22 @@ async fn messages_are_published_and_heard_with_their_sender() {
     let refused = ask(&mut client, Request::new(Method::POST, "/v1/topics/")).await.unwrap_err();
     assert_eq!(refused.code, "key_length");
 }
+
+#[tokio::test]
+async fn a_batch_of_messages_keeps_its_order_and_one_wrong_topic_refuses_all() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    let batch =
+        |entries| Request::new(Method::POST, "/v1/topics").json(&json!({ "entries": entries }));
+    let all = Request::named(Method::GET, "/v1/topics", "news/*").with("since_ms", 60_000);
+    let mut events = node.client().await.events(all).await.unwrap();
+    let refused = ask(&mut client, batch(json!([["news/a", "lost"], ["news/*", "x"]]))).await;
+    assert_eq!(refused.unwrap_err().code, "topic_name");
+    let written = ask(&mut client, batch(json!([["news/b", "one"], ["news/a", "two"]]))).await;
+    assert_eq!(written.unwrap()["count"], 2);
+    for message in ["one", "two"] {
+        let event = tokio::time::timeout(TIMEOUT, events.next()).await;
+        let event: Value = serde_json::from_str(&event.unwrap().unwrap()).unwrap();
+        assert_eq!(event["message"], message);
+    }
+}

@@ -111,3 +111,22 @@ async fn every_error_has_a_code_a_message_and_help() {
         assert!(!error.message.is_empty() && !error.help.is_empty(), "{what}: {error:?}");
     }
 }
+
+#[tokio::test]
+async fn a_batch_is_written_in_order_or_refused_whole() {
+    let node = Node::start().await;
+    let mut client = node.client().await;
+    let batch =
+        |entries| Request::new(Method::POST, "/v1/keys").json(&json!({ "entries": entries }));
+    let entries = json!([["a", "old"], ["b", { "base64": "/w==" }], ["a", "new"]]);
+    assert_eq!(ask(&mut client, batch(entries)).await.unwrap()["count"], 3);
+    assert_eq!(node.mesh.get("a").await.unwrap().unwrap().value, "new");
+    assert_eq!(node.mesh.get("b").await.unwrap().unwrap().value, vec![0xff]);
+
+    ask(&mut client, key(Method::POST, "count").body(r#"{"increment":1}"#)).await.unwrap();
+    let refused = ask(&mut client, batch(json!([["c", "1"], ["count", "2"]]))).await.unwrap_err();
+    assert_eq!((&refused.details["index"], &refused.details["written"]), (&json!(1), &json!([])));
+    let undecodable = json!([["c", "1"], ["d", { "base64": "?" }]]);
+    assert_eq!(ask(&mut client, batch(undecodable)).await.unwrap_err().code, "usage");
+    assert!(node.mesh.get("c").await.unwrap().is_none());
+}
