@@ -22,7 +22,7 @@ CALM = (2, 3)
 
 
 def partition_time(lab: Lab, trials: int, nodes: int) -> None:
-    """A node that is cut off from a local network refuses writes within 1 s, with fast detection."""
+    """A node that is cut off from a local network refuses writes within 1 s."""
     lab.network.prefix = LOCAL
     lab.mesh.setting.variables["KNHK_MESH_PARTITION__MODE"] = "read_only"
     members = lab.equals(nodes)
