@@ -207,6 +207,13 @@ class Rules(unittest.TestCase):
         history.doubt("ada", 2)
         self.assertEqual(set(rules.check(history)), {"done_stays", "one_result"})
 
+    def test_a_write_behind_a_slow_line_loses_only_to_one_that_was_still_on_its_way(self):
+        for victim, at, is_excused in [("ada", 2.5, True), ("ada", 3, False), ("bob", 2.5, False)]:
+            history = good()
+            history.faults.append(Span("delay", [victim], 0, 4))
+            history.calls.append(call("set", at, name="kept", token=99))
+            self.assertEqual("newest_value_wins" not in rules.check(history), is_excused)
+
     def test_the_rules_of_progress_name_existing_faults(self):
         expected = {fault.__name__ for fault in [*faults.SLOW, faults.destroy]}
         self.assertEqual(set(rules.progress.GO_ON), expected)

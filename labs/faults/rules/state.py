@@ -10,6 +10,11 @@ from .common import Violations, grouped, told
 
 # Writes that are closer than this count as concurrent, because nodes correct their clocks.
 CLOCK_TOLERANCE = 0.05
+# Mesh time lags by as long as the messages of most peers take to arrive. These are the seconds that
+# they take during a fault, and whether that is so only at its victims.
+ONE_WAY_DELAYS = {"delay": (0.62, True), "full_buffer": (0.02, True), "bad_line": (0.3, False)}
+# Within so many seconds, a node has heard the clocks of its peers again.
+CLOCKS_HEARD = 3
 
 
 def check(history: History) -> Violations:
@@ -26,7 +31,7 @@ def check(history: History) -> Violations:
     yield from _set(history, {int(member) for member in first.keys.get(SET, [])})
     for key, calls in grouped(history.of("set", "delete"), lambda call: call.name).items():
         value = int(first.keys[key]) if key in first.keys else None
-        yield from _value(key, value, [call for call in calls if call.may_count])
+        yield from _value(history, key, value, [call for call in calls if call.may_count])
 
 
 def _counters(history: History, keys: dict[str, Any]) -> Violations:
@@ -52,7 +57,18 @@ def _set(history: History, members: set[int]) -> Violations:
         yield "refused_is_not_written", f"the set has #{token}"
 
 
-def _value(key: str, value: int | None, calls: list[Call]) -> Violations:
+def _earliest_stamp(history: History, call: Call) -> float:
+    """The earliest time that the node may have given to a write."""
+    lag = 0.0
+    for fault in history.faults:
+        delay, only_victims = ONE_WAY_DELAYS.get(fault.kind, (0, False))
+        is_hit = call.node in fault.nodes or not only_victims
+        if is_hit and fault.overlaps(call.began - CLOCKS_HEARD, call.ended):
+            lag = max(lag, delay)
+    return call.began - CLOCK_TOLERANCE - lag
+
+
+def _value(history: History, key: str, value: int | None, calls: list[Call]) -> Violations:
     sets = [call for call in calls if call.op == "set"]
     deletions = [call for call in calls if call.op == "delete"]
     causes = deletions if value is None else [call for call in sets if call.token == value]
@@ -61,9 +77,9 @@ def _value(key: str, value: int | None, calls: list[Call]) -> Violations:
         return
     settled = max((call.effective_by for call in causes), default=float("-inf"))
     for deletion in deletions:
-        is_later = deletion.token == value or deletion.began > settled + CLOCK_TOLERANCE
+        is_later = deletion.token == value or _earliest_stamp(history, deletion) > settled
         if deletion.ok and value is not None and is_later:
             yield "deleted_stays_away", f"the value is back after {told(deletion)}"
     for call in sets:
-        if call.ok and call.began > settled + CLOCK_TOLERANCE:
+        if call.ok and _earliest_stamp(history, call) > settled:
             yield "newest_value_wins", f"{key} is {value} after {told(call)}"
