@@ -103,6 +103,8 @@ def _replace(lab: Lab, admin: Node) -> Node:
 
 def _pause(lab: Lab, laptops: list[Node], replacement: Node) -> None:
     """Measures the longest wait for a claim, from the moment at which the laptops stop."""
+    # Learners that are not in sync would delay nothing.
+    require("both laptops keep copies again", lambda: _copies(replacement) == 3, FORM_TIMEOUT)
     for node in laptops:
         node.send(signal.SIGSTOP)
     end, since, longest = now() + PAUSE, now(), 0.0
