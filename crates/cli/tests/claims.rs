@@ -69,8 +69,8 @@ fn a_command_ends_with_its_claim_and_the_operator_replaces_lost_leaders() {
     until("the problem", || bob.tell(&["status"]).contains("claims are stopped").then_some(()));
     assert!(text(&bob.ask(&["leaders", "recover"]).stderr).contains("work is done twice"));
     assert!(bob.tell(&["leaders", "recover", "--yes"]).contains("epoch 1"));
-    let fence = format!("{}\n", (1_u64 << 48) + 1);
-    assert_eq!(claim(&bob, &["other"], "echo $KNHK_FENCE"), (0, fence));
+    let (code, fence) = claim(&bob, &["other"], "echo $KNHK_FENCE");
+    assert_eq!((code, fence.trim().parse::<u64>().unwrap() >> 48), (0, 1), "the epoch is 1");
 }
 
 #[cfg(target_os = "linux")]

@@ -94,7 +94,14 @@ impl Context {
 
     /// Gives the leaders of `region` what only `saved` has, if they began with something older.
     async fn merge_backup(&self, region: &str, saved: &SavedClaims) -> Option<()> {
-        let known = self.deciding(region)?;
+        // The leader of the backup's group may answer already for the one that it has recovered.
+        let known = loop {
+            let group = self.answering_group(region).await;
+            match self.deciding(region).filter(|known| Some(&known.group) == group.as_ref()) {
+                Some(known) => break known,
+                None => self.pause_before_retry(POLL_EVERY).await,
+            }
+        };
         if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.0.region == region)
         {
             // Tasks that were cleared could return.
@@ -226,7 +233,7 @@ impl Leaders {
         for of in [scope, Scope::Mesh] {
             let table = self.last_table(of).await.or_warn("the log of claims cannot be read");
             if let Some(table) = table.filter(|table| table.decides(region)) {
-                let taken = table.unix_ms(Duration::ZERO).unwrap_or(self.context.clock.now().0);
+                let taken = table.changed_ms().unwrap_or(self.context.clock.now().0);
                 let (leases, tasks) = (table.leases_of(region), table.tasks_of(region));
                 return Some(SavedClaims { taken, leases, tasks });
             }

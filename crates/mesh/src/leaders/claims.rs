@@ -23,8 +23,8 @@ use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
 use crate::protocol::{
-    Action, Answer, ClaimError, ClaimInfo, Holder, Lease, Name, NodeKey, Outcome, PAGE, Position,
-    Query, Request, Typed, typed,
+    Action, Answer, ClaimError, ClaimInfo, GroupId, Holder, Lease, Name, NodeKey, Outcome, PAGE,
+    Position, Query, Request, Typed, typed,
 };
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
@@ -242,8 +242,13 @@ impl Context {
 
     /// Whether a leader with a majority decides about the claims of `scope`.
     pub(super) async fn claims_work(&self, scope: Scope) -> bool {
-        let all = Name { region: self.region_of(scope).into(), text: String::new() };
-        self.changes(&all, None).await.is_ok()
+        self.answering_group(self.region_of(scope)).await.is_some()
+    }
+
+    /// The group whose leader answers for `region`. It may be newer than the one that is announced.
+    pub(super) async fn answering_group(&self, region: &str) -> Option<GroupId> {
+        let all = Name { region: region.into(), text: String::new() };
+        self.changes(&all, None).await.ok().map(|(_, (group, _))| group)
     }
 
     /// The changes after `since`, which are `None` if some were missed, and the next position.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 
@@ -226,7 +225,7 @@ impl Leaders {
             table.start_fences(&group);
         }
         let (source, as_of_ms) = self.complete(&mut table, &group.region, holder).await?;
-        let as_of_ms = position.and(table.unix_ms(Duration::ZERO)).unwrap_or(as_of_ms);
+        let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
         let (founded_ms, last_added_ms) = (context.clock.now().0, table.tasks.last_added_ms());
         let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
         let parts = table.export_commands((scope == Scope::Region).then_some(&group.region), epoch);

@@ -67,6 +67,12 @@ impl Table {
         self.tasks.unix_ms(self.clock.saturating_add(elapsed))
     }
 
+    /// The time of the last batch, if a request about tasks has set the wall clock.
+    pub(crate) fn changed_ms(&self) -> Option<u64> {
+        // After an import, that clock starts in 1970.
+        self.unix_ms(Duration::ZERO).filter(|time| *time > 1_700_000_000_000)
+    }
+
     /// Whether done claims may soon crowd out held ones, with which they share a limit in version
     /// 1.
     pub(crate) fn wants_version_2(&self) -> bool {
