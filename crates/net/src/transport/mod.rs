@@ -108,7 +108,8 @@ pub struct Settings {
     pub max_links: usize,
     /// How much memory an idle connection may use.
     pub profile: Profile,
-    /// The timeout of a handshake, dialled or accepted (3 s).
+    /// The timeout of a handshake, dialled or accepted (3 s). With QUIC, a dial that has been
+    /// answered waits as long again for the peer's hello.
     pub handshake_timeout: Duration,
     /// Limits of handshakes that peers begin.
     pub handshakes: HandshakeLimits,
@@ -476,8 +477,8 @@ impl Transport {
     }
 
     /// Dials a member that is linked or being dialled, because nothing is heard from it. If it
-    /// answers, the new link replaces the old one; a failure is not reported. Only QUIC supports
-    /// this.
+    /// answers, the new link replaces the old one, unless that was only slow; a failure is not
+    /// reported. Only QUIC supports this.
     #[doc(hidden)]
     pub fn dial_again(&self, node: NodeId, addresses: &[SocketAddr]) {
         if let Transport::Quic(quic) = self {

@@ -48,6 +48,9 @@ const PAUSE: Duration = Duration::from_millis(5);
 const MAX_HELD_BYTES: usize = 64 << 10;
 /// A link up to this age may be the result of a simultaneous dial on another path.
 const RECENT: Duration = Duration::from_secs(3);
+/// A direct dial that is answered sooner replaces a silent link even if that has got an ACK since.
+/// The line is fast then, and the peer's end of the old link may still be backing off.
+const SLOW_ANSWER: Duration = Duration::from_millis(500);
 /// How long a link stays open after one on a cheaper path has replaced it.
 const SWITCH_OVER_DELAY: Duration = Duration::from_secs(2);
 
@@ -471,7 +474,9 @@ impl Dial<'_> {
         }
         if let Some((id, acknowledged)) = self.silent
             && let Some(link) = self.table.get(&node)
+            && link.path().cost() <= self.path.cost()
             && (link.id() != id || link.acknowledged() != acknowledged)
+            && (self.path != Path::Direct || self.age() >= SLOW_ANSWER)
         {
             return Err(DialError::AlreadyLinked);
         }

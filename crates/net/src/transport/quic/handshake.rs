@@ -291,18 +291,16 @@ async fn connect(
     dial: &mut Dial<'_>,
     resumes: bool,
 ) -> Result<(Connection, Admitted), DialError> {
-    let limit = shared.local.settings.handshake_timeout;
     shared.tls.follow_clock();
     // All seeds have the same server name, so a session found under it could be that of another
     // node.
     let mut resumed = target.node.is_some() && resumes;
-    let connected = timeout(limit, connect_once(shared, target, dial, &mut resumed)).await;
-    match connected.unwrap_or(Err(DialError::TimedOut)) {
+    let connected = connect_once(shared, target, dial, &mut resumed).await;
+    match connected {
         // The session may be stale: certificates were renewed, or the peer has forgotten our pass.
         // A full handshake presents both again.
         Err(DialError::NotAdmitted) if resumed => {
-            let connected = timeout(limit, connect_once(shared, target, dial, &mut false)).await;
-            connected.unwrap_or(Err(DialError::TimedOut))
+            connect_once(shared, target, dial, &mut false).await
         }
         other => other,
     }
@@ -310,12 +308,16 @@ async fn connect(
 
 /// Connects under an earlier session if `resume` is set, and sets it to whether there was one. If
 /// this is cancelled, quinn closes the connection with code 0, [`Close::Leaving`].
+///
+/// TLS and the hellos have a timeout each. The peer gives up its old link for our hello, so a dial
+/// that ends before the answer on a slow line would leave none.
 async fn connect_once(
     shared: &Shared,
     target: Target,
     dial: &mut Dial<'_>,
     resume: &mut bool,
 ) -> Result<(Connection, Admitted), DialError> {
+    let limit = shared.local.settings.handshake_timeout;
     let config = if *resume { &shared.client } else { &shared.without_resumption };
     let connecting = shared
         .endpoint
@@ -323,13 +325,19 @@ async fn connect_once(
         .map_err(|error| DialError::Unreachable(error.to_string()))?;
     let (connection, early) = match connecting.into_0rtt() {
         Ok((connection, accepted)) => (connection, Some(accepted)),
-        Err(connecting) => (connecting.await.map_err(|error| dial_error(&error))?, None),
+        Err(connecting) => {
+            let connected = timeout(limit, connecting).await.map_err(|_| DialError::TimedOut)?;
+            (connected.map_err(|error| dial_error(&error))?, None)
+        }
     };
     *resume = early.is_some();
-    let admitted = match early {
-        None => exchange_hellos(shared, &connection, dial).await,
-        Some(accepted) => exchange_early_hellos(shared, &connection, accepted, dial).await,
+    let exchange = async {
+        match early {
+            None => exchange_hellos(shared, &connection, dial).await,
+            Some(accepted) => exchange_early_hellos(shared, &connection, accepted, dial).await,
+        }
     };
+    let admitted = timeout(limit, exchange).await.unwrap_or(Err(DialError::TimedOut));
     if let Err(why) = &admitted {
         close::receive_denial(&connection, &shared.local.trust);
         connection.close(code(close_for(why)), b"");

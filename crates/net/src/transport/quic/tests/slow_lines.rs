@@ -56,6 +56,39 @@ async fn flood(packets: u32, delay: Duration, loss: f64) -> (f64, Vec<Duration>)
     (bytes as f64 / f64::from(SECONDS * packets * 1_400), delays)
 }
 
+/// Two nodes, and a function that makes all packets of the first wait in a full buffer for 2 s.
+fn behind_a_buffer() -> (Node, Node, impl Fn()) {
+    let net = Network::in_memory(1);
+    let over = |n: u8| bound_with(Settings { network: Some(net.of_node(n.into())), ..settings(n) });
+    let (a, b) = (over(1), over(2));
+    let delay = |from: usize| Duration::from_millis(if from == 1 { 2_000 } else { 20 });
+    (a, b, move || net.set_one_way(move |from, _, _| delay(from)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_comes_up_through_a_full_buffer() {
+    let (mut a, mut b, fill_buffer) = behind_a_buffer();
+    fill_buffer();
+    let [link, _] = linked(&mut a, &mut b).await;
+    link.send(Lane::Control, vec![30; 100].into()).unwrap();
+    assert!(matches!(next(&mut b.1).await, Event::Batch { .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_only_seems_silent_behind_a_full_buffer_is_not_replaced() {
+    let (mut a, mut b, fill_buffer) = behind_a_buffer();
+    let links = linked(&mut a, &mut b).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    fill_buffer();
+    links.iter().for_each(|link| link.send(Lane::Control, vec![30; 100].into()).unwrap());
+    tokio::time::sleep(Duration::from_millis(750)).await;
+    for (from, to) in [(&a.0, &b.0), (&b.0, &a.0)] {
+        from.dial_all(target(to).node, &[to.local_addr()], true);
+    }
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(links.iter().all(|link| link.ended().is_none()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn bulk_data_fills_a_slow_line_and_not_its_buffer() {
     // About 2 Mbit/s.

@@ -157,16 +157,21 @@ impl Quic {
 /// Dials like [`handshake::dial`], and also over TCP if UDP stays silent.
 pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
     let tcp = shared.tcp.get().filter(|tcp| tcp.connector.may_dial(target.addr));
+    let old = target.node.and_then(|node| shared.local.links.get(&node)).filter(|_| renews);
+    let silent = old.map(|link| (link.id(), link.acknowledged()));
     let fallback = tcp.map(|tcp| {
-        let old = target.node.and_then(|node| shared.local.links.get(&node)).filter(|_| renews);
-        let silent = old.map(|link| (link.id(), link.acknowledged()));
         (
             tcp.connector.clone(),
             Fallback { shared: Arc::downgrade(&shared), target, renews, silent },
         )
     });
     // After a successful handshake, this future runs for as long as the link.
-    let mut over_udp = pin!(handshake::dial(shared, target, renews, resumes));
+    let mut over_udp = pin!(async {
+        match silent {
+            Some(_) => handshake::dial_unless_heard(shared, target, silent).await,
+            None => handshake::dial(shared, target, renews, resumes).await,
+        }
+    });
     if let Some((connector, fallback)) = fallback {
         if timeout(HEAD_START, &mut over_udp).await.is_ok() {
             return;
