@@ -73,7 +73,7 @@ fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
     bob.tell(&["send", "ada", "hello"]);
     let claim = |name| bob.command(&["claim", name]).args(["--", "true"]).finish();
     assert_eq!(claim("task").status.code(), Some(7));
-    assert!(await_problem(&bob, "claims_not_stored").contains("the leader ada"));
+    assert!(await_problem(&bob, "voter_disk").contains("the disk of ada failed or stalled"));
     assert!(await_problem(&bob, "mail_stuck").contains("`knhk-mesh status` says on ada"));
     await_problem(&ada, "disk_stalled");
 

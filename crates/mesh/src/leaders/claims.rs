@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::batcher::Op;
 use super::table::Table;
-use super::timeouts::until_overdue;
+use super::timeouts::{timeout_for, until_overdue};
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;
 use crate::lease::{self, Deadline, Loss, Renewal};
@@ -90,6 +90,7 @@ impl Context {
             let known = self.deciding(region)?;
             Some((known.group.region, known.leader))
         };
+        let mut is_retry = false;
         loop {
             if self.handle.has_stopped() {
                 return Err(Stopped.into());
@@ -105,14 +106,19 @@ impl Context {
                             return Ok(answer);
                         }
                     }
-                    () = replaced => if began.elapsed() < self.longest_request() { continue },
+                    () = replaced => if Instant::now() < self.last_retry(began) {
+                        is_retry = true;
+                        continue;
+                    },
                     () = self.until_overdue(node) => {}
+                    () = self.until_retries_end(node, began), if is_retry => {}
                     answer = self.resend(node, &group, &query), if is_renewal(&query) => {
                         return Ok(answer);
                     }
                 }
                 self.leader_missed.notify_one();
             }
+            is_retry = true;
             let left = self.last_retry(began).saturating_duration_since(Instant::now());
             // An announcement may name a leader, or another one.
             let is_announced = timeout(RETRY.min(left), groups.changed()).await.is_ok();
@@ -174,6 +180,16 @@ impl Context {
             return sleep(self.longest_request()).await;
         }
         until_overdue(&self.handle, node, self.shortest_request(), self.longest_request()).await;
+    }
+
+    /// Returns when a retry at the leader `node` is given up. Its time counts from the first try,
+    /// so that a failure on a fast link is reported within the failover time.
+    async fn until_retries_end(&self, node: NodeKey, began: Instant) {
+        while Instant::now() < self.last_retry(began) {
+            sleep_until(self.last_retry(began)).await;
+        }
+        let rtt = timeout(RETRY, self.handle.rtt(node)).await.unwrap_or_default();
+        sleep_until(began + timeout_for(self.shortest_request(), rtt)).await;
     }
 
     /// Until when a request that `began` is retried. That is later during a leadership transfer.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::LeaderSettings;
 use super::log::BYTES_PER_REQUEST;
-use super::timeouts::{Progress, until_overdue};
+use super::timeouts::{Progress, until_new_link, until_overdue};
 use crate::node_task::NodeHandle;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId, typed};
@@ -95,6 +95,7 @@ impl Replica {
             () = until_overdue(handle, *node, timeout, timeouts * timeout) => {
                 Err(RequestError::Timeout)
             }
+            () = until_new_link(handle, *node) => Err(RequestError::Timeout),
         }
     }
 

@@ -3,11 +3,32 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::lock;
 use crate::node_task::NodeHandle;
 use crate::protocol::NodeKey;
+
+/// How often a transfer checks whether its link was replaced.
+const CHECK_LINK_EVERY: Duration = Duration::from_millis(100);
+
+/// The timeout of a request on a link with this round-trip time. On a fast link it is `least`.
+pub(super) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
+    // A commit takes up to three round trips, and a lost packet two more.
+    least.max(least / 3 + 5 * rtt)
+}
+
+/// Returns when there is a new link with `node`, as after its restart. What was sent over the old
+/// one is lost.
+pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
+    let began = Instant::now();
+    loop {
+        sleep(CHECK_LINK_EVERY).await;
+        if handle.current_link(node).await.is_some_and(|link| link.age() < began.elapsed()) {
+            return;
+        }
+    }
+}
 
 /// Returns when a request that is sent to `node` now should be given up: when the node has
 /// acknowledged no packet for `silence`, or after `longest`. On a slow link, both are longer.
@@ -25,8 +46,7 @@ pub(super) async fn until_overdue(
     loop {
         sleep_until(next_check).await;
         if let Ok(Some(link)) = timeout_at(next_check + silence, handle.current_link(node)).await {
-            // A commit takes up to three round trips, and a lost packet two more.
-            allowed = silence.max(silence / 3 + 5 * NodeHandle::rtt_of(&link));
+            allowed = timeout_for(silence, NodeHandle::rtt_of(&link));
             let count = link.acknowledged();
             let has_grown = acknowledged.replace(count).is_some_and(|before| before < count);
             // The request may have been lost with an earlier link.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use knhk_mesh::Mesh;
 use knhk_mesh::config::Config;
 use knhk_mesh::tasks::{Attempt, NewTask, TaskError};
@@ -43,7 +42,9 @@ async fn leases_outlast_a_line_that_suddenly_becomes_slow() {
         node.claim("next", TTL).await.unwrap().done().await.unwrap();
         attempt.finish("ok").await.unwrap();
         assert_eq!(node.check_claims().await.unwrap().obstacle, None);
-        assert_eq!(problem_names(node).await, [""; 0]);
+        // The leader does not wait for a learner that is always four seconds behind.
+        let expected: &[&str] = if rtt_ms < 2_000 { &[] } else { &["one_copy"] };
+        assert_eq!(problem_names(node).await, expected);
     }
 }
 
@@ -65,15 +66,16 @@ async fn a_renewal_that_the_rate_limit_drops_is_sent_again() {
     let node = over(&net, 1).bind(address(1)).seeds([address(0)]).join().await.unwrap();
     leader.init_leaders(None).await.unwrap();
     sleep(seconds(10)).await;
-    let (mut held, queue) = (node.claim("job", seconds(5)).await.unwrap(), node.queue("q"));
-    let flood = timeout(seconds(1) / 2, join_all((0..500).map(|_| queue.counts())));
-    let renew = async {
-        sleep(Duration::from_millis(1)).await;
-        let began = Instant::now();
-        held.renew().await.unwrap();
-        began.elapsed()
-    };
-    let (_, took) = tokio::join!(flood, renew);
+    let mut held = node.claim("job", TTL).await.unwrap();
+    // Three times the rate that the leader accepts.
+    for n in 0..400 {
+        sleep(Duration::from_millis(15)).await;
+        node.set("key", n.to_string()).await.unwrap();
+    }
+    sleep(Duration::from_millis(1)).await;
+    let began = Instant::now();
+    held.renew().await.unwrap();
+    let took = began.elapsed();
     assert!((seconds(1) / 2..seconds(3)).contains(&took), "{took:?}");
 }
 
