@@ -21,7 +21,7 @@ pub(super) const LARGE_REPAIR: usize = 64 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A backlog is reported after this time, so that the readiness of a busy node does not flap.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// It is reported at once if the first peers have this many more records.
+/// It is reported at once if the first peers have this many more records, or have sent a lot.
 const LARGE_GAP: usize = 32;
 /// A congested link gets sessions in one second of so many, so that repair cannot starve.
 const CONGESTED_CYCLE_S: u64 = 15;
@@ -59,7 +59,7 @@ impl Backlog {
     }
 
     /// Whether records are arriving in bulk.
-    pub(super) const fn is_large(&self) -> bool {
+    const fn is_large(&self) -> bool {
         self.bytes >= LARGE_REPAIR as u64
     }
 
@@ -98,8 +98,8 @@ impl Gossip {
         let backlog = self.sessions.backlog.as_ref().filter(|backlog| !backlog.is_idle(now))?;
         let gap = backlog.gap(records);
         let has_lasted = now.since(backlog.since) >= REPORT_AFTER;
-        let is_behind = (backlog.is_initial && gap > LARGE_GAP)
-            || (has_lasted && (gap > 0 || backlog.is_large()));
+        let is_behind = (backlog.is_initial && (gap > LARGE_GAP || backlog.is_large()))
+            || (has_lasted && (gap > 0 || backlog.is_large() || self.is_catching_up()));
         is_behind.then_some(Behind { records, expected: records + gap, bytes: backlog.bytes })
     }
 

@@ -242,7 +242,7 @@ impl Gossip {
     /// Runs the timers that are due. Returns the peers to which the root was sent.
     pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         let has_expired = self.sessions.next_timeout().is_some_and(|at| at <= context.now.mono);
-        self.sessions.expire(context.now.mono);
+        self.sessions.expire(context.now.mono, context.sink);
         if has_expired {
             self.continue_backlog(context);
         }

@@ -99,7 +99,7 @@ impl Gossip {
             return false;
         }
         let sessions = &mut self.sessions;
-        sessions.expire(context.now.mono);
+        sessions.expire(context.now.mono, context.sink);
         let full = sessions.full(true, context.now.mono, context.settings.interval);
         if full || sessions.with(peer).is_some() {
             return false;
@@ -157,7 +157,7 @@ impl Gossip {
         theirs: &Ranges,
     ) -> Result<(), Refused> {
         let outcome = self.answer(context, from, theirs);
-        self.sessions.expire(context.now.mono);
+        self.sessions.expire(context.now.mono, context.sink);
         outcome
     }
 
@@ -200,7 +200,7 @@ impl Gossip {
         let now = context.now.mono;
         let granted = context.debts.allows(from, Request::Session, now);
         let sessions = &mut self.sessions;
-        sessions.expire(now);
+        sessions.expire(now, context.sink);
         let running = sessions.with(from);
         if theirs.step > 0 {
             let fits = |s: &Session| s.id == theirs.session && s.expects == theirs.step;

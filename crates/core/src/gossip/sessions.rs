@@ -4,6 +4,7 @@ use core::time::Duration;
 
 use super::backlog::{Backlog, LARGE_REPAIR};
 use crate::identity::PeerIx;
+use crate::messages::Sink;
 use crate::time::Time;
 
 /// The maximum number of sessions of a node.
@@ -19,8 +20,9 @@ const TIME_PER_KIB: Duration = Duration::from_millis(64);
 const MAX_EXTENSION: Duration = Duration::from_secs(300);
 /// A session without a step or a new record ends after this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same while records arrive in bulk, which may be in frames of 256 KiB.
-const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// With a backlog, that timeout starts again while a large batch of the peer is arriving, at most
+/// this often in a row. So a frame of 256 KiB gets through a line of 128 kbit/s.
+const MAX_RESTARTS: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
@@ -43,6 +45,9 @@ pub(super) struct Session {
     pub(super) received: usize,
     pub(super) started: Time,
     pub(super) progress: Time,
+    /// How often the stall timeout has started again since the last new record, and the peer's
+    /// [`Sink::large_batch_bytes`] at the last time.
+    pub(super) restarts: (u8, u64),
 }
 
 impl Session {
@@ -58,6 +63,7 @@ impl Session {
             received: 0,
             started: now,
             progress: now,
+            restarts: (0, 0),
         }
     }
 
@@ -66,27 +72,34 @@ impl Session {
         self.mine && self.expects == 1 && self.received == 0
     }
 
-    fn deadline(&self, stall_timeout: Duration) -> Time {
+    fn deadline(&self) -> Time {
         let kib = u32::try_from(self.received / 1024).unwrap_or(u32::MAX);
         let extension = (TIME_PER_KIB * kib).min(MAX_EXTENSION);
-        (self.started + MAX_AGE + extension).min(self.progress + stall_timeout)
+        let restarts = STALL_TIMEOUT * u32::from(self.restarts.0);
+        (self.started + MAX_AGE + extension + restarts).min(self.progress + STALL_TIMEOUT)
+    }
+
+    fn restart_if_receiving(&mut self, now: Time, sink: &impl Sink) {
+        let ((count, before), bytes) = (self.restarts, sink.large_batch_bytes(self.peer));
+        if bytes != before && count < MAX_RESTARTS {
+            (self.progress, self.restarts) = (now, (count + 1, bytes));
+        }
     }
 }
 
 impl Sessions {
-    fn stall_timeout(&self) -> Duration {
-        let is_bulk = self.backlog.as_ref().is_some_and(|backlog| backlog.is_large());
-        if is_bulk { BULK_STALL_TIMEOUT } else { STALL_TIMEOUT }
-    }
-
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        self.running.iter().map(|session| session.deadline(self.stall_timeout())).min()
+        self.running.iter().map(Session::deadline).min()
     }
 
-    pub(super) fn expire(&mut self, now: Time) {
+    pub(super) fn expire(&mut self, now: Time, sink: &impl Sink) {
         self.backlog.take_if(|backlog| backlog.is_idle(now));
-        let stall_timeout = self.stall_timeout();
-        self.running.retain(|session| now < session.deadline(stall_timeout));
+        self.running.retain_mut(|session| {
+            if self.backlog.is_some() && now >= session.deadline() {
+                session.restart_if_receiving(now, sink);
+            }
+            now < session.deadline()
+        });
     }
 
     /// Whether the session counts towards [`MAX_ACTIVE`]: its peer answered recently, or the node
@@ -115,7 +128,7 @@ impl Sessions {
         let session = self.running.iter_mut().find(|session| session.peer == peer);
         let in_session = session.map_or(0, |session| {
             session.received += bytes;
-            session.progress = now;
+            (session.progress, session.restarts.0) = (now, 0);
             session.received
         });
         match &mut self.backlog {

@@ -34,6 +34,7 @@ pub(super) struct Wire {
     sent: VecDeque<(PeerIx, Message)>,
     steps: Vec<u32>,
     is_congested: bool,
+    large_batch_bytes: u64,
 }
 
 impl Sink for Wire {
@@ -47,6 +48,9 @@ impl Sink for Wire {
     }
     fn is_congested(&self, _: PeerIx) -> bool {
         self.is_congested
+    }
+    fn large_batch_bytes(&self, _: PeerIx) -> u64 {
+        self.large_batch_bytes
     }
     fn persist(&mut self, _: Persist) {}
     fn done(&mut self, _: WriteId, _: Result<Receipt, WriteError>) {}
@@ -150,7 +154,7 @@ impl Side {
 
     fn later(&mut self, span: Duration) {
         self.now.mono = self.now.mono + span;
-        self.gossip.sessions.expire(self.now.mono);
+        self.gossip.sessions.expire(self.now.mono, &self.wire);
     }
 
     fn check_bounds(&self) {

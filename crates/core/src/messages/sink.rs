@@ -185,6 +185,10 @@ pub trait Sink {
     fn is_congested(&self, _peer: PeerIx) -> bool {
         false
     }
+    /// A counter of the bytes of large batches from `peer`, also of those that are still arriving.
+    fn large_batch_bytes(&self, _peer: PeerIx) -> u64 {
+        0
+    }
     /// Whether the caller has more inputs ready, which could share the next frame. If so, it has to
     /// call [`Node::sign_due`](crate::node::Node::sign_due) after them.
     fn has_more(&self) -> bool {

@@ -327,6 +327,10 @@ impl Sink for Effects {
         self.links.get(peer).is_some_and(Link::is_congested)
     }
 
+    fn large_batch_bytes(&self, peer: PeerIx) -> u64 {
+        self.links.get(peer).map_or(0, Link::large_batch_bytes)
+    }
+
     fn has_more(&self) -> bool {
         self.has_more
     }

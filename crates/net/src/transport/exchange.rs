@@ -92,11 +92,11 @@ impl Asked {
 
 /// Waits until a request of `class` has timed out.
 async fn expiry(link: &Link, class: Class, timeout: Duration) {
-    let (begun, counters) = (Instant::now(), link.traffic_counters());
+    let begun = Instant::now();
     loop {
-        let before = counters.progress();
+        let before = link.large_batch_bytes();
         sleep(timeout).await;
-        let advances = class == Class::Ranges && counters.progress() - before >= MIN_PROGRESS;
+        let advances = class == Class::Ranges && link.large_batch_bytes() - before >= MIN_PROGRESS;
         if !advances || begun.elapsed() >= MAX_RANGE_TIME {
             return;
         }

@@ -248,6 +248,12 @@ impl Link {
             })
     }
 
+    /// The bytes of large batches that have arrived, also of incomplete ones.
+    #[doc(hidden)]
+    pub fn large_batch_bytes(&self) -> u64 {
+        self.traffic_counters().progress()
+    }
+
     /// Ends the link and drops what waits. [`Event::Down`](super::Event::Down) follows.
     pub fn close(&self, why: Close) {
         self.end(Down::ClosedHere(why));

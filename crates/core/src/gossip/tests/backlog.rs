@@ -58,6 +58,32 @@ fn a_session_that_brings_records_is_the_only_one_and_lives_while_they_arrive() {
 }
 
 #[test]
+fn a_session_waits_for_a_large_batch_while_it_arrives_and_not_without_end() {
+    for (arrives_for, lives_for) in [(0, 2), (7, 10), (99, 18)] {
+        let [mut a, _] = joiner_and_peer();
+        let ended = (1..30).find(|second| {
+            a.wire.large_batch_bytes += 16_000 * u64::from(*second <= arrives_for);
+            a.later(SECOND);
+            a.running() == 0
+        });
+        assert_eq!(ended, Some(lives_for));
+    }
+}
+
+#[test]
+fn a_restarted_node_is_behind_a_peer_with_as_many_records_until_they_have_compared() {
+    let script = (16..20_u16).map(|slot| (slot as u8 % 2, slot, slot % 2 == 0, slot % 2 == 1));
+    let [mut a, mut b, _] = sides(&script.collect());
+    a.gossip.catch_up(a.now.mono);
+    a.hear(0, b.store.root(), b.store.len());
+    assert_eq!(a.gap(), None);
+    a.later(SECOND);
+    assert_eq!(a.gap(), Some(0));
+    exchange(&mut a, &mut b, |_, message| Some(message));
+    assert_eq!(a.gap(), None);
+}
+
+#[test]
 fn a_peer_that_trickles_records_loses_its_session_and_delays_readiness_for_half_a_minute() {
     let [mut a, _] = joiner_and_peer();
     for second in 1..=30 {
