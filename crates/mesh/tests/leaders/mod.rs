@@ -18,7 +18,7 @@ use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::{ClaimState, FoundError};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Claim, ClaimError, Mesh};
-use knhk_mesh_testkit::{InTime, START, eventually, over};
+use knhk_mesh_testkit::{InTime, START, eventually, keep_alive, over};
 use tokio::time::{Instant, sleep, timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -142,6 +142,8 @@ async fn a_destroyed_founder_is_replaced_and_its_return_changes_nothing() {
     cluster.complete(1, None, 3).await;
     // The new voter needs a snapshot for this many entries.
     for task in 0..1_200 {
+        // Each claim waits for several disks and threads, which a loaded machine makes slow.
+        keep_alive();
         cluster.nodes[0].claim(&task.to_string(), HOUR).await.unwrap().done().await.unwrap();
     }
     cluster.kill(0).await;
