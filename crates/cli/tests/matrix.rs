@@ -41,16 +41,16 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       converged lag_ms root records clock_skew_ms partition partition_mode \
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
-                      releases upgrade health ephemeral paths reach copies";
+                      releases upgrade health ephemeral admin admins paths reach copies";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
 const MEMBER: &str = "name node mesh addresses invitation invitation_addresses advice inviters \
-                      page absent_namesakes retired ephemeral";
+                      page absent_namesakes retired ephemeral admin";
 const PEER: &str = "name node address region state rtt_ms reputation link release protocol \
-                    mesh_version path relay";
+                    mesh_version admin path relay";
 const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
