@@ -415,6 +415,24 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "prints figures"]
+    fn copies_by_seed() {
+        for (warm, seed) in (0..8).flat_map(|seed| [(0, seed), (1_000, seed)]) {
+            let (mut crowd, mut rng) = (crowd(50, "10-50ms"), Rng::new(seed));
+            crowd.run_until(crowd.engine.now + warm, |_| false);
+            let copies = [(); 3].map(|()| {
+                let before = crowd.engine.tally().copies;
+                for i in 0..200 {
+                    crowd.write(rng.below(50) as usize, Scope::Mesh, &set(i));
+                    crowd.run_until(crowd.engine.now + 10, |_| false);
+                }
+                (crowd.engine.tally().copies - before) as f64 / 200.0 / 50.0
+            });
+            println!("{warm} {seed} {copies:.2?}");
+        }
+    }
+
+    #[test]
     fn shares_of_one_kind_are_added_up_in_any_order() {
         let one = [(Kind::Forge, 0.1), (Kind::Silent, 0.2)];
         let other =

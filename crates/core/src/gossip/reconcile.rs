@@ -114,7 +114,7 @@ impl Gossip {
             reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
         }
         let session = Session::new(peer, id, true, context.now.mono);
-        self.sessions.running.push(Session { digest_bytes: reply.bytes, ..session });
+        self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION, context.now.mono);
         context.counters.sessions += 1;
         self.send_step(context, peer, (id, 0), reply.ranges);
@@ -143,7 +143,7 @@ impl Gossip {
     /// sessions end before it answers still gets digests.
     pub(super) fn in_session_with(&self, peer: PeerIx, now: Time, interval: Duration) -> bool {
         let sessions = &self.sessions;
-        sessions.with(peer).is_some_and(|at| sessions.is_active(at, now, interval))
+        sessions.with(peer).is_some_and(|at| sessions.running[at].is_active(now, interval))
     }
 
     /// Handles one step of a peer.
@@ -247,7 +247,7 @@ impl Gossip {
         let has_backlog = theirs.session >= BACKLOG_ID_BITS;
         let is_kept = |at: usize| {
             let yields = has_backlog && sessions.running[at].is_unanswered();
-            !yields && sessions.is_active(at, now, interval)
+            !yields && sessions.running[at].is_active(now, interval)
         };
         if running.is_some_and(is_kept) || sessions.full(false, now, interval) {
             return None;
@@ -269,7 +269,7 @@ impl Gossip {
         context.debts.charge(from, Request::Session, SESSION, now);
         let sessions = &mut self.sessions;
         let session = Session::new(from, theirs.session, false, now);
-        sessions.running.push(Session { expects: theirs.step, ..session });
+        sessions.add(Session { expects: theirs.step, ..session });
         sessions.running.len() - 1
     }
 

@@ -72,6 +72,11 @@ impl Session {
         self.mine && self.expects == 1 && self.received == 0
     }
 
+    /// Whether the peer answered recently. Only such sessions count towards [`MAX_ACTIVE`].
+    pub(super) fn is_active(&self, now: Time, interval: Duration) -> bool {
+        now.since(self.progress) < 2 * interval
+    }
+
     fn deadline(&self) -> Time {
         let kib = u32::try_from(self.received / 1024).unwrap_or(u32::MAX);
         let extension = (TIME_PER_KIB * kib).min(MAX_EXTENSION);
@@ -102,10 +107,10 @@ impl Sessions {
         });
     }
 
-    /// Whether the session counts towards [`MAX_ACTIVE`]: its peer answered recently, or the node
-    /// has a backlog, whose records take a while to arrive.
-    pub(super) fn is_active(&self, at: usize, now: Time, interval: Duration) -> bool {
-        self.backlog.is_some() || now.since(self.running[at].progress) < 2 * interval
+    pub(super) fn add(&mut self, session: Session) {
+        // Most nodes never have a second one.
+        self.running.reserve_exact(1);
+        self.running.push(session);
     }
 
     /// Whether the limits forbid another session that this node starts (`mine`) or answers.
@@ -113,9 +118,8 @@ impl Sessions {
         if self.backlog.is_some() {
             return !self.running.is_empty();
         }
-        let counts =
-            |at: &usize| self.running[*at].mine == mine && self.is_active(*at, now, interval);
-        let active = (0..self.running.len()).filter(counts).count();
+        let counts = |session: &&Session| session.mine == mine && session.is_active(now, interval);
+        let active = self.running.iter().filter(counts).count();
         active >= MAX_ACTIVE[usize::from(!mine)] || self.running.len() >= MAX_SESSIONS
     }
 

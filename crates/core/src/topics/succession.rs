@@ -100,7 +100,9 @@ impl Topics {
             let Some(log) = self.logs.get_mut(&key) else { return };
             let is_crash = matches!(Before::of(&log.head.fields), Before::Crash(_));
             let timeout = if is_crash { CRASH_TIMEOUT } else { GAP_TIMEOUT };
-            if has_gaps || (awaited.is_some() && now < log.advanced.max(advanced) + timeout) {
+            // Headers come in any order, so that of the crashed process may follow this one.
+            let expects_more = awaited.is_some() || (is_crash && log.last_frame().is_none());
+            if has_gaps || (expects_more && now < log.advanced.max(advanced) + timeout) {
                 if log.ask_at <= now {
                     missing.extend(awaited);
                 }

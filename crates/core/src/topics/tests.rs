@@ -240,6 +240,20 @@ fn a_new_start_waits_for_the_end_of_the_last_one_and_reports_what_never_came() {
 }
 
 #[test]
+fn the_messages_before_a_crash_are_delivered_if_the_header_of_a_later_one_comes_first() {
+    let mut first = Author::new(1, 1);
+    let frames = [first.frame(&[1]), first.restarted(1, false).frame(&[1])];
+    let head = crate::frame::Unverified::read(&write_head(frames[1].header(), None)).unwrap();
+    let head = crate::frame::verify(crate::frame::Job::new(head, MeshId([0; 32]))).unwrap();
+    let (mut topics, mut out) = (Topics::default(), Vec::new());
+    for message in [&head, &frames[0], &frames[1]] {
+        topics.add(START, message, &mut out);
+    }
+    wait(&mut topics, &mut out);
+    assert_eq!(seen(&out), [Ok(0), Err(0), Ok(0)]);
+}
+
+#[test]
 fn after_a_crash_subscribers_hear_that_messages_may_be_missing() {
     let mut first = Author::new(1, 1);
     let (mut topics, mut out) = (Topics::default(), Vec::new());

@@ -93,8 +93,10 @@ async fn a_link_that_only_seems_silent_behind_a_full_buffer_is_not_replaced() {
 async fn bulk_data_fills_a_slow_line_and_not_its_buffer() {
     // About 2 Mbit/s.
     let (used, delays) = flood(180, Duration::from_millis(20), 0.0).await;
-    let longest = delays[delays.len() - 1];
-    assert!(used > 0.85 && longest < Duration::from_millis(350), "{used}, {longest:?}");
+    let (median, longest) = (delays[delays.len() / 2], delays[delays.len() - 1]);
+    assert!(used > 0.85 && median < Duration::from_millis(250), "{used}, {median:?}");
+    // The window overshoots once, at the start.
+    assert!(longest < Duration::from_millis(500), "{longest:?}");
 }
 
 #[tokio::test(start_paused = true)]
