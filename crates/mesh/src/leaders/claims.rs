@@ -77,9 +77,20 @@ impl Context {
                 self.leader_missed.notify_one();
             }
         };
+        // The command line and Python discard a grant unless half of its lease is left.
+        let useful_for = match &query {
+            Query::Claim(_, _, Action::Take(ttl)) => Some(*ttl * 49 / 100),
+            _ => None,
+        };
+        let began = Instant::now();
+        let too_late = async {
+            sleep_until(began + useful_for.unwrap_or_default()).await;
+            self.until_last_retry(began).await;
+        };
         tokio::select! {
             biased;
             answer = self.ask_leaders(region, query) => answer,
+            () = too_late, if useful_for.is_some() => Err(self.no_answer(region)),
             never = poll_voters => never,
         }
     }
@@ -123,9 +134,13 @@ impl Context {
             // An announcement may name a leader, or another one.
             let is_announced = timeout(RETRY.min(left), groups.changed()).await.is_ok();
             if left.is_zero() || (left <= RETRY && !is_announced) {
-                return Err(leader().map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable));
+                return Err(self.no_answer(region));
             }
         }
+    }
+
+    fn no_answer(&self, region: &str) -> ClaimError {
+        self.deciding(region).map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable)
     }
 
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
@@ -185,11 +200,15 @@ impl Context {
     /// Returns when a retry at the leader `node` is given up. Its time counts from the first try,
     /// so that a failure on a fast link is reported within the failover time.
     async fn until_retries_end(&self, node: NodeKey, began: Instant) {
+        self.until_last_retry(began).await;
+        let rtt = timeout(RETRY, self.handle.rtt(node)).await.unwrap_or_default();
+        sleep_until(began + timeout_for(self.shortest_request(), rtt)).await;
+    }
+
+    async fn until_last_retry(&self, began: Instant) {
         while Instant::now() < self.last_retry(began) {
             sleep_until(self.last_retry(began)).await;
         }
-        let rtt = timeout(RETRY, self.handle.rtt(node)).await.unwrap_or_default();
-        sleep_until(began + timeout_for(self.shortest_request(), rtt)).await;
     }
 
     /// Until when a request that `began` is retried. That is later during a leadership transfer.

@@ -54,7 +54,8 @@ async fn agent(nodes: Arc<Mutex<Vec<Mesh>>>, mut rng: Rng, history: History, bug
         let name = format!("task {}", rng.below(3));
         let asked = Instant::now();
         let claimed = node.claim(&name, TTL).await;
-        assert!(asked.elapsed() < seconds(1), "every request is answered within a second");
+        let took = asked.elapsed();
+        assert!(took < seconds(1), "{claimed:?} came after {took:?}, not within a second");
         let Ok(mut claim) = claimed else { continue };
         let from = Instant::now();
         let mut until = from + claim.left();
