@@ -154,7 +154,10 @@ def full_buffer(scene: Scene) -> None:
             node.machine.line.fill_buffer()
             time.sleep(1)
     put.communicate(timeout=2 * TIMEOUT)
-    if put.returncode:
+    # The sudden silence is a partition for a node that has to notice one within a second.
+    may_refuse = node.env.get("KNHK_MESH_PARTITION__MODE") == "read_only"
+    last_error = (node.setting.logs / "files.log").read_text().strip().rpartition("\n")[2]
+    if put.returncode and not (may_refuse and '"code":"partitioned"' in last_error):
         scene.mesh.history.mishaps.append(f"`file put` at {node.name} has failed; see files.log")
 
 
