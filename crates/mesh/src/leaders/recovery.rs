@@ -141,7 +141,7 @@ impl Leaders {
             // A learner that was reached through the lost machine seems absent until it is dialled.
             voters.retain(|key| reaches(view, *key).is_none());
             let dialled = learners.into_iter().chain(voters).take(MAX_DIALLED);
-            let linked = peers.map(|peer| peer.id.0).filter(|key| is_here(key));
+            let linked = peers.map(|peer| peer.id.0).filter(is_here);
             let all = BTreeSet::from_iter(linked.chain(dialled)).into_iter();
             all.filter(|key| *key != me && node.may_lead(&NodeId(*key)))
                 .filter(|key| reads_version(node, *key, 3))
