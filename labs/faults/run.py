@@ -35,9 +35,9 @@ def _make_faults(mesh: Mesh, steps: list[faults.Step], rng: Random) -> None:
         scene = faults.Scene(mesh, faults.choose_victims(mesh, step.fault, rng), step.seconds)
         holders = scene.others if step.fault is faults.stalled_disk else mesh.members
         kinds = ["claim", "task"] if step.fault in faults.SLOW else []
-        # A renewal has about half of the lease. A leader whose buffer fills is replaced, and needs
-        # that time for the election and two round trips of 2 s.
-        lease = "15s" if step.fault is faults.full_buffer else "10s"
+        # A renewal has 11/24 of the lease. A leader whose buffer fills is replaced, and needs up
+        # to 7 s for the election and two round trips of 2 s.
+        lease = "18s" if step.fault is faults.full_buffer else "10s"
         with holding(holders, kinds, "--ttl", lease):
             _make_fault(step.fault, scene)
         time.sleep(step.calm)
