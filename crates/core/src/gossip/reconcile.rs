@@ -288,8 +288,10 @@ impl Gossip {
         let send = self.without_crossing(context, peer, send);
         let session = &mut self.sessions.running[at];
         session.progress = context.now.mono;
+        // What the peer lacks is probably in the queue of a congested link already.
+        let most = if context.sink.is_congested(peer) { LARGE_REPAIR } else { MAX_RECORD_BYTES };
+        let budget = most.min(MAX_RECORD_BYTES - session.record_bytes);
         let proofs = context.send_proofs(peer, &send);
-        let budget = MAX_RECORD_BYTES - session.record_bytes;
         let repair = context.store.export(&send, budget);
         session.record_bytes = (session.record_bytes + repair.len).min(MAX_RECORD_BYTES);
         session.sent += context.send_signed(peer, Lane::Bulk, repair.messages);
