@@ -384,7 +384,9 @@ impl Reconfigurer {
             voter.leads()?;
             let limit = 2 * voter.context.settings.failover;
             let is_silent = |id: VoterId| !voter.answers(id) && voter.silence_of(id) >= limit;
-            if let Some((_, node)) = new().find(|(id, _)| is_silent(**id)) {
+            // A transfer that advances is finished first, whoever gets it.
+            let is_idle = voter.since_catch_up() >= 2 * limit;
+            if let Some((_, node)) = new().find(|(id, _)| is_idle && is_silent(**id)) {
                 self.paused.insert(*node, Instant::now() + PAUSE);
                 break;
             }

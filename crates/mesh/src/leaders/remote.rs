@@ -28,6 +28,8 @@ use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId
 const RETRY: Duration = Duration::from_millis(100);
 /// The longest wait for a transfer on a link that works, in multiples of its first timeout.
 const MAX_TIMEOUTS: u32 = 32;
+/// The fewest short entries in an append that count as a backlog.
+const MIN_BACKLOG: usize = 100;
 /// How often a chunk of a snapshot is sent before the snapshot begins again.
 const CHUNK_TRIES: u32 = 5;
 /// The most chunks in flight. They are more than the link's budget allows at a round trip of
@@ -177,9 +179,10 @@ impl RaftNetwork<Types> for Replica {
             EntryPayload::Normal(batch) => &batch.commands[..],
             _ => &[],
         });
-        let bytes = commands.map(Command::weight).sum();
-        let is_backlog =
-            request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
+        let bytes: usize = commands.map(Command::weight).sum();
+        // A learner is always a few entries behind a busy leader, which is no backlog.
+        let is_backlog = (bytes >= BYTES_PER_REQUEST || request.entries.len() >= MIN_BACKLOG)
+            && request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
         self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
         let sent = Instant::now();
         let answer = self.transfer(typed::append(request), self.timeouts).await;

@@ -348,7 +348,8 @@ impl Voter {
             tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
         let Ok((vote, applied)) = answer else { return };
         if vote <= own {
-            lock(&self.timers).answered.insert(to.id, Instant::now());
+            // A new entry for a learner that gets no more heartbeats would later look like silence.
+            lock(&self.timers).answered.entry(to.id).and_modify(|at| *at = Instant::now());
         }
         if vote != own || applied < own_applied {
             // openraft brings the other voter up to date, or learns of the newer leader.
