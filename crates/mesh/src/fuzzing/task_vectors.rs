@@ -48,8 +48,8 @@ fn requests() -> Vec<TaskRequest> {
     ops.map(|op| TaskRequest { name: name("q"), holder: holder(), op }).into()
 }
 
-/// What version 3 adds.
-pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
+/// Two new tasks, and a worker that takes one.
+fn submit_and_take() -> [TaskOp; 2] {
     let spec = |id: &str, after: &[&str]| TaskSpec {
         id: id.into(),
         body: Payload::File(format!("tasks/q/body-{0}-5000-{0}", "07".repeat(32))),
@@ -67,10 +67,17 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         others: vec![6],
         is_failing: true,
     };
+    let tasks = vec![(spec("a-1", &[]), Schedule::default()), (spec("b", &["a"]), later)];
+    [TaskOp::Submit(tasks), TaskOp::TakeAs(take)]
+}
+
+/// What version 3 adds.
+pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
+    let [submit, take] = submit_and_take();
     let logs = Box::new([(0, "out".into()), (9, Payload::File("f".into()))]);
     let ops = [
-        TaskOp::Submit(vec![(spec("a-1", &[]), Schedule::default()), (spec("b", &["a"]), later)]),
-        TaskOp::TakeAs(take),
+        submit,
+        take,
         TaskOp::Log("a-1".into(), 1, logs.clone()),
         TaskOp::Act("a-1".into(), TaskAction::Fail(1, "why".into())),
     ];
