@@ -35,7 +35,8 @@ const CHUNK_TRIES: u32 = 5;
 /// The most chunks in flight. They are more than the link's budget allows at a round trip of
 /// 200 ms.
 const MAX_WINDOW: usize = 8;
-/// The window shrinks while chunks take this much longer than the fastest one.
+/// The window shrinks while chunks take this much more than twice as long as the fastest one.
+/// Pacing alone spreads a window over one round trip.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 
 /// A voter on another node.
@@ -157,7 +158,7 @@ impl Replica {
                 return Ok(theirs);
             }
             fastest = fastest.min(took);
-            window = if took <= fastest + MAX_QUEUE_DELAY { window + 1 } else { window - 1 };
+            window = if took <= 2 * fastest + MAX_QUEUE_DELAY { window + 1 } else { window - 1 };
             window = window.clamp(1, MAX_WINDOW);
         }
     }
