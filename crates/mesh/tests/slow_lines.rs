@@ -39,7 +39,7 @@ fn starter(net: &Network) -> impl AsyncFn(u64, &[Mesh]) -> Mesh {
     net.set_conditions(Conditions { delay: Duration::from_millis(20), ..Conditions::default() });
     let clock = virtual_clock();
     async move |number, seeds| {
-        let key = Keypair::from_secret(&[number as u8 + std::env::var("K").map_or(0, |k| k.parse::<u8>().unwrap()); 32]);
+        let key = Keypair::from_secret(&[number as u8; 32]);
         let node = over(net, number).clock(clock.clone()).identity(Identity::New(key));
         node.seeds(seeds.iter().map(Mesh::local_addr)).join().await.unwrap()
     }
@@ -92,11 +92,6 @@ async fn new_versions_that_a_node_has_missed_or_that_wait_for_its_line_are_sent_
         let before = net.trace().bytes;
         write_values(&nodes[0], VALUES / 2, version).await;
         net.heal();
-        for step in 0..if std::env::var("T").is_ok() && is_cut { 60 } else { 0 } {
-            sleep(Duration::from_millis(500)).await;
-            let (links, health) = (nodes[0].links().await, nodes[1].health().await.unwrap());
-            println!("{step} {} {links:?} {:?}", net.trace().bytes - before, health.problems);
-        }
         agree(&nodes).await;
         let factor = (net.trace().bytes - before) as f64 / (VALUES / 2 * VALUE_BYTES) as f64;
         assert!(factor < 1.35, "{factor}, cut: {is_cut}");
