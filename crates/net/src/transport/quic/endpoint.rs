@@ -185,8 +185,8 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(stream_kib << 10))
         .receive_window(VarInt::from_u32(receive_kib << 10))
-        // With round-robin between streams, all batches would arrive late and out of order.
-        .send_fairness(false)
+        // Without this, quinn completes a stream that it has begun before a more urgent one.
+        .send_fairness(true)
         .send_window(send_kib << 10)
         .congestion_controller_factory(Arc::new(super::congestion::Factory))
         .datagram_receive_buffer_size(Some(datagram_kib << 10))

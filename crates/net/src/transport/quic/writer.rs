@@ -24,6 +24,8 @@ use crate::transport::{Down, Link, Profile};
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a waiting write looks for progress.
 const STALL_CHECK: Duration = Duration::from_secs(1);
+/// Each stream has a QUIC priority of its own. Those of one level repeat after so many streams.
+const STREAMS_PER_LEVEL: i32 = 1 << 29;
 /// The reset code of a stream that the writer abandoned.
 const ABANDONED: VarInt = VarInt::from_u32(1);
 
@@ -155,16 +157,16 @@ pub(super) async fn write_stream(
 ) -> Result<SendStream, WriteError> {
     let opened = unless_stalled(connection, connection.open_uni()).await?;
     let mut stream = opened.map_err(|_| WriteError::Lost)?;
-    let priority = match priority {
+    let level: i32 = match priority {
         Priority::Control | Priority::Digest => 2,
         Priority::Requests => 1,
         Priority::Broadcast | Priority::Delta => 0,
         Priority::Bulk => -1,
         Priority::Files => -2,
     };
-    if priority != 0 {
-        stream.set_priority(priority).map_err(|_| WriteError::Lost)?;
-    }
+    // Older streams go first. With round-robin, all batches would arrive late and out of order.
+    let place = (stream.id().index() % STREAMS_PER_LEVEL as u64) as i32;
+    stream.set_priority(level * STREAMS_PER_LEVEL - place).map_err(|_| WriteError::Lost)?;
     let Ok(written) = unless_stalled(connection, stream.write_chunk(bytes)).await else {
         // To the peer, a stream that is dropped looks complete, and a reset one does not.
         let _ = stream.reset(ABANDONED);
