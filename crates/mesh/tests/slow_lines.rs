@@ -34,6 +34,12 @@ async fn write_values(node: &Mesh, count: usize, version: u8) {
     }
 }
 
+/// The bytes that `node` has sent over its present links.
+async fn sent_by(node: &Mesh) -> u64 {
+    let links = node.links().await.unwrap();
+    links.iter().map(|link| link.datagrams.as_ref().unwrap().bytes).sum()
+}
+
 /// Starts nodes in virtual time, 40 ms apart.
 fn starter(net: &Network) -> impl AsyncFn(u64, &[Mesh]) -> Mesh {
     net.set_conditions(Conditions { delay: Duration::from_millis(20), ..Conditions::default() });
@@ -89,11 +95,12 @@ async fn new_versions_that_a_node_has_missed_or_that_wait_for_its_line_are_sent_
             net.cut([nodes[1].local_addr()], false);
             sleep(Duration::from_secs(60)).await;
         }
-        let before = net.trace().bytes;
+        let before = sent_by(&nodes[0]).await;
         write_values(&nodes[0], VALUES / 2, version).await;
         net.heal();
         agree(&nodes).await;
-        let factor = (net.trace().bytes - before) as f64 / (VALUES / 2 * VALUE_BYTES) as f64;
+        let sent = sent_by(&nodes[0]).await - before;
+        let factor = sent as f64 / (VALUES / 2 * VALUE_BYTES) as f64;
         assert!(factor < 1.35, "{factor}, cut: {is_cut}");
     }
 }
