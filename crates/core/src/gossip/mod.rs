@@ -226,8 +226,13 @@ impl Gossip {
     }
 
     /// Records that repair has brought a message of `bytes` with something new from `peer`.
-    pub fn repaired(&mut self, peer: PeerIx, bytes: usize, now: Time) {
+    pub(crate) fn repaired_by(&mut self, peer: PeerIx, bytes: usize, now: Time) {
         self.sessions.note_received(peer, bytes, now);
+        self.repaired();
+    }
+
+    /// Records that repair has brought something new.
+    pub const fn repaired(&mut self) {
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
         }

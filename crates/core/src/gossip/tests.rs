@@ -366,7 +366,7 @@ fn a_peer_that_always_brings_something_new_does_not_keep_a_node_from_repairing_o
     b.gossip.catch_up(b.now.mono);
     for session in 0..=6 {
         assert_eq!((a.store.is_empty(), b.gossip.is_catching_up()), (true, true), "{session}");
-        b.gossip.repaired(peer(1), 100, b.now.mono);
+        b.gossip.repaired_by(peer(1), 100, b.now.mono);
         a.start();
         exchange(&mut a, &mut b, |_, message| Some(message));
         a.later(MAX_AGE);

@@ -234,7 +234,7 @@ impl Node {
             sink.keep(message.bytes());
         }
         if lane == Lane::Bulk {
-            self.replicas[scope as usize].gossip.repaired(via, message.bytes().len(), now.mono);
+            self.replicas[scope as usize].gossip.repaired_by(via, message.bytes().len(), now.mono);
         }
         self.after_merge(now, scope, &author, &changed, fields.hlc_max, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);

@@ -47,7 +47,7 @@ fn a_session_that_brings_records_is_the_only_one_and_lives_while_they_arrive() {
     let [mut a, mut b] = joiner_and_peer();
     for _ in 0..60 {
         a.later(SECOND);
-        a.gossip.repaired(peer(0), 30_000, a.now.mono);
+        a.gossip.repaired_by(peer(0), 30_000, a.now.mono);
         a.hear(1, b.store.root(), b.store.len());
         assert_eq!(answered(&mut a, 0, 0, 1) + answered(&mut a, 2, 0, 1), 0);
         assert_eq!(a.peers_in_session(), [peer(0)]);
@@ -88,7 +88,7 @@ fn a_peer_that_trickles_records_loses_its_session_and_delays_readiness_for_half_
     let [mut a, _] = joiner_and_peer();
     for second in 1..=30 {
         a.later(SECOND);
-        a.gossip.repaired(peer(0), 100, a.now.mono);
+        a.gossip.repaired_by(peer(0), 100, a.now.mono);
         assert_eq!((a.running(), a.gap().is_some()), (usize::from(second < 10), second < 30));
     }
 }
