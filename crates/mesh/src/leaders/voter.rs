@@ -274,16 +274,21 @@ impl Voter {
     }
 
     /// For how long the leader has to be silent before it is replaced. If none is known, the
-    /// slowest link to a voter decides.
+    /// slowest link within the nearest majority decides.
     async fn election_timeout(&self) -> Duration {
         let leader = self.raft.metrics().borrow().current_leader;
-        let mut rtt = Duration::ZERO;
+        let needed = self.members().voter_ids().count() / 2;
+        let mut rtts = Vec::new();
         for (id, node) in self.seats() {
             if leader.is_none_or(|leader| leader == id) {
-                rtt = rtt.max(self.context.handle.rtt(node).await);
+                rtts.push(self.context.handle.rtt(node).await);
             }
         }
-        self.context.settings.silence_at(rtt)
+        // This voter, and one without a link, have no round trip.
+        rtts.retain(|rtt| !rtt.is_zero());
+        rtts.sort_unstable();
+        rtts.truncate(needed.max(1));
+        self.context.settings.silence_at(rtts.pop().unwrap_or_default())
     }
 
     /// Gives an election `time` to end before the next one, and more if earlier ones have failed.
