@@ -3,19 +3,20 @@
 //! a round trip is longer than a heartbeat (ADR 0046). They follow the round-trip times of the
 //! links (ADR 0092). Safety does not depend on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod elections;
+
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::rng::Rng;
 use openraft::error::RaftError;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::learners::LearnerState;
 use super::log::{BYTES_PER_REQUEST, Log};
@@ -25,9 +26,7 @@ use super::timeouts::Progress;
 use super::workers::Workers;
 use super::{Context, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{
-    Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId, typed,
-};
+use crate::protocol::{Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId};
 
 /// The most commands that wait for the log.
 const MAX_PROPOSALS: usize = 4_096;
@@ -35,8 +34,6 @@ const MAX_PROPOSALS: usize = 4_096;
 const MAX_SNAPSHOT: u64 = 1 << 30;
 /// A time without a working leader stops the table's clock if it exceeds a failover by this much.
 const MIN_OUTAGE: Duration = Duration::from_secs(2);
-/// How often the election timeout doubles while elections bring no leader.
-const MAX_DOUBLINGS: u32 = 3;
 
 pub(super) type Proposal = (Command, oneshot::Sender<Outcome>);
 
@@ -271,142 +268,6 @@ impl Voter {
         }
         drop(state);
         self.postpone_campaign(self.context.settings.silence());
-    }
-
-    /// For how long the leader has to be silent before it is replaced. If none is known, the
-    /// slowest link within the nearest majority decides.
-    async fn election_timeout(&self) -> Duration {
-        let leader = self.raft.metrics().borrow().current_leader;
-        let needed = self.members().voter_ids().count() / 2;
-        let mut rtts = Vec::new();
-        for (id, node) in self.seats() {
-            if leader.is_none_or(|leader| leader == id) {
-                rtts.push(self.context.handle.rtt(node).await);
-            }
-        }
-        // This voter, and one without a link, have no round trip.
-        rtts.retain(|rtt| !rtt.is_zero());
-        rtts.sort_unstable();
-        rtts.truncate(needed.max(1));
-        self.context.settings.silence_at(rtts.pop().unwrap_or_default())
-    }
-
-    /// Gives an election `time` to end before the next one, and more if earlier ones have failed.
-    /// Slow disks would otherwise never finish one.
-    fn await_election(&self, time: Duration) {
-        let mut timers = lock(&self.timers);
-        let doublings = timers.elections.min(MAX_DOUBLINGS);
-        timers.elections = doublings + 1;
-        drop(timers);
-        self.postpone_campaign(time * (1 << doublings));
-    }
-
-    /// Sends heartbeats as the leader, and campaigns if there is no leader.
-    pub(super) async fn run_timers(self: Arc<Self>) {
-        let mut changes = self.raft.server_metrics();
-        let mut heartbeats = JoinSet::new();
-        loop {
-            while heartbeats.try_join_next().is_some() {}
-            if let Some(vote) = self.leads() {
-                let others = self.others();
-                let is_member = |id: &VoterId| others.iter().any(|other| other.id == *id);
-                lock(&self.timers).answered.retain(|id, _| is_member(id));
-                lock(&self.timers).rtts.retain(|id, _| is_member(id));
-                let is_alone = others.is_empty();
-                for other in others {
-                    heartbeats.spawn(boxed(Arc::clone(&self).send_heartbeat(other, vote)));
-                }
-                if self.has_quorum() {
-                    lock(&self.timers).elections = 0;
-                    self.hear_leader();
-                }
-                if !is_alone || changes.changed().await.is_err() {
-                    sleep_until(Instant::now() + self.context.settings.heartbeat).await;
-                }
-                continue;
-            }
-            lock(&self.timers).answered.clear();
-            let campaign_at = lock(&self.timers).campaign_at;
-            tokio::select! {
-                biased;
-                changed = changes.changed() => {
-                    if changed.is_err() {
-                        // The disk has failed. A new voter goes on with the same log.
-                        return;
-                    }
-                }
-                () = self.postponed.notified() => {}
-                () = sleep_until(campaign_at) => self.campaign().await,
-            }
-        }
-    }
-
-    async fn send_heartbeat(self: Arc<Self>, to: Remote, own: Vote<VoterId>) {
-        lock(&self.timers).answered.entry(to.id).or_insert_with(Instant::now);
-        let own_applied = self.raft.metrics().borrow().last_applied;
-        let heartbeat = typed::heartbeat(own, self.has_quorum());
-        let measure = async {
-            let rtt = self.context.handle.rtt(to.node).await;
-            lock(&self.timers).rtts.insert(to.id, rtt);
-        };
-        let (answer, ()) =
-            tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
-        let Ok((vote, applied)) = answer else { return };
-        if vote <= own {
-            // A new entry for a learner that gets no more heartbeats would later look like silence.
-            lock(&self.timers).answered.entry(to.id).and_modify(|at| *at = Instant::now());
-        }
-        if vote != own || applied < own_applied {
-            // openraft brings the other voter up to date, or learns of the newer leader.
-            let _ = self.raft.trigger().heartbeat().await;
-        }
-    }
-
-    /// Pre-vote: starts an election only if a majority would vote for this voter. So a voter that
-    /// was cut off does not depose the leader when it returns.
-    async fn campaign(&self) {
-        let settings = self.context.settings;
-        if !self.is_voter() || self.has_resigned() || self.is_stalled() {
-            return self.postpone_campaign(settings.failover);
-        }
-        let election_timeout = self.election_timeout().await;
-        if let Some(left) = election_timeout.checked_sub(self.silence_of_leader()) {
-            return self.postpone_campaign(left);
-        }
-        let last = self.log.state().last_log_id();
-        let mut answers = JoinSet::new();
-        for to in self.others() {
-            let pre_vote = typed::yes_or_no(Rpc::PreVote(last));
-            answers.spawn(async move { (to.id, to.ask(pre_vote, settings.silence()).await) });
-        }
-        let mut agreeing = BTreeSet::new();
-        while !self.is_majority(|id| agreeing.contains(&id)) {
-            match answers.join_next().await {
-                Some(Ok((id, Ok(())))) => drop(agreeing.insert(id)),
-                Some(_) => {}
-                None => return self.postpone_campaign(Duration::ZERO),
-            }
-        }
-        // If a leader or a candidate was heard meanwhile, that has set the timer.
-        if self.silence_of_leader() >= election_timeout {
-            self.await_election(election_timeout);
-            // An error also ends the loop that called this.
-            let _ = self.raft.trigger().elect().await;
-        }
-    }
-
-    /// Campaigns at once, because the leader with the vote `of_leader` has resigned.
-    async fn campaign_as_successor(&self, of_leader: Vote<VoterId>) -> Option<()> {
-        let settings = self.context.settings;
-        if self.raft.metrics().borrow().vote != of_leader {
-            return None;
-        }
-        self.context.begin_hand_over();
-        // If this election fails, the next one need not wait for the silence.
-        let long_ago = Instant::now().checked_sub(settings.silence());
-        lock(&self.timers).leader_heard = long_ago.unwrap_or_else(Instant::now);
-        self.postpone_campaign(settings.failover / 4);
-        self.raft.trigger().elect().await.ok()
     }
 
     /// Appends a command to the log, and returns its outcome.
