@@ -241,7 +241,7 @@ fn the_node_and_its_peers_are_described() {
     has_names(
         &ping,
         "name node address region state rtt_ms reputation link release protocol mesh_version path \
-         relay",
+         relay admin",
     );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
     let pinged = a.tell(&["ping", &id[..8]]);

@@ -1,0 +1,82 @@
+//! Claims and queues over the interface, and what the page is told about them.
+
+use std::time::Duration;
+
+use knhk_mesh::tasks::NewTask;
+use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::TIMEOUT;
+use serde_json::{Value, json};
+
+use crate::{Node, ask};
+
+async fn leader() -> Node {
+    let node = Node::start().await;
+    node.mesh.init_leaders(None).await.unwrap();
+    let works = async {
+        while node.mesh.claims("").await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, works).await.unwrap();
+    node
+}
+
+fn act(name: &str, action: &str, nonce: u64, ttl_ms: u64) -> Request {
+    let body = json!({ "action": action, "nonce": nonce, "ttl_ms": ttl_ms });
+    Request::named(Method::POST, "/v1/claims", name).json(&body)
+}
+
+async fn picture(node: &Node, of: &str) -> Value {
+    ask(&mut node.client().await, Request::named(Method::GET, "/v1/picture", of)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_refused_request_leaves_the_claim_with_its_holder() {
+    let node = leader().await;
+    let mut client = node.client().await;
+    let taken = ask(&mut client, act("job", "take", 1, 600_000)).await.unwrap();
+    for (request, code) in [
+        (act("job", "take", 2, 600_000), "taken"),
+        (act("job", "renew", 1, 0), "usage"),
+        (act("job", "done", 1, 0).with("done_for_ms", 999), "usage"),
+        (act("free", "renew", 1, 600_000), "lost"),
+        (act(&"x".repeat(256), "take", 1, 600_000), "key_length"),
+    ] {
+        assert_eq!(ask(&mut client, request).await.unwrap_err().code, code);
+    }
+    assert_eq!(ask(&mut client, act("job", "renew", 1, 600_000)).await.unwrap(), taken);
+}
+
+#[tokio::test]
+async fn the_page_gets_held_claims_before_done_ones() {
+    let node = leader().await;
+    let mut client = node.client().await;
+    for (name, action) in [("a", "take"), ("a", "done"), ("b", "take")] {
+        ask(&mut client, act(name, action, 1, 600_000)).await.unwrap();
+    }
+    let all = picture(&node, "claims").await;
+    assert_eq!((&all["held"], &all["done"], &all["problem"]), (&json!(1), &json!(1), &json!(null)));
+    assert_eq!((&all["claims"][0]["name"], &all["claims"][1]["name"]), (&json!("b"), &json!("a")));
+}
+
+#[tokio::test]
+async fn the_page_gets_the_queue_with_a_running_task_first() {
+    let node = leader().await;
+    node.mesh.queue("idle").add(NewTask::new("one")).await.unwrap();
+    let id = node.mesh.queue("running").add(NewTask::new("two")).await.unwrap();
+    let _attempt = node.mesh.queue("running").take().await.unwrap();
+    let all = picture(&node, "queues").await;
+    let first = &all["queues"][0];
+    assert_eq!((&all["total"], &first["queue"]["name"]), (&json!(2), &json!("running")));
+    assert_eq!(first["tasks"][0]["id"], id);
+}
+
+#[tokio::test]
+async fn without_leaders_the_page_gets_the_reason_and_no_error() {
+    let node = Node::start().await;
+    for of in ["claims", "queues"] {
+        let all = picture(&node, of).await;
+        assert_eq!(all[of], json!([]));
+        assert!(all["problem"].as_str().unwrap().contains("leaders"), "{all}");
+    }
+}
