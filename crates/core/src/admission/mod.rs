@@ -16,11 +16,13 @@ mod admitted;
 mod denial;
 mod invitation;
 mod pass;
+mod rights;
 
 pub use admitted::{Admitted, Proof};
 pub use denial::Denial;
 pub use invitation::{Invitation, NotAnInvitation};
 pub use pass::{Pass, Terms};
+pub use rights::{InvalidRight, MissingRight, Right, Rights, Verb};
 
 use crate::error::Refused;
 use crate::identity::NodeId;
