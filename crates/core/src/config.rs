@@ -179,6 +179,12 @@ pub trait CheckProof: fmt::Debug + Send + Sync {
     /// Whether `proof` admits `node` to the mesh at the time `at`. The answer must depend on
     /// nothing else, because all replicas have to accept the same records.
     fn check(&self, node: &NodeId, proof: &[u8], at: WallMs) -> bool;
+
+    /// The [encoded rights](crate::admission::Rights::encode) in a valid `proof`; `None` if it sets
+    /// no limits.
+    fn rights(&self, _proof: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// A valid [`Config`] and values that are derived from it.

@@ -234,6 +234,85 @@ pub enum WriteError {
     /// The key begins with the bytes under which the mesh keeps its list of files.
     #[error("this key or topic begins with bytes that are reserved for files: choose another one")]
     ReservedKey,
+    /// The pass or certificate of this node does not allow it.
+    #[error(transparent)]
+    MissingRight(#[from] MissingRight),
+}
+
+/// A kind of action. Its position is its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
+pub enum Verb {
+    /// Changes or deletes the value or the file with this name.
+    Write,
+    /// Publishes on the topic.
+    Pub,
+    /// Sends messages and questions to the agent, or to the node with this name.
+    Send,
+    /// Claims the name.
+    Claim,
+    /// Reports the number or the frequent keys with this name.
+    Report,
+    /// Adds tasks to the queue.
+    Add,
+    /// Takes tasks from the queue, and stores their results and logs.
+    Work,
+    /// Cancels, retries and clears the tasks of others in the queue.
+    Manage,
+}
+
+impl Verb {
+    /// All verbs, in the order of their codes.
+    pub const ALL: &[Verb] = &[
+        Verb::Write,
+        Verb::Pub,
+        Verb::Send,
+        Verb::Claim,
+        Verb::Report,
+        Verb::Add,
+        Verb::Work,
+        Verb::Manage,
+    ];
+
+    /// Its name in the text of a right.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Verb::Write => "write",
+            Verb::Pub => "pub",
+            Verb::Send => "send",
+            Verb::Claim => "claim",
+            Verb::Report => "report",
+            Verb::Add => "add",
+            Verb::Work => "work",
+            Verb::Manage => "manage",
+        }
+    }
+}
+
+impl fmt::Display for Verb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// An action was refused, because it needs this right. Nothing was changed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the right `{verb}:{}` is missing", name.escape_debug())]
+#[non_exhaustive]
+pub struct MissingRight {
+    /// The verb of the action.
+    pub verb: Verb,
+    /// The key, topic, agent, claim, number or queue.
+    pub name: String,
+}
+
+impl MissingRight {
+    /// The refusal of `verb` for `name`.
+    #[must_use]
+    pub fn new(verb: Verb, name: &str) -> Self {
+        MissingRight { verb, name: name.into() }
+    }
 }
 
 /// Formats `span` for display, such as "90 s", "10 min" or "3 days".

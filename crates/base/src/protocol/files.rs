@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use knhk_mesh_core::identity::{NodeId, Scope};
 
 /// The key prefix of the file catalogue. It is not valid UTF-8.
-pub const CATALOGUE: &[u8] = b"\xff\xfeknhk\x00";
+pub const CATALOGUE: &[u8] = knhk_mesh_core::admission::CATALOGUE;
 /// The longest name of a file in bytes.
 pub const MAX_FILE_NAME: usize = 240;
 /// The largest file in bytes: 1 TiB.

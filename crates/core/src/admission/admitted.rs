@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::Pass;
+use super::{Pass, Rights};
 use crate::codec::{Reader, Writer};
 use crate::config::{Admission, Settings};
 use crate::error::Refused;
@@ -40,6 +40,20 @@ impl Proof {
         }
     }
 
+    /// The rights that the proof gives its node, unverified. One that cannot be read gives none.
+    #[must_use]
+    pub fn rights(&self, settings: &Settings) -> Rights {
+        let list = match &settings.admission {
+            Admission::Open => return Rights::all(),
+            Admission::Proofs(proofs) => proofs.rights(&self.proof).map(|it| Rights::decode(&it)),
+            Admission::Passes => {
+                let pass = Pass::decode(&self.proof);
+                return pass.map_or_else(|_| Rights::none(), |pass| pass.rights().clone());
+            }
+        };
+        list.map_or(Rights::all(), |read| read.unwrap_or_else(|_| Rights::none()))
+    }
+
     /// The length on the wire in bytes.
     #[must_use]
     pub const fn wire_len(&self) -> usize {
@@ -58,9 +72,9 @@ impl Proof {
     }
 }
 
-/// The proofs of all known authors. Empty if the mesh is open.
+/// The proofs of all known authors, and the rights in them. Empty if the mesh is open.
 #[derive(Debug, Default)]
-pub struct Admitted(BTreeMap<NodeId, Proof>);
+pub struct Admitted(BTreeMap<NodeId, (Proof, Rights)>);
 
 impl Admitted {
     /// Whether there is a proof of `node`.
@@ -71,13 +85,19 @@ impl Admitted {
 
     /// The proofs of these nodes, as far as they are known.
     pub fn of<'a>(&'a self, nodes: &'a [NodeId]) -> impl Iterator<Item = &'a Proof> {
-        nodes.iter().filter_map(|node| self.0.get(node))
+        nodes.iter().filter_map(|node| self.0.get(node)).map(|(proof, _)| proof)
+    }
+
+    /// The rights in the proof of `node`, if that is known.
+    #[must_use]
+    pub fn rights_of(&self, node: &NodeId) -> Option<&Rights> {
+        self.0.get(node).map(|(_, rights)| rights)
     }
 
     /// Whether `proof` is valid. The stored proof of a node is not verified again.
     #[must_use]
     pub fn is_valid(&self, settings: &Settings, proof: &Proof) -> bool {
-        self.0.get(&proof.node) == Some(proof) || proof.is_valid(settings)
+        self.0.get(&proof.node).is_some_and(|(held, _)| held == proof) || proof.is_valid(settings)
     }
 
     /// Forgets the proofs of all nodes for which `keep` returns false.
@@ -96,10 +116,10 @@ impl Admitted {
         if matches!(settings.admission, Admission::Open) {
             return true;
         }
-        let is_new = self.0.get(&proof.node).is_none_or(|held| held.proof != proof.proof);
+        let is_new = self.0.get(&proof.node).is_none_or(|(held, _)| held.proof != proof.proof);
         let is_valid = is_new && proof.is_valid(settings);
         if is_valid {
-            self.0.insert(proof.node, proof.clone());
+            self.0.insert(proof.node, (proof.clone(), proof.rights(settings)));
         }
         is_valid
     }

@@ -22,7 +22,9 @@ pub use admitted::{Admitted, Proof};
 pub use denial::Denial;
 pub use invitation::{Invitation, NotAnInvitation};
 pub use pass::{Pass, Terms};
-pub use rights::{InvalidRight, MissingRight, Right, Rights, Verb};
+pub use rights::{CATALOGUE, InvalidRight, Right, Rights};
+
+pub use crate::error::{MissingRight, Verb};
 
 use crate::error::Refused;
 use crate::identity::NodeId;

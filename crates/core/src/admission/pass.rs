@@ -3,7 +3,7 @@
 
 use core::time::Duration;
 
-use super::{NEVER, NotAdmitted, check_signature};
+use super::{NEVER, NotAdmitted, Rights, check_signature};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::{MeshId, NodeId, Signer};
@@ -20,6 +20,8 @@ const BY_INVITER: u8 = 4;
 const RENEWED: u8 = 8;
 /// The node may not lead.
 const NO_LEAD: u8 = 16;
+/// The node has only the rights that follow the region. It may neither invite nor lead.
+const LIMITED: u8 = 32;
 /// Marks an ephemeral member in the two highest bits of the expiry time. It is no flag, because
 /// nodes of protocol version 1 refuse unknown flags. They read these bits as a very late expiry,
 /// and so agree with newer nodes on whose records count.
@@ -58,6 +60,7 @@ pub struct Pass {
     first: Option<Box<Pass>>,
     ephemeral: bool,
     admin: bool,
+    rights: Rights,
 }
 
 impl Pass {
@@ -67,8 +70,9 @@ impl Pass {
     /// The lifetime of an ephemeral member's pass, which is renewed in the same way.
     pub const LASTS_EPHEMERAL: Duration = Duration::from_secs(7 * 24 * 3_600);
     /// The longest encoding in bytes.
-    pub const MAX_LEN: usize =
-        4 * (LINK_LEN + 1 + Self::MAX_REGION) + 2 * Self::MAX_ADMINS * LINK_LEN;
+    pub const MAX_LEN: usize = 4 * (LINK_LEN + 1 + Self::MAX_REGION)
+        + 2 * Self::MAX_ADMINS * LINK_LEN
+        + 2 * Rights::MAX_LEN;
     /// The most admins in one chain, each appointed by the one before it.
     pub const MAX_ADMINS: usize = 4;
     /// The longest name of a region in bytes.
@@ -102,8 +106,8 @@ impl Pass {
         let first = first.filter(|first| own.is_some() || first.inviter.is_some());
         let first = first.cloned().map(Box::new);
         let inviter = own.map(Box::new);
-        let signature = [0; 64];
-        Pass { terms, signature, inviter, first, ephemeral: false, admin: false }
+        let (signature, rights) = ([0; 64], Rights::all());
+        Pass { terms, signature, inviter, first, ephemeral: false, admin: false, rights }
             .signed(signer, mesh)
     }
 
@@ -112,8 +116,8 @@ impl Pass {
     #[must_use]
     pub fn for_admin(signer: &impl Signer, own: Option<Pass>, mesh: &MeshId, node: NodeId) -> Self {
         let terms = Terms { node, region: None, inviter: true, may_lead: true, until: NEVER };
-        let (inviter, signature) = (own.map(Box::new), [0; 64]);
-        Pass { terms, signature, inviter, first: None, ephemeral: false, admin: true }
+        let (inviter, signature, rights) = (own.map(Box::new), [0; 64], Rights::all());
+        Pass { terms, signature, inviter, first: None, ephemeral: false, admin: true, rights }
             .signed(signer, mesh)
     }
 
@@ -125,6 +129,24 @@ impl Pass {
         (self.terms.inviter, self.terms.may_lead) = (false, false);
         self.terms.until.0 &= !HIGHEST_BITS;
         self.signed(signer, mesh)
+    }
+
+    /// Gives the node only these rights. Unless they are all, it may neither invite nor lead.
+    /// `signer` has to be the one that signed the pass.
+    #[must_use]
+    pub fn with_rights(mut self, rights: Rights, signer: &impl Signer, mesh: &MeshId) -> Self {
+        if rights.is_all() && self.rights.is_all() {
+            return self;
+        }
+        (self.rights, self.admin) = (rights, false);
+        (self.terms.inviter, self.terms.may_lead) = (false, false);
+        self.signed(signer, mesh)
+    }
+
+    /// What the node may do, unverified.
+    #[must_use]
+    pub const fn rights(&self) -> &Rights {
+        &self.rights
     }
 
     fn signed(self, signer: &impl Signer, mesh: &MeshId) -> Self {
@@ -151,12 +173,13 @@ impl Pass {
         self.admin && self.chain().count() < Self::MAX_ADMINS
     }
 
-    /// Whether only nodes of protocol version 3 accept it, because an admin has appointed the node
-    /// or one of its inviters.
+    /// Whether only nodes of protocol version 3 accept it, because it limits the node's rights, or
+    /// an admin has appointed the node or one of its inviters.
     #[must_use]
     pub fn needs_version_3(&self) -> bool {
         let first = self.first.iter().flat_map(|first| first.chain());
-        self.chain().chain(first).any(|pass| pass.terms.inviter && pass.inviter.is_some())
+        let is_by_admin = |pass: &Pass| pass.terms.inviter && pass.inviter.is_some();
+        self.chain().chain(first).any(|pass| is_by_admin(pass) || !pass.rights.is_all())
     }
 
     /// This pass, that of its signer, and so on up to the one that the operator's key signed.
@@ -295,11 +318,15 @@ impl Pass {
             | flag(*inviter, INVITER)
             | flag(!may_lead, NO_LEAD)
             | flag(region.is_some(), REGION)
+            | flag(!self.rights.is_all(), LIMITED)
             | flag(self.first.is_some(), RENEWED);
         let until = if self.admin { ADMIN } else { until.0 };
         w.bytes(&node.0).u64(until | if self.ephemeral { EPHEMERAL } else { 0 }).u8(flags);
         if let Some(region) = region {
             w.u8(region.len() as u8).bytes(region.as_bytes());
+        }
+        if !self.rights.is_all() {
+            w.bytes(&self.rights.encode());
         }
     }
 
@@ -336,10 +363,11 @@ impl Pass {
         let admin = until == ADMIN && flags & !BY_INVITER == INVITER;
         let until = WallMs(if ephemeral { until & !HIGHEST_BITS } else { until });
         let until = if admin { NEVER } else { until };
-        if flags & !(INVITER | REGION | NO_LEAD | allowed) != 0 {
+        if flags & !(INVITER | REGION | NO_LEAD | LIMITED | allowed) != 0 {
             return Err(Refused::Malformed);
         }
         let region = if flags & REGION == 0 { None } else { Some(read_region(r)?) };
+        let rights = if flags & LIMITED == 0 { Rights::all() } else { read_rights(r, flags)? };
         let terms = Terms {
             node,
             region,
@@ -353,10 +381,16 @@ impl Pass {
         };
         let inviter = other(BY_INVITER, signers.saturating_sub(1))?;
         let first = other(RENEWED, signers)?;
-        let pass = Pass { terms, signature, inviter, first, ephemeral, admin };
+        let pass = Pass { terms, signature, inviter, first, ephemeral, admin, rights };
         let has_only_admins_above_its_inviter = pass.chain().skip(2).all(Pass::is_admin);
         if has_only_admins_above_its_inviter { Ok(pass) } else { Err(Refused::Malformed) }
     }
+}
+
+fn read_rights(r: &mut Reader<'_>, flags: u8) -> Result<Rights, Refused> {
+    let rights = Rights::read(r)?;
+    let is_valid = !rights.is_all() && flags & (INVITER | NO_LEAD) == NO_LEAD;
+    if is_valid { Ok(rights) } else { Err(Refused::Malformed) }
 }
 
 fn read_region(r: &mut Reader<'_>) -> Result<String, Refused> {

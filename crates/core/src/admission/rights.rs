@@ -11,67 +11,14 @@ use core::str::FromStr;
 use std::sync::Arc;
 
 use crate::codec::{Reader, Writer};
-use crate::error::Refused;
+use crate::error::{MissingRight, Refused, Verb};
+use crate::identity::NodeId;
 
 /// The count that encodes [`Rights::all`].
 const ALL: u8 = u8::MAX;
-
-/// A kind of action. Its position is its code on the wire.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
-pub enum Verb {
-    /// Changes or deletes the value or the file with this name.
-    Write,
-    /// Publishes on the topic.
-    Pub,
-    /// Sends messages and questions to the agent, or to the node with this name.
-    Send,
-    /// Claims the name.
-    Claim,
-    /// Reports the number or the frequent keys with this name.
-    Report,
-    /// Adds tasks to the queue.
-    Add,
-    /// Takes tasks from the queue, and stores their results and logs.
-    Work,
-    /// Cancels, retries and clears the tasks of others in the queue.
-    Manage,
-}
-
-impl Verb {
-    /// All verbs, in the order of their codes.
-    pub const ALL: &[Verb] = &[
-        Verb::Write,
-        Verb::Pub,
-        Verb::Send,
-        Verb::Claim,
-        Verb::Report,
-        Verb::Add,
-        Verb::Work,
-        Verb::Manage,
-    ];
-
-    /// Its name in the text of a right.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Verb::Write => "write",
-            Verb::Pub => "pub",
-            Verb::Send => "send",
-            Verb::Claim => "claim",
-            Verb::Report => "report",
-            Verb::Add => "add",
-            Verb::Work => "work",
-            Verb::Manage => "manage",
-        }
-    }
-}
-
-impl fmt::Display for Verb {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
+/// The key prefix of the file catalogue. `f` and a name follow it, or `h`, a content and its
+/// holder.
+pub const CATALOGUE: &[u8] = b"\xff\xfeknhk\x00";
 
 /// Why a text or a list does not describe rights.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -158,25 +105,6 @@ impl FromStr for Right {
 impl fmt::Display for Right {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.verb, self.name)
-    }
-}
-
-/// An action was refused, because it needs this right. Nothing was changed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the right `{verb}:{}` is missing", name.escape_debug())]
-#[non_exhaustive]
-pub struct MissingRight {
-    /// The verb of the action.
-    pub verb: Verb,
-    /// The key, topic, agent, claim, number or queue.
-    pub name: String,
-}
-
-impl MissingRight {
-    /// The refusal of `verb` for `name`.
-    #[must_use]
-    pub fn new(verb: Verb, name: &str) -> Self {
-        MissingRight { verb, name: name.into() }
     }
 }
 
@@ -282,6 +210,21 @@ impl Rights {
             return Ok(());
         }
         Err(MissingRight::new(verb, &String::from_utf8_lossy(name)))
+    }
+
+    /// Checks that `author`, who has these rights, may write a key of the replicated store. The
+    /// name of a file needs `write:NAME`, and any node may announce which contents it holds itself.
+    ///
+    /// # Errors
+    /// Returns the right that is missing.
+    pub fn require_key(&self, author: &NodeId, key: &[u8]) -> Result<(), MissingRight> {
+        match key.strip_prefix(CATALOGUE) {
+            _ if self.is_all() => Ok(()),
+            None => self.require_bytes(Verb::Write, key),
+            Some([b'f', name @ ..]) => self.require_bytes(Verb::Write, name),
+            Some([b'h', rest @ ..]) if rest.ends_with(&author.0) => Ok(()),
+            Some(_) => Err(MissingRight::new(Verb::Write, &String::from_utf8_lossy(key))),
+        }
     }
 
     /// Whether they allow `verb` for at least one name.

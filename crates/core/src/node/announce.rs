@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::frames::Unsigned;
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::admission::{Denial, Pass};
+use crate::admission::{Denial, Pass, Proof};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::membership::{Member, Reliance, Suspicion};
@@ -21,7 +21,9 @@ impl Node {
         if self.writer.proof == proof {
             return;
         }
-        self.writer.proof = proof;
+        let own = Proof { node: self.id(), at: now.wall, proof };
+        self.writer.rights = own.rights(&self.settings);
+        self.writer.proof = own.proof;
         self.own_vote =
             if self.is_ephemeral(&self.id()) { OwnVote::Never } else { OwnVote::Counts };
         if self.phase == Phase::Ready {

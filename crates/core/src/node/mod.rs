@@ -37,6 +37,7 @@ mod regional;
 mod requests;
 mod restore;
 mod retirement;
+mod rights;
 mod saved_topics;
 mod send_budget;
 mod slot_limits;

@@ -72,11 +72,14 @@ impl Node {
         }
     }
 
-    /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node may.
+    /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node with all
+    /// rights may.
     #[must_use]
     pub fn may_lead(&self, node: &NodeId) -> bool {
-        !matches!(self.settings.admission, Admission::Passes)
-            || self.pass_of(node).is_some_and(|pass| pass.may_lead())
+        match self.settings.admission {
+            Admission::Passes => self.pass_of(node).is_some_and(|pass| pass.may_lead()),
+            _ => self.rights_of(node).is_some_and(|rights| rights.is_all()),
+        }
     }
 
     /// Tells the mesh about the group of `scope`, which this node leads. Returns false if the node

@@ -21,6 +21,7 @@ use super::slots::{SlotContext, Slots};
 use super::tidy::Tidy;
 use super::twin::Twin;
 use super::{Node, NodeId, Now, Phase, Replica, Restored, Scope};
+use crate::admission::Rights;
 use crate::config::Mode;
 use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
@@ -65,6 +66,10 @@ pub(super) struct Writer {
     pub(super) recovered: Vec<Stored>,
     /// The proof of admission in the member record.
     pub(super) proof: Bytes,
+    /// The rights in that proof.
+    pub(super) rights: Rights,
+    /// See [`Node::ignore_own_rights`].
+    pub(super) ignores_rights: bool,
     /// The start of this process.
     since: Time,
     /// Whether the disk is known to have the incarnations of all earlier processes.
@@ -157,6 +162,8 @@ impl Writer {
             send_incarnation_at: Time::ZERO,
             recovered: Vec::new(),
             proof: Bytes::new(),
+            rights: Rights::all(),
+            ignores_rights: false,
             since: now,
             knows_past: false,
             twin: Twin::default(),

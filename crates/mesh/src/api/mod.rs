@@ -29,6 +29,7 @@ pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod questions;
 pub(crate) mod retire;
+mod rights;
 pub mod tasks;
 mod topics;
 mod traces;

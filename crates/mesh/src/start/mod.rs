@@ -64,6 +64,7 @@ pub use error::JoinError;
 pub(crate) struct Running {
     pub(crate) owner: NodeOwner,
     pub(crate) handle: NodeHandle,
+    pub(crate) trust: Arc<Trust>,
     pub(crate) node: NodeId,
     pub(crate) mesh: MeshId,
     pub(crate) name: String,
@@ -208,6 +209,7 @@ async fn launch(
         discovery: discovery.follow(&handle),
         has_left: AtomicBool::new(false),
         owner,
+        trust,
         node: node_id,
         mesh,
         name: options.config.name,

@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh_core::admission::Rights;
 use knhk_mesh_core::identity::{MeshId, NodeId};
 use knhk_mesh_core::time::WallMs;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
@@ -121,9 +122,16 @@ pub(super) fn uri(mesh: &MeshId, node: &NodeId) -> String {
 
 /// Whether the certificate's URI names this node and mesh, and no other.
 pub(crate) fn names(certificate: &CertificateDer<'_>, mesh: &MeshId, node: &NodeId) -> bool {
-    let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
+    member_uri(certificate).is_some_and(|(name, _)| name == uri(mesh, node))
+}
+
+/// The only URI of a member in a certificate, without its query, and the rights in that query.
+pub(super) fn member_uri(certificate: &CertificateDer<'_>) -> Option<(String, Rights)> {
+    let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut ours = certificate.valid_uri_names().filter(|name| name.starts_with(URI_SCHEME));
-    ours.next().is_some_and(|name| name == uri(mesh, node)) && ours.next().is_none()
+    let whole = ours.next().filter(|_| ours.next().is_none())?;
+    let (name, query) = whole.split_at(whole.find('?').unwrap_or(whole.len()));
+    Some((name.to_owned(), super::rights::of_query(query)?))
 }
 
 /// The public key in a certificate.

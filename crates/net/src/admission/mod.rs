@@ -23,6 +23,7 @@ mod line;
 mod membership;
 mod node_secret;
 mod proof;
+mod rights;
 mod standing;
 mod trust;
 

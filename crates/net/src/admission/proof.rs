@@ -10,6 +10,7 @@ use knhk_mesh_core::time::WallMs;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::KeyUsage;
 
+use super::chain::member_uri;
 use super::{Credentials, Trust};
 
 impl Trust {
@@ -30,7 +31,10 @@ impl Trust {
     pub(crate) fn certificates_changed(&self, chain: &[CertificateDer<'_>]) {
         if let [leaf, identity] = chain {
             let length = (leaf.len() as u16).to_le_bytes();
-            self.lock().chain = [&length, &leaf[..], identity].concat().into();
+            let mut state = self.lock();
+            state.chain = [&length, &leaf[..], identity].concat().into();
+            state.certified_rights = member_uri(identity).unwrap_or_default().1;
+            drop(state);
             self.update.notify_one();
         }
     }
@@ -46,11 +50,20 @@ impl CheckProof for Trust {
             // Without credentials, only the member list decides.
             return true;
         }
-        let Some((length, both)) = proof.split_first_chunk() else { return false };
-        let length = usize::from(u16::from_le_bytes(*length));
-        let Some((leaf, identity)) = both.split_at_checked(length) else { return false };
-        let chain = [leaf, identity].map(CertificateDer::from);
+        let Some(chain) = chain_in(proof) else { return false };
         let at = UnixTime::since_unix_epoch(Duration::from_millis(at.0));
         self.prove(&chain, at, KeyUsage::client_auth()).is_ok_and(|proven| proven.node == *node)
     }
+
+    fn rights(&self, proof: &[u8]) -> Option<Vec<u8>> {
+        let [_, identity] = chain_in(proof)?;
+        Some(member_uri(&identity)?.1.encode())
+    }
+}
+
+/// The leaf and the identity certificate in a proof.
+fn chain_in(proof: &[u8]) -> Option<[CertificateDer<'_>; 2]> {
+    let (length, both) = proof.split_first_chunk()?;
+    let (leaf, identity) = both.split_at_checked(usize::from(u16::from_le_bytes(*length)))?;
+    Some([leaf, identity].map(CertificateDer::from))
 }

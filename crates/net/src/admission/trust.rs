@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Terms};
+use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Rights, Terms};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::time::WallMs;
@@ -80,7 +80,11 @@ pub struct State {
     own_denial: Option<Denial>,
     /// This node's open invitations.
     pub invitations: Invitations,
-    pass: Option<Pass>,
+    pub(super) pass: Option<Pass>,
+    /// The rights in this node's certificate.
+    pub(super) certified_rights: Rights,
+    /// See [`Trust::ignore_own_rights`].
+    pub(super) ignores_rights: bool,
     /// When this node last asked for a new pass.
     asked: Option<Instant>,
     /// This node's TLS certificates, encoded as its proof of admission.

@@ -55,6 +55,11 @@ impl NodeHandle {
         self.run(move |task| task.node.compare_with(task.now, &peer, task.effects)).await
     }
 
+    /// See [`Node::ignore_own_rights`].
+    pub(crate) async fn ignore_own_rights(&self) -> Option<()> {
+        self.run(|task| task.node.ignore_own_rights()).await
+    }
+
     /// The protocol version of the mesh.
     pub(crate) async fn mesh_version(&self) -> Option<u8> {
         self.run(|task| task.node.mesh_version()).await
