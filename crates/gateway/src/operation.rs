@@ -13,6 +13,7 @@ mod entry;
 mod head;
 mod headers;
 mod reply;
+mod rights;
 mod route;
 mod transfer;
 
@@ -26,7 +27,9 @@ pub(crate) use head::{Cursor, Head, HeadBuilder};
 pub(crate) use headers::Headers;
 pub use reply::Streamed;
 pub(crate) use reply::{Answer, KEEP_ALIVE, Reply, Resumable, StreamItem};
+pub(crate) use rights::{Authority, Needs, Origin};
 pub(crate) use route::{Route, describe_parameter};
+pub(crate) use transfer::drain;
 pub use transfer::{Download, Upload};
 
 use crate::error::{Code, Error};
@@ -50,6 +53,9 @@ pub trait Operation: Sized + Send + 'static {
 
     #[doc(hidden)]
     const ROUTE: Route;
+
+    #[doc(hidden)]
+    const NEEDS: Needs<Self> = Needs::Socket;
 
     /// Returns the `parameters` and the `requestBody` for the OpenAPI document.
     #[doc(hidden)]
@@ -75,6 +81,7 @@ pub trait Operation: Sized + Send + 'static {
 /// - `query` has the optional parameters. Each gets a method that sets it.
 /// - After `=`, a parameter can have further keywords of JSON Schema.
 /// - `errors` has variants of [`Code`], and after `;` lists of them.
+/// - `needs` is a variant of [`Needs`]. The server checks it before the handler runs.
 /// - The handler takes the operation and a [`Call`], or a [`Served`](crate::Served) if the
 ///   operation is about the whole process.
 macro_rules! operation {
@@ -90,6 +97,7 @@ macro_rules! operation {
             $(body: { $body:ident: $body_type:ty },)?
             answer: $answer:ty,
             errors: [$($code:ident),* $(; $($codes:expr),+)?],
+            needs: $needs:expr,
             handler: $handler:ident,
         }
     ) => {
@@ -133,6 +141,8 @@ macro_rules! operation {
             const ROUTE: $crate::operation::Route = $crate::operation::Route::$method($path)
                 .named(stringify!($handler), concat!($($summary),+))
                 $(.$option())*;
+
+            const NEEDS: $crate::operation::Needs<Self> = $needs;
 
             fn errors() -> Vec<$crate::error::Code> {
                 let of_route = Self::ROUTE.errors();

@@ -6,6 +6,7 @@ use axum::body::Body;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::Stopped;
 use tokio::net::UnixStream;
@@ -14,15 +15,22 @@ use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer};
 use crate::error::Error;
 
 #[derive(Debug)]
-pub(super) struct Http(SendRequest<Body>);
+pub(super) struct Http {
+    requests: SendRequest<Body>,
+    /// The value of the header `Authorization` in each request.
+    authorization: Option<HeaderValue>,
+}
 
 impl Http {
-    pub(super) async fn open(stream: UnixStream) -> io::Result<Http> {
+    pub(super) async fn open(
+        stream: UnixStream,
+        authorization: Option<HeaderValue>,
+    ) -> io::Result<Http> {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (requests, connection) = connected.map_err(io::Error::other)?;
         // A connection error also fails the request in flight, which reports it.
         tokio::spawn(async move { drop(connection.await) });
-        Ok(Http(requests))
+        Ok(Http { requests, authorization })
     }
 
     /// Sends a request, and returns the headers and the body of its answer if it succeeded.
@@ -40,9 +48,11 @@ impl Http {
         let Request { method, target, headers, .. } = request;
         let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
         let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let head = self.authorization.iter().fold(head, |head, it| head.header(AUTHORIZATION, it));
         let request = head.body(body).map_err(|error| no_answer(&error))?;
-        self.0.ready().await.map_err(|error| no_answer(&error))?;
-        let answer = self.0.send_request(request).await.map_err(|error| no_answer(&error))?;
+        self.requests.ready().await.map_err(|error| no_answer(&error))?;
+        let answer =
+            self.requests.send_request(request).await.map_err(|error| no_answer(&error))?;
         let status = answer.status();
         if status.is_success() {
             let lines = answer.headers().iter().flat_map(|(name, value)| {

@@ -7,9 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::{SinkExt, StreamExt};
 use hyper::body::Bytes;
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use knhk_mesh::Stopped;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{self, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
@@ -37,10 +39,16 @@ fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
 
 impl Long {
     /// Performs the handshake. Returns `None` if the node's release has no long connections.
-    pub(super) async fn open(stream: UnixStream) -> Result<Option<Long>, Error> {
+    pub(super) async fn open(
+        stream: UnixStream,
+        authorization: Option<HeaderValue>,
+    ) -> Result<Option<Long>, Error> {
         let url = format!("ws://node{}", wire::PATH);
+        let mut request = url.into_client_request().map_err(|error| no_answer(&error))?;
+        request.headers_mut().extend(authorization.map(|value| (AUTHORIZATION, value)));
         let opened =
-            client_async_with_config(url, stream, Some(wire::settings(MAX_RESPONSE_BYTES))).await;
+            client_async_with_config(request, stream, Some(wire::settings(MAX_RESPONSE_BYTES)))
+                .await;
         let socket = match opened {
             Ok((socket, _)) => socket,
             Err(tungstenite::Error::Http(answer)) if answer.status() == 404 => return Ok(None),

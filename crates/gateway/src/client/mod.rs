@@ -12,6 +12,7 @@ use std::io;
 use std::path::Path;
 
 use hyper::body::Bytes;
+use hyper::header::HeaderValue;
 use knhk_mesh::TraceContext;
 use tokio::net::UnixStream;
 
@@ -24,6 +25,7 @@ use self::http::{EventBody, Http};
 use self::long::Long;
 use crate::error::{Code, Error, Failed, MAX_BODY};
 use crate::operation::Caller;
+use crate::state::AGENT_TOKEN_PREFIX;
 
 /// Limit on the size of an answer, and of one event.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
@@ -51,6 +53,20 @@ async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
     Ok((stream, process))
 }
 
+/// Returns the header for an agent token. The socket would ignore any other text, and so grant all
+/// rights.
+fn authorization(token: &str) -> io::Result<HeaderValue> {
+    let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
+    let mut value = value
+        .filter(|_| token.is_ascii() && token.starts_with(AGENT_TOKEN_PREFIX))
+        .ok_or_else(|| {
+            let help = "use one of `knhk-mesh token create`";
+            io::Error::other(Error::with_code(Code::Unauthorized, "this is no agent token", help))
+        })?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
 impl Client {
     fn new(connection: Connection, process: Option<i32>) -> Client {
         let caller = Caller::default();
@@ -62,8 +78,18 @@ impl Client {
     /// # Errors
     /// No node listens there, or this user may not open the socket.
     pub async fn connect(path: &Path) -> io::Result<Client> {
+        Client::connect_with(path, None).await
+    }
+
+    /// Like [`Client::connect`]. With an agent `token`, the client has only its name and rights.
+    /// Releases up to 0.1.1 ignore the token.
+    ///
+    /// # Errors
+    /// As [`Client::connect`]. If `token` is no agent token, the error contains an [`Error`].
+    pub async fn connect_with(path: &Path, token: Option<&str>) -> io::Result<Client> {
+        let authorization = token.map(authorization).transpose()?;
         let (stream, process) = open_socket(path).await?;
-        let connection = Connection::Http(Http::open(stream).await?);
+        let connection = Connection::Http(Http::open(stream, authorization).await?);
         Ok(Client::new(connection, process))
     }
 
@@ -73,9 +99,18 @@ impl Client {
     /// # Errors
     /// As [`Client::connect`]. If the node refuses the connection, the error contains an [`Error`].
     pub async fn connect_long(path: &Path) -> io::Result<Client> {
+        Client::connect_long_with(path, None).await
+    }
+
+    /// Like [`Client::connect_long`], with a token as in [`Client::connect_with`].
+    ///
+    /// # Errors
+    /// As [`Client::connect_long`].
+    pub async fn connect_long_with(path: &Path, token: Option<&str>) -> io::Result<Client> {
+        let authorization = token.map(authorization).transpose()?;
         let (stream, process) = open_socket(path).await?;
-        let Some(long) = Long::open(stream).await.map_err(io::Error::other)? else {
-            return Client::connect(path).await;
+        let Some(long) = Long::open(stream, authorization).await.map_err(io::Error::other)? else {
+            return Client::connect_with(path, token).await;
         };
         Ok(Client::new(Connection::Long(long), process))
     }

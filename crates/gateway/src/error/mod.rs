@@ -7,7 +7,7 @@ use std::fmt;
 use axum::http::StatusCode;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
-use knhk_mesh::{Stopped, WriteError};
+use knhk_mesh::{MissingRight, Stopped, WriteError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -149,6 +149,16 @@ impl From<Stopped> for Error {
     }
 }
 
+impl From<MissingRight> for Error {
+    fn from(missing: MissingRight) -> Self {
+        let message = format!("{missing} in the pass of this node");
+        let help = "nothing was changed; use another node, or join again with an invitation that \
+                    has the right: `knhk-mesh invite --allow`";
+        let right = format!("{}:{}", missing.verb, missing.name);
+        Error::with_code(Code::Denied, message, help).with(&json!({ "right": right }))
+    }
+}
+
 impl From<WriteError> for Error {
     fn from(error: WriteError) -> Self {
         let refused = |code, help| Error::with_code(code, &error, help);
@@ -205,6 +215,7 @@ impl From<WriteError> for Error {
                 Code::DiskFailed,
                 "nothing was written: check the disk of the node, which tries it again by itself",
             ),
+            WriteError::MissingRight(missing) => missing.clone().into(),
             WriteError::Stopped => Stopped.into(),
             _ => refused(Code::Failed, "see the message and the log of the node"),
         }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::arguments::{Arguments, Parameter};
 use super::head::HeadBuilder;
 use super::headers::Headers;
+use super::rights::Authority;
 use super::route::{Route, describe_parameter};
 use crate::error::Error;
 use crate::state::{Host, Served};
@@ -99,6 +100,7 @@ impl Caller {
 pub struct Context {
     pub(super) served: Served,
     pub(super) caller: Caller,
+    pub(super) may: Authority,
     pub(super) headers: Headers,
     pub(super) answer: HeadBuilder,
 }
@@ -122,6 +124,7 @@ pub(crate) struct Call {
     pub(crate) served: Served,
     pub(crate) scope: Scope,
     pub(crate) agent: Option<String>,
+    pub(crate) may: Authority,
     pub(crate) headers: Headers,
     /// Collects the status and headers of the answer.
     pub(crate) answer: HeadBuilder,
@@ -129,7 +132,7 @@ pub(crate) struct Call {
 
 impl FromContext for Call {
     fn from_context(context: Context) -> Result<Self, Error> {
-        let Context { served, caller, headers, answer } = context;
+        let Context { served, caller, may, headers, answer } = context;
         let Caller { node: number, scope, agent } = caller;
         let mut node = served.node(number)?;
         let host = served.nodes.host(number).ok_or(Stopped)?;
@@ -144,11 +147,15 @@ impl FromContext for Call {
             host.seen.add(node.node_id(), agent);
         }
         if let Some(key) = &headers.idempotency_key {
-            node = node.once(key);
+            // No key has a space, so a token cannot use up the keys of other clients.
+            node = match may.token() {
+                Some(token) => node.once(format!("{} {key}", token.agent)),
+                None => node.once(key),
+            };
         }
         if let Some(parent) = headers.traceparent.as_ref().and_then(|text| text.parse().ok()) {
             node = node.in_trace(parent);
         }
-        Ok(Call { node, host, served, scope, agent, headers, answer })
+        Ok(Call { node, host, served, scope, agent, may, headers, answer })
     }
 }

@@ -6,7 +6,8 @@ use schemars::SchemaGenerator;
 use serde_json::Value;
 
 use super::{
-    Answer, Arguments, Caller, Context, Head, HeadBuilder, Headers, Operation, Reply, Route,
+    Answer, Arguments, Authority, Caller, Context, Head, HeadBuilder, Headers, Operation, Origin,
+    Reply, Route,
 };
 use crate::error::{Code, Error};
 use crate::state::Served;
@@ -15,8 +16,7 @@ use crate::state::Served;
 pub(crate) struct Incoming {
     pub(crate) arguments: Arguments,
     pub(crate) headers: Headers,
-    /// Whether it arrived on the socket, which only the owner of the node can open.
-    pub(crate) is_from_owner: bool,
+    pub(crate) origin: Origin,
 }
 
 /// An error, and the status with which it is answered.
@@ -41,7 +41,9 @@ type Handler = Box<dyn FnOnce(Context) -> Running + Send>;
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) route: Route,
-    decode: fn(&mut Arguments) -> Result<Handler, Error>,
+    /// The name of what it [needs](super::Needs).
+    pub(crate) right: &'static str,
+    decode: fn(&mut Arguments, &Authority) -> Result<Handler, Error>,
     pub(crate) errors: fn() -> Vec<Code>,
     pub(crate) describe_request: fn() -> Value,
     pub(crate) describe_answer: fn(&mut SchemaGenerator) -> Value,
@@ -51,6 +53,7 @@ impl Entry {
     pub(crate) fn of<O: Operation>() -> Self {
         Entry {
             route: O::ROUTE,
+            right: O::NEEDS.name(),
             decode: decode::<O>,
             errors: O::errors,
             describe_request: O::describe,
@@ -65,13 +68,14 @@ impl Entry {
         incoming: Incoming,
     ) -> Result<(Head, Reply), Refusal> {
         let route = &self.route;
-        let Incoming { mut arguments, mut headers, is_from_owner } = incoming;
+        let Incoming { mut arguments, mut headers, origin } = incoming;
         let head = HeadBuilder::new(route, &arguments.query);
-        let caller = admit(route, &mut arguments, is_from_owner)?;
-        let handler = (self.decode)(&mut arguments)?;
+        let (caller, may) = admit(route, &mut arguments, &served, origin)?;
+        let handler = (self.decode)(&mut arguments, &may)?;
         arguments.refuse_unknown()?;
         headers.check_for(route)?;
-        let error = match handler(Context { served, caller, headers, answer: head.clone() }).await {
+        let context = Context { served, caller, may, headers, answer: head.clone() };
+        let error = match handler(context).await {
             Ok(reply) => return Ok((head.finish(), reply)),
             Err(error) => error,
         };
@@ -89,18 +93,21 @@ impl Entry {
 }
 
 /// The only part of a request's path that is compiled once for each operation.
-fn decode<O: Operation>(arguments: &mut Arguments) -> Result<Handler, Error> {
+fn decode<O: Operation>(arguments: &mut Arguments, may: &Authority) -> Result<Handler, Error> {
+    O::NEEDS.admit(may)?;
     let operation = O::decode(arguments)?;
+    O::NEEDS.check(&operation, may)?;
     Ok(Box::new(|context| Box::pin(async { operation.run(context).await.map(Answer::into_reply) })))
 }
 
-/// Checks that the client may use `route`, and takes the parameters that all routes have.
-fn admit(route: &Route, arguments: &mut Arguments, is_from_owner: bool) -> Result<Caller, Error> {
-    if route.is_socket_only && !is_from_owner {
-        let message = "this operation is only available on the node's socket";
-        let help = "use the command line, or control.sock in the data folder";
-        return Err(Error::with_code(Code::Denied, message, help));
-    }
+/// Takes the parameters that all routes have, and finds out what the request may do. A token fixes
+/// the agent.
+fn admit(
+    route: &Route,
+    arguments: &mut Arguments,
+    served: &Served,
+    origin: Origin,
+) -> Result<(Caller, Authority), Error> {
     if route.has_optional_body && arguments.body.is_empty() {
         arguments.body = "{}".into();
     }
@@ -108,5 +115,13 @@ fn admit(route: &Route, arguments: &mut Arguments, is_from_owner: bool) -> Resul
         // These operations have always ignored their query.
         arguments.query.clear();
     }
-    Caller::take(arguments)
+    let mut caller = Caller::take(arguments)?;
+    // A request to a node that does not run fails later, with the cause.
+    let pass = served.nodes.host(caller.node).map(|host| host.node.rights()).unwrap_or_default();
+    let may = Authority { origin, pass };
+    if let Some(token) = may.token() {
+        token.check()?;
+        may.name(caller.agent.get_or_insert_with(|| token.agent.clone()))?;
+    }
+    Ok((caller, may))
 }

@@ -25,7 +25,6 @@ pub struct Route {
     pub(crate) is_conditional: bool,
     pub(crate) resumes: bool,
     pub(crate) is_paged: bool,
-    pub(crate) is_socket_only: bool,
     pub(crate) has_optional_body: bool,
     pub(crate) selects_nodes: bool,
     pub(crate) transfers: bool,
@@ -49,7 +48,6 @@ impl Route {
             is_conditional: false,
             resumes: false,
             is_paged: false,
-            is_socket_only: false,
             has_optional_body: false,
             selects_nodes: false,
             transfers: false,
@@ -143,12 +141,6 @@ impl Route {
     /// The operation has the parameters `limit` and `after`, for `HeadBuilder::page`.
     pub(crate) const fn paged(mut self) -> Self {
         self.is_paged = true;
-        self
-    }
-
-    /// The token is not enough: the operation names files, returns a secret or removes members.
-    pub(crate) const fn socket_only(mut self) -> Self {
-        self.is_socket_only = true;
         self
     }
 

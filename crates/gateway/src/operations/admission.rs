@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 
 /// The most hosts that an invitation has the node dial.
 const MAX_HOSTS: usize = 16;
@@ -153,10 +153,11 @@ impl JsonBody for WholeGrant {}
 operation! {
     /// Makes an invitation.
     Invite {
-        route: post("/v1/invitations").socket_only(),
+        route: post("/v1/invitations"),
         body: { grant: WholeGrant },
         answer: WholeInvited,
         errors: [OpenMesh, Conflict],
+        needs: Needs::Socket,
         handler: invite,
     }
 }
@@ -218,10 +219,11 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
 operation! {
     /// Passes the body, a denial that the operator signed, to the mesh.
     Deny {
-        route: post("/v1/denials").socket_only(),
+        route: post("/v1/denials"),
         body: { signed: Bytes },
         answer: Denied,
         errors: [Conflict, NoAdmissionKey, NotStored],
+        needs: Needs::Socket,
         handler: deny,
     }
 }
@@ -237,11 +239,12 @@ impl JsonBody for Exclusion {}
 operation! {
     /// Denies the node with this name or id. The node that is asked has to be an admin.
     DenyNode {
-        route: post("/v1/denials/{name}").socket_only().optional_body(),
+        route: post("/v1/denials/{name}").optional_body(),
         path: { name: String },
         body: { how: Exclusion },
         answer: Denied,
         errors: [Ambiguous, Conflict, NotStored],
+        needs: Needs::Socket,
         handler: deny_node,
     }
 }
@@ -290,6 +293,7 @@ operation! {
         },
         answer: Vec<Excluded>,
         errors: [],
+        needs: Needs::Look,
         handler: list_denials,
     }
 }

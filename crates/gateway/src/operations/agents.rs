@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh::{AgentError, AgentState, AggregateError, Filter, FindError, FoundAgent, Mesh};
+use knhk_mesh::{
+    AgentError, AgentState, AggregateError, Filter, FindError, FoundAgent, Mesh, Verb,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 pub use crate::types::Attach;
 use crate::types::{NAME, StateName};
 
@@ -67,6 +69,7 @@ operation! {
         },
         answer: Found,
         errors: [],
+        needs: Needs::Look,
         handler: find_agents,
     }
 }
@@ -110,6 +113,7 @@ operation! {
         path: { name: String = super::mail::address_schema() },
         answer: Located,
         errors: [Ambiguous],
+        needs: Needs::Look,
         handler: get_agent,
     }
 }
@@ -141,6 +145,7 @@ operation! {
         body: { about: Attach },
         answer: Agent,
         errors: [Conflict, QuotaExceeded],
+        needs: Needs::Right("own", |op, may| may.act().and(may.name(&op.name))),
         handler: attach_agent,
     }
 }
@@ -165,6 +170,7 @@ operation! {
         },
         answer: Agent,
         errors: [],
+        needs: Needs::Right("own", |op, may| may.act().and(may.name(&op.name))),
         handler: detach_agent,
     }
 }
@@ -249,6 +255,7 @@ operation! {
         path: { key: String },
         answer: Summary,
         errors: [NoLeaders, NoMajority],
+        needs: Needs::Look,
         handler: get_summary,
     }
 }
@@ -299,6 +306,7 @@ operation! {
         body: { report: Report },
         answer: Report,
         errors: [Overflow, QuotaExceeded],
+        needs: Needs::Right("report:KEY", |op, may| may.require(Verb::Report, &op.key)),
         handler: report,
     }
 }

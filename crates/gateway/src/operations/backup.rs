@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 
 /// The backup to write.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -59,10 +59,11 @@ pub struct BackedUp {
 operation! {
     /// Writes a backup into a new file.
     BackUp {
-        route: post("/v1/backup").socket_only(),
+        route: post("/v1/backup"),
         body: { backup: Backup },
         answer: BackedUp,
         errors: [Conflict, NoStore, Output, Busy, DiskFailed],
+        needs: Needs::Socket,
         handler: back_up,
     }
 }

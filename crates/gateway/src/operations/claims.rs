@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::key_schema;
 
 type Names = BTreeMap<NodeId, String>;
@@ -129,6 +129,7 @@ impl From<ClaimError> for Error {
     fn from(error: ClaimError) -> Self {
         let (code, help) = match error {
             ClaimError::Stopped(stopped) => return stopped.into(),
+            ClaimError::MissingRight(missing) => return missing.into(),
             ClaimError::Invalid(_) => (Code::Usage, "choose another value"),
             ClaimError::Lost => (Code::Lost, "stop the work, and take the claim again"),
             ClaimError::Unavailable => {
@@ -196,6 +197,7 @@ operation! {
         body: { act: Act },
         answer: Acted,
         errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders, Conflict],
+        needs: Needs::Right("claim:NAME", |op, may| may.require(knhk_mesh::Verb::Claim, &op.name)),
         handler: act_on_claim,
     }
 }
@@ -257,6 +259,7 @@ operation! {
         path: { name: Vec<u8> = key_schema() },
         answer: Reopened,
         errors: [KeyLength, Taken, NoMajority, NoLeaders, Conflict],
+        needs: Needs::Right("claim:NAME", |op, may| may.require(knhk_mesh::Verb::Claim, &op.name)),
         handler: reopen_claim,
     }
 }
@@ -286,6 +289,7 @@ operation! {
         },
         answer: Vec<Claim>,
         errors: [NoMajority, NoLeaders],
+        needs: Needs::Look,
         handler: list_claims,
     }
 }
@@ -308,6 +312,7 @@ operation! {
         route: get("/v1/leaders"),
         answer: Vec<Group>,
         errors: [],
+        needs: Needs::Look,
         handler: list_leaders,
     }
 }
@@ -335,10 +340,11 @@ impl JsonBody for Founding {}
 operation! {
     /// Starts a group of leaders at this node.
     StartLeaders {
-        route: post("/v1/leaders").in_scope().socket_only(),
+        route: post("/v1/leaders").in_scope(),
         body: { how: Founding },
         answer: Vec<Group>,
         errors: [Conflict],
+        needs: Needs::Socket,
         handler: start_leaders,
     }
 }

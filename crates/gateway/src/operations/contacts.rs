@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 
 const MAX_HOSTS: usize = 16;
 
@@ -32,10 +32,11 @@ impl JsonBody for Contacts {}
 operation! {
     /// Dials these hosts now, and again while the node misses members. It answers at once.
     AddContacts {
-        route: post("/v1/contacts").socket_only(),
+        route: post("/v1/contacts"),
         body: { contacts: Contacts },
         answer: Contacts,
         errors: [],
+        needs: Needs::Socket,
         handler: add_contacts,
     }
 }

@@ -5,7 +5,7 @@ use knhk_mesh::Stopped;
 use tokio::sync::oneshot;
 
 use crate::error::{Code, Error};
-use crate::operation::{JsonBody, operation};
+use crate::operation::{JsonBody, Needs, operation};
 use crate::state::Served;
 use crate::types::faults::{Asked, InForce, Order};
 
@@ -15,6 +15,7 @@ operation! {
         route: get("/v1/faults").without_node(),
         answer: InForce,
         errors: [NoChaos],
+        needs: Needs::Look,
         handler: get_faults,
     }
 }
@@ -30,6 +31,7 @@ operation! {
         body: { order: Order },
         answer: InForce,
         errors: [NoChaos, NeedsQuic, Ambiguous],
+        needs: Needs::Node,
         handler: make_fault,
     }
 }
@@ -46,6 +48,7 @@ operation! {
         route: delete("/v1/faults").without_node(),
         answer: InForce,
         errors: [NoChaos, NeedsQuic, Start],
+        needs: Needs::Node,
         handler: heal,
     }
 }

@@ -8,16 +8,13 @@ use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::{FileError, FileInfo, FileWriter, MAX_FILE_NAME, Mesh};
+use knhk_mesh::{FileError, FileInfo, FileWriter, MAX_FILE_NAME, Mesh, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, Cursor, Download, Upload, operation};
-
-/// How long the body of a refused upload is drained, so that the client can still read the error.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::operation::{Call, Cursor, Download, Needs, Upload, drain, operation};
 
 /// A file, without its bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -141,6 +138,7 @@ operation! {
         },
         answer: Vec<File>,
         errors: [],
+        needs: Needs::Look,
         handler: list_files,
     }
 }
@@ -171,6 +169,7 @@ operation! {
         body: { content: Upload },
         answer: File,
         errors: [NoStore, DiskFull, Conflict; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:NAME", |op, may| may.require(Verb::Write, &op.name)),
         handler: put_file,
     }
 }
@@ -199,10 +198,7 @@ pub(super) async fn receive(
 ) -> Result<FileWriter, Error> {
     let mut body = content.into_body();
     let received = async { write_all(writer?, &mut body).await }.await;
-    received.inspect_err(|_| {
-        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, discard));
-    })
+    received.inspect_err(|_| drain(body))
 }
 
 async fn write_all(mut writer: FileWriter, body: &mut Body) -> Result<FileWriter, Error> {
@@ -227,6 +223,7 @@ operation! {
         },
         answer: Download,
         errors: [KeyLength, Conflict, Unavailable, Busy],
+        needs: Needs::Look,
         handler: get_file,
     }
 }
@@ -259,6 +256,7 @@ operation! {
         path: { name: Vec<u8> = name_schema() },
         answer: File,
         errors: [; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:NAME", |op, may| may.require(Verb::Write, &op.name)),
         handler: delete_file,
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, operation};
+use crate::operation::{Call, Needs, operation};
 use crate::types::Problem;
 
 /// What works at a node. A node of release 0.1.0 does not send it.
@@ -107,6 +107,7 @@ operation! {
         route: get("/v1/ready"),
         answer: Ready,
         errors: [NotReady],
+        needs: Needs::Look,
         handler: get_ready,
     }
 }

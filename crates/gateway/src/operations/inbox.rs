@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::mail::WholeLetter;
 use crate::error::Error;
-use crate::operation::{Call, Streamed, operation};
+use crate::operation::{Call, Needs, Streamed, operation};
 use crate::state::Host;
 
 /// The largest `limit`, which is the number of letters that a stream holds at a time.
@@ -47,6 +47,7 @@ operation! {
         },
         answer: Streamed<Lent>,
         errors: [Busy],
+        needs: Needs::Own,
         handler: borrow_letters,
     }
 }

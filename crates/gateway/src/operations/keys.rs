@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hyper::body::Bytes;
-use knhk_mesh::{Key, Mesh, Receipt, Update, UpdateError, Value, ValueKind};
+use knhk_mesh::{Key, Mesh, Receipt, Update, UpdateError, Value, ValueKind, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, Cursor, JsonBody, operation};
+use crate::operation::{Call, Cursor, JsonBody, Needs, operation};
 use crate::types::{Content, Data, key_schema};
 
 /// Limit on the keys and values in one answer.
@@ -102,6 +102,7 @@ operation! {
         },
         answer: Item,
         errors: [KeyLength],
+        needs: Needs::Look,
         handler: get_key,
     }
 }
@@ -153,6 +154,7 @@ operation! {
         },
         answer: Vec<Item>,
         errors: [],
+        needs: Needs::Look,
         handler: list_keys,
     }
 }
@@ -223,6 +225,7 @@ operation! {
         body: { value: Bytes },
         answer: Written,
         errors: [Conflict; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: set_key,
     }
 }
@@ -282,6 +285,7 @@ operation! {
         body: { change: Change },
         answer: Written,
         errors: [Conflict; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: change_key,
     }
 }
@@ -315,6 +319,7 @@ operation! {
         path: { key: Vec<u8> = key_schema() },
         answer: Written,
         errors: [Conflict; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: delete_key,
     }
 }

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 
 /// How a node leaves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -122,10 +122,11 @@ impl JsonBody for Departure {}
 operation! {
     /// Hands everything over, leaves the mesh for good, and stops the node.
     Leave {
-        route: post("/v1/leave").socket_only().optional_body(),
+        route: post("/v1/leave").optional_body(),
         body: { departure: Departure },
         answer: Left,
         errors: [Conflict],
+        needs: Needs::Socket,
         handler: leave,
     }
 }
@@ -150,10 +151,11 @@ impl JsonBody for Retirement {}
 operation! {
     /// Takes a member that is gone out of the mesh. Its records stay.
     Retire {
-        route: post("/v1/retirements").socket_only(),
+        route: post("/v1/retirements"),
         body: { retirement: Retirement },
         answer: Retired,
         errors: [Ambiguous, Conflict, NoAdmissionKey; Code::WRITE_ERRORS],
+        needs: Needs::Socket,
         handler: retire,
     }
 }
@@ -206,6 +208,7 @@ operation! {
         path: { name: String },
         answer: Author,
         errors: [Ambiguous],
+        needs: Needs::Look,
         handler: get_author,
     }
 }

@@ -1,12 +1,13 @@
 //! `/v1/logs`: the output of attempts. A worker sends it to its own node, and any node reads it.
 
+use knhk_mesh::Verb;
 use knhk_mesh::tasks::{LogChunk, Stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::tasks::{LEADER_ERRORS, queue_and_id, task_schema, with_advice};
-use crate::error::Error;
-use crate::operation::{Call, JsonBody, operation};
+use crate::error::{Code, Error};
+use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::Data;
 
 /// A part of an output stream.
@@ -60,7 +61,10 @@ operation! {
         path: { task: String = task_schema() },
         body: { append: LogAppend },
         answer: (),
-        errors: [Busy],
+        errors: [Busy, Lost; LEADER_ERRORS],
+        needs: Needs::Right("work:QUEUE", |op, may| {
+            may.require(Verb::Work, queue_and_id(&op.task)?.0)
+        }),
         handler: append_log,
     }
 }
@@ -68,6 +72,14 @@ operation! {
 async fn append_log(AppendLog { task, append }: AppendLog, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
     let queue = call.node.queue(queue);
+    if let Some(token) = call.may.token() {
+        let task = with_advice(&call, queue.get(id).await).await?;
+        let holder = (task.node, task.agent.as_str(), task.fence);
+        if holder != (Some(call.node.node_id()), token.agent.as_str(), append.fence) {
+            let message = format!("{} does not have the attempt with this fence", token.agent);
+            return Err(Error::with_code(Code::Lost, message, "write only to your own attempts"));
+        }
+    }
     for (stream, chunk) in [(Stream::Stdout, append.stdout), (Stream::Stderr, append.stderr)] {
         let Chunk { offset, data } = chunk.unwrap_or_else(|| Chunk::new(0, &[]));
         let bytes = data.bytes().ok_or_else(|| Error::usage("the base64 is not valid"))?;
@@ -108,6 +120,7 @@ operation! {
         },
         answer: Log,
         errors: [Unavailable; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: get_log,
     }
 }

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use hyper::body::Bytes;
-use knhk_mesh::{DirectMessage, MailId, Mesh, SendError, Sent};
+use knhk_mesh::{DirectMessage, MailId, Mesh, SendError, Sent, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, operation};
+use crate::operation::{Authority, Call, Needs, operation};
 use crate::types::{Data, NAME};
 
 /// The answer to a message that was sent.
@@ -166,6 +166,32 @@ pub(super) async fn not_sent(node: &Mesh, error: SendError) -> Error {
     }
 }
 
+/// Checks as much as the text of `address` allows. [`permitted`] checks the rest.
+pub(super) fn may_send(address: &str, may: &Authority) -> Result<(), Error> {
+    match address.rsplit_once('@') {
+        Some((agent, _)) => may.require(Verb::Send, agent),
+        None => may.require_any(Verb::Send, address),
+    }
+}
+
+/// Checks the right for an address without `@`, which may be an agent, or the name, the id or the
+/// distance of a node. Returns the address to use, which cannot lead to another node.
+pub(super) async fn permitted(call: &Call, address: String) -> Result<String, Error> {
+    if !call.may.is_limited() || address.contains('@') {
+        return Ok(address);
+    }
+    match call.node.resolve(&address).await {
+        Ok(to) if to.agent.is_empty() => {
+            let members = call.node.member_states().await?.into_iter();
+            let name = members.filter(|member| member.id == to.node).map(|it| it.name).next();
+            call.may.require(Verb::Send, name.unwrap_or(address))?;
+            Ok(to.node.to_string())
+        }
+        // The caller reports an address that does not resolve.
+        _ => call.may.require(Verb::Send, &address).map(|()| address),
+    }
+}
+
 operation! {
     /// Sends the body to a node, to an agent, or to `agent@node`.
     SendMail {
@@ -174,11 +200,13 @@ operation! {
         body: { content: Bytes },
         answer: WholeQueued,
         errors: [Ambiguous; Code::WRITE_ERRORS],
+        needs: Needs::Right("send:RECEIVER", |op, may| may_send(&op.address, may)),
         handler: send,
     }
 }
 
 async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<WholeQueued, Error> {
+    let address = permitted(&call, address).await?;
     let (id, to) = match call.node.resolve_and_send(&address, content).await {
         Ok(sent) => sent,
         Err(error) => return Err(not_sent(&call.node, error).await),
@@ -206,6 +234,7 @@ operation! {
         },
         answer: Vec<Outcome>,
         errors: [],
+        needs: Needs::Node,
         handler: list_sent,
     }
 }
@@ -237,6 +266,7 @@ operation! {
         },
         answer: WholeUnread,
         errors: [Busy],
+        needs: Needs::Look,
         handler: get_inbox,
     }
 }
@@ -256,6 +286,7 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Who
         WholeLetter::new(&call.node, message, name)
     };
     let messages = messages.into_iter().map(whole).collect();
+    let alone = alone || call.may.token().is_some();
     let mut others = if alone { BTreeMap::new() } else { call.node.unread_by_agent().await? };
     others.remove(call.agent.as_deref().unwrap_or_default());
     Ok(WholeUnread { messages, left, others })
@@ -284,6 +315,7 @@ operation! {
         },
         answer: (),
         errors: [; Code::WRITE_ERRORS],
+        needs: Needs::Own,
         handler: remove_read,
     }
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use knhk_mesh::{BatchError, MAX_BATCH};
+use knhk_mesh::{BatchError, MAX_BATCH, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::topics::check_topic;
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::Data;
 
 /// Keys with their values, or topics with their messages. They are written in this order.
@@ -34,10 +34,28 @@ impl JsonBody for Batch {}
 type Entry = (Vec<u8>, Vec<u8>);
 
 impl Batch {
+    /// Checks every name, so that a batch is refused before anything is written.
+    fn require(&self, verb: Verb, may: &Authority) -> Result<(), Error> {
+        if !may.is_limited() {
+            return Ok(());
+        }
+        self.entries.iter().enumerate().try_for_each(|(index, (name, _))| {
+            may.require(verb, name.bytes().ok_or_else(not_base64)?).map_err(|mut error| {
+                error.details.insert("index".into(), json!(index));
+                error.details.insert("written".into(), json!([]));
+                error
+            })
+        })
+    }
+
     fn into_bytes(self) -> Result<Vec<Entry>, Error> {
         let decoded = self.entries.iter().map(|(name, content)| name.bytes().zip(content.bytes()));
-        decoded.collect::<Option<_>>().ok_or_else(|| Error::usage("an entry is not valid base64"))
+        decoded.collect::<Option<_>>().ok_or_else(not_base64)
     }
+}
+
+fn not_base64() -> Error {
+    Error::usage("an entry is not valid base64")
 }
 
 /// The answer when all entries were written.
@@ -60,6 +78,7 @@ operation! {
         body: { batch: Batch },
         answer: BatchWritten,
         errors: [Conflict; Code::WRITE_ERRORS],
+        needs: Needs::Right("write:KEY", |op, may| op.batch.require(Verb::Write, may)),
         handler: set_keys,
     }
 }
@@ -77,6 +96,7 @@ operation! {
         body: { batch: Batch },
         answer: BatchWritten,
         errors: [TopicName; Code::WRITE_ERRORS],
+        needs: Needs::Right("pub:TOPIC", |op, may| op.batch.require(Verb::Pub, may)),
         handler: publish_many,
     }
 }

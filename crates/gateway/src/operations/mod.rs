@@ -26,6 +26,7 @@ pub mod queues;
 pub mod reservations;
 pub mod status;
 pub mod tasks;
+pub mod tokens;
 pub mod topics;
 pub mod topology;
 pub mod versions;
@@ -66,6 +67,7 @@ table! {
     peers: ListNodes, GetNode;
     contacts: AddContacts;
     backup: BackUp;
+    tokens: CreateToken, ListTokens, RevokeToken, GetRights;
     admission: Invite, ListDenials, Deny, DenyNode;
     life: GetAuthor, Leave, Retire;
     picture: GetPage, GetPicture, GetPictureClaims;

@@ -8,7 +8,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
 use crate::error::{Code, Error, Failed};
-use crate::operation::{Answer, Caller, Entry, Headers, operation};
+use crate::operation::{Answer, Caller, Entry, Headers, Needs, operation};
 use crate::state::Served;
 
 /// The statuses of errors, and what they mean.
@@ -34,6 +34,7 @@ operation! {
         route: get("/v1/openapi.json").without_node(),
         answer: Value,
         errors: [],
+        needs: Needs::Look,
         handler: get_openapi,
     }
 }
@@ -60,7 +61,8 @@ async fn get_openapi(_: GetOpenApi, served: Served) -> Result<Value, Error> {
         let described = describe(&entry, served.nodes.len(), &mut schemas);
         paths[entry.route.path.replace('*', "")][method] = described;
     }
-    let token = "The file `token` in the node's data folder. The socket needs none.";
+    let token = "The file `token` in the node's data folder, or an agent token, for which \
+                 `x-right` says what an operation needs. The socket needs none.";
     let token = json!({ "type": "http", "scheme": "bearer", "description": token });
     let times = "A parameter or field of a request that ends in `_ms` also takes a text with \
                  units, such as `7d` or `1h30m`.";
@@ -84,9 +86,10 @@ fn describe(entry: &Entry, nodes: usize, schemas: &mut SchemaGenerator) -> Value
     let mut described = (entry.describe_request)();
     described["operationId"] = route.id.into();
     described["summary"] = route.summary.into();
+    described["x-right"] = entry.right.into();
     if route.waits && !route.has_own_timeout {
         described["description"] = WAITS.into();
-    } else if route.is_socket_only {
+    } else if entry.right == "socket" {
         described["description"] = "Only on the socket. On loopback, the status is 403.".into();
     }
     if let Some(parameters) = described["parameters"].as_array_mut() {

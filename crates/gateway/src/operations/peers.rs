@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::paths::{self, Path};
 use crate::error::{Code, Error};
-use crate::operation::{Call, operation};
+use crate::operation::{Call, Needs, operation};
 
 /// Another node, as this one sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -158,6 +158,7 @@ operation! {
         },
         answer: Vec<PeerRow>,
         errors: [],
+        needs: Needs::Look,
         handler: list_nodes,
     }
 }
@@ -183,6 +184,7 @@ operation! {
         },
         answer: PeerRow,
         errors: [Ambiguous],
+        needs: Needs::Look,
         handler: get_node,
     }
 }

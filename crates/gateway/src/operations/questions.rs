@@ -7,9 +7,11 @@ use hyper::body::Bytes;
 use knhk_mesh::{AskError, ReplyError, Unanswerable};
 use serde_json::json;
 
-use super::mail::{WholeLetter, address_schema, id_schema, letter, not_sent, parse_id};
+use super::mail::{
+    WholeLetter, address_schema, id_schema, letter, may_send, not_sent, parse_id, permitted,
+};
 use crate::error::{Code, Error};
-use crate::operation::{Call, operation};
+use crate::operation::{Call, Needs, operation};
 
 const DEFAULT_TIMEOUT_MS: u64 = 30_000;
 
@@ -25,12 +27,14 @@ operation! {
         body: { content: Bytes },
         answer: WholeLetter,
         errors: [Ambiguous, Unanswerable, Busy],
+        needs: Needs::Right("send:RECEIVER", |op, may| may_send(&op.address, may)),
         handler: ask,
     }
 }
 
 async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<WholeLetter, Error> {
     let _permit = call.served.stream_permit()?;
+    let address = permitted(&call, address).await?;
     let timeout = Duration::from_millis(timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
     let error = match call.node.ask(&address, content, timeout).await {
         Ok(answer) => {
@@ -77,6 +81,7 @@ operation! {
         body: { content: Bytes },
         answer: (),
         errors: [Conflict, TooLate, Busy],
+        needs: Needs::Own,
         handler: answer,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh::Verb;
 use knhk_mesh::tasks::{self, Counts, Purpose};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use super::tasks::{
     ID, LEADER_ERRORS, PAYLOAD_ERRORS, Task, describe, is_default, payload, with_advice,
 };
 use crate::error::Error;
-use crate::operation::{Call, JsonBody, Upload, operation};
+use crate::operation::{Authority, Call, JsonBody, Needs, Upload, operation};
 use crate::types::{Data, NAME};
 
 /// Limit on the queues of each scope that the page shows.
@@ -57,6 +58,7 @@ operation! {
         route: get("/v1/queues").in_scope(),
         answer: Vec<Queue>,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: list_queues,
     }
 }
@@ -72,6 +74,7 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         answer: Queue,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: get_queue,
     }
 }
@@ -164,6 +167,7 @@ operation! {
         body: { added: NewTasks },
         answer: Vec<Added>,
         errors: [; LEADER_ERRORS, PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
+        needs: Needs::Right("add:QUEUE", |op, may| may.require(Verb::Add, &op.name)),
         handler: add_tasks,
     }
 }
@@ -207,8 +211,14 @@ operation! {
         body: { content: Upload },
         answer: StoredPayload,
         errors: [Conflict; PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
+        needs: Needs::Right("add:QUEUE for a body, work:QUEUE for a result", may_put_payload),
         handler: put_payload,
     }
+}
+
+fn may_put_payload(put: &PutPayload, may: &Authority) -> Result<(), Error> {
+    let is_result = put.purpose.as_deref() == Some("result");
+    may.require(if is_result { Verb::Work } else { Verb::Add }, &put.queue)
 }
 
 async fn put_payload(put: PutPayload, call: Call) -> Result<StoredPayload, Error> {
@@ -240,6 +250,7 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         answer: Cleared,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Right("manage:QUEUE", |op, may| may.require(Verb::Manage, &op.name)),
         handler: clear_queue,
     }
 }
@@ -276,6 +287,7 @@ operation! {
         route: get("/v1/picture/queues"),
         answer: PictureQueues,
         errors: [],
+        needs: Needs::Look,
         handler: get_picture_queues,
     }
 }

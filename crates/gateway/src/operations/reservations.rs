@@ -1,7 +1,7 @@
 //! `/v1/reservations`: claims on the files and folders of a project.
 
-use knhk_mesh::ClaimError;
 use knhk_mesh::leaders::Action;
+use knhk_mesh::{ClaimError, Mesh};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::claims::{Acted, Verb, describe, explained};
 use super::tasks::{LEADER_ERRORS, ttl};
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::NAME;
 
 /// A request about paths, which acts on all of them or on none. It can be repeated.
@@ -48,8 +48,16 @@ operation! {
         body: { reservation: Reservation },
         answer: Acted,
         errors: [Taken, Lost, QuotaExceeded; LEADER_ERRORS],
+        needs: Needs::Right("claim:path:PROJECT/PATH", may_reserve),
         handler: act_on_paths,
     }
+}
+
+fn may_reserve(wanted: &ActOnPaths, may: &Authority) -> Result<(), Error> {
+    // The handler refuses a path that has no claim, and with it all others.
+    let names = Mesh::claims_of_paths(&wanted.project, &wanted.reservation.paths);
+    names.iter().flatten().try_for_each(|name| may.require(knhk_mesh::Verb::Claim, name))?;
+    may.require_any(knhk_mesh::Verb::Claim, &format!("path:{}", wanted.project))
 }
 
 async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {

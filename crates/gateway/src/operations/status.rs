@@ -12,7 +12,7 @@ use super::paths::{self, Path, Reach};
 use super::topology::{self, Topology};
 use super::versions::Versions;
 use crate::error::Error;
-use crate::operation::{Call, Scope, operation};
+use crate::operation::{Call, Needs, Scope, operation};
 use crate::types::{Copies, Problem};
 
 /// The state of a node.
@@ -183,6 +183,7 @@ operation! {
         },
         answer: WholeStatus,
         errors: [],
+        needs: Needs::Look,
         handler: get_status,
     }
 }
@@ -295,6 +296,7 @@ operation! {
         route: get("/v1/digest").in_scope(),
         answer: Digest,
         errors: [],
+        needs: Needs::Look,
         handler: get_digest,
     }
 }

@@ -8,14 +8,14 @@ use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
     AttemptInfo, Next, Payload, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState,
 };
-use knhk_mesh::{ClaimError, Stopped};
+use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::claims::explained;
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, operation};
+use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::{Data, NAME};
 
 /// The pattern for the id of a task.
@@ -252,6 +252,7 @@ operation! {
         },
         answer: Vec<Task>,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: list_tasks,
     }
 }
@@ -279,6 +280,7 @@ operation! {
         path: { task: String = task_schema() },
         answer: Task,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: get_task,
     }
 }
@@ -348,14 +350,38 @@ operation! {
         body: { act: TaskAct },
         answer: (),
         errors: [Lost; LEADER_ERRORS, PAYLOAD_ERRORS, Code::WRITE_ERRORS],
+        needs: Needs::Right("work:QUEUE, or manage:QUEUE to retry or cancel", may_act),
         handler: act_on_task,
     }
+}
+
+/// An author may retry and cancel its own tasks, which only [`check_author`] can tell.
+fn may_act(wanted: &ActOnTask, may: &Authority) -> Result<(), Error> {
+    let (queue, _) = queue_and_id(&wanted.task)?;
+    if !matches!(wanted.act.action, TaskVerb::Retry | TaskVerb::Cancel) {
+        return may.require(Verb::Work, queue);
+    }
+    may.require(Verb::Add, queue).or_else(|_| may.require(Verb::Manage, queue))
+}
+
+/// Without the right to manage the queue, a token has to be the author of the task. The leaders
+/// check the same for the node.
+async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
+    let Some(token) = call.may.token().filter(|it| !it.rights.allows(Verb::Manage, queue)) else {
+        return Ok(());
+    };
+    let task = with_advice(call, call.node.queue(queue).get(id).await).await?;
+    let is_own = task.author == Some((call.node.node_id(), token.agent.clone()));
+    if is_own { Ok(()) } else { call.may.require(Verb::Manage, queue) }
 }
 
 async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
     let TaskAct { action, fence, ttl_ms, result, result_file, error } = act;
     let result = payload(result, result_file)?;
+    if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
+        check_author(&call, queue, id).await?;
+    }
     let action = match action {
         TaskVerb::Renew => TaskAction::Renew(fence, ttl(ttl_ms)),
         TaskVerb::Finish => TaskAction::Finish(fence, result),
@@ -431,6 +457,7 @@ operation! {
         body: { taking: Taking },
         answer: Taken,
         errors: [Busy, NotFound; LEADER_ERRORS],
+        needs: Needs::Right("work:QUEUE", |op, may| may.require(Verb::Work, &op.queue)),
         handler: take_task,
     }
 }
@@ -470,6 +497,7 @@ operation! {
         },
         answer: (),
         errors: [; LEADER_ERRORS],
+        needs: Needs::Right("work:QUEUE", |op, may| may.require(Verb::Work, &op.queue)),
         handler: give_back_task,
     }
 }

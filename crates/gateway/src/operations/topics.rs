@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::{Key, Mesh, Position, SubscribeError, Subscription};
+use knhk_mesh::{Key, Mesh, Position, SubscribeError, Subscription, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::keys::{Written, written};
 use crate::error::{Code, Error};
-use crate::operation::{Call, Resumable, Streamed, operation};
+use crate::operation::{Call, Needs, Resumable, Streamed, operation};
 use crate::types::{Data, key_schema};
 
 /// A message on a topic.
@@ -74,6 +74,7 @@ operation! {
         body: { content: Bytes },
         answer: Written,
         errors: [TopicName; Code::WRITE_ERRORS],
+        needs: Needs::Right("pub:TOPIC", |op, may| may.require(Verb::Pub, &op.topic)),
         handler: publish,
     }
 }
@@ -95,6 +96,7 @@ operation! {
         },
         answer: Streamed<Heard>,
         errors: [KeyLength, TopicName, Busy],
+        needs: Needs::Look,
         handler: subscribe,
     }
 }

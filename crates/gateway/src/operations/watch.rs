@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::Item;
 use crate::error::Error;
-use crate::operation::{Call, Resumable, Streamed, operation};
+use crate::operation::{Call, Needs, Resumable, Streamed, operation};
 
 /// An event of a watch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -34,6 +34,7 @@ operation! {
         },
         answer: Streamed<Event>,
         errors: [Busy],
+        needs: Needs::Look,
         handler: watch,
     }
 }

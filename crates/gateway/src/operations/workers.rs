@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::tasks::{LEADER_ERRORS, Names, with_advice};
 use crate::error::Error;
-use crate::operation::{Call, operation};
+use crate::operation::{Call, Needs, operation};
 use crate::types::NAME;
 
 /// A process that waits for a task of a queue, or holds one.
@@ -38,6 +38,7 @@ operation! {
         },
         answer: Vec<Worker>,
         errors: [; LEADER_ERRORS],
+        needs: Needs::Look,
         handler: list_workers,
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::sse::{Event, Sse};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{self, MethodFilter};
@@ -63,6 +63,7 @@ async fn answer(
     request: Request,
 ) -> Result<Response, Refusal> {
     let (parts, body) = request.into_parts();
+    let origin = connection.authenticate(&served, &parts.headers)?;
     let name = parts.uri.path().strip_prefix(entry.route.start()).unwrap_or_default();
     let query = parts.uri.query().unwrap_or_default();
     let arguments = match entry.route.transfers {
@@ -72,10 +73,9 @@ async fn answer(
     if entry.route.waits || entry.route.transfers {
         connection.make_persistent(&served)?;
     }
-    let is_from_owner = connection.is_from_owner;
-    let headers = headers(&parts, is_from_owner);
+    let headers = headers(&parts, connection.is_from_owner);
     let wait_limit = headers.wait_limit();
-    let (head, reply) = entry.run(served, Incoming { arguments, headers, is_from_owner }).await?;
+    let (head, reply) = entry.run(served, Incoming { arguments, headers, origin }).await?;
     let body = match reply {
         _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
         Reply::One(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
@@ -94,13 +94,14 @@ fn upgrade(
     served: &Served,
     mut request: Request,
 ) -> Result<Response, Error> {
+    let origin = connection.authenticate(served, request.headers())?;
     let mut head = hyper::Request::new(());
     head.headers_mut().clone_from(request.headers());
     let answer = create_response(&head).map_err(|error| {
         Error::usage(format!("{} takes only the handshake of a WebSocket: {error}", wire::PATH))
     })?;
     connection.make_persistent(served)?;
-    connection.state().upgrade = Some(hyper::upgrade::on(&mut request));
+    connection.state().upgrade = Some((hyper::upgrade::on(&mut request), origin));
     Ok(answer.map(|()| Body::empty()))
 }
 
@@ -153,6 +154,13 @@ pub(super) fn headers(parts: &Parts, is_from_owner: bool) -> Headers {
         headers.wait.get_or_insert(Duration::from_secs(1));
     }
     headers
+}
+
+/// Returns the bearer token of a request, or an empty text.
+pub(super) fn bearer(headers: &HeaderMap) -> &str {
+    let value = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let parts = value.and_then(|value| value.split_once(' '));
+    parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map_or("", |it| it.1.trim())
 }
 
 /// Reads a value as UTF-8, or else as ISO 8859-1.

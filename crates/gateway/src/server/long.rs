@@ -20,7 +20,9 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::error::{Code, Error, Failed, MAX_BODY};
-use crate::operation::{Arguments, Entry, Head, Headers, Incoming, Refusal, Reply, StreamItem};
+use crate::operation::{
+    Arguments, Entry, Head, Headers, Incoming, Origin, Refusal, Reply, StreamItem,
+};
 use crate::operations;
 use crate::state::Served;
 use crate::wire::{self, Parts};
@@ -42,7 +44,7 @@ const BUSY_POLL_TIME: Duration = Duration::from_micros(100);
 static OPERATIONS: LazyLock<Vec<Entry>> = LazyLock::new(operations::all);
 
 /// Serves a connection after its handshake, until the client closes it or sends something wrong.
-pub(super) async fn serve<S>(stream: S, served: Served, is_from_owner: bool)
+pub(super) async fn serve<S>(stream: S, served: Served, origin: Origin)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -54,7 +56,7 @@ where
     let requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
         served,
-        is_from_owner,
+        origin,
         out,
         unsent: Arc::new(Semaphore::new(MAX_UNSENT_BYTES)),
         tasks: JoinSet::new(),
@@ -128,7 +130,7 @@ fn is_answer(message: &Message) -> bool {
 /// The requests of one connection. Dropping them ends them.
 struct Requests {
     served: Served,
-    is_from_owner: bool,
+    origin: Origin,
     out: mpsc::Sender<Outgoing>,
     /// The remaining budget for queued answers to GET requests, in bytes.
     unsent: Arc<Semaphore>,
@@ -239,7 +241,7 @@ impl Requests {
         let incoming = Incoming {
             arguments: Arguments::unescape(&path[entry.route.start().len()..], query, body),
             headers: Headers::read(headers),
-            is_from_owner: self.is_from_owner,
+            origin: self.origin.clone(),
         };
         let (allowed, window) = entry.route.waits.then(|| watch::channel(wire::WINDOW)).unzip();
         let answer = entry.run(self.served.clone(), incoming);

@@ -138,7 +138,8 @@ async fn no_page() -> Error {
 }
 
 async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Served) {
-    let router = router.layer(middleware::from_fn_with_state(Arc::new(gate), guard));
+    let state = Arc::new((gate, served.clone()));
+    let router = router.layer(middleware::from_fn_with_state(state, guard));
     let accept = || async {
         let (stream, _) = listener.accept().await?;
         // A failure only delays events.
@@ -148,8 +149,9 @@ async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Se
     super::serve_connections(accept, router, served.clone(), false).await;
 }
 
-async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
-    let allowed = gate.check(&request);
+async fn guard(State(state): State<Arc<(Gate, Served)>>, request: Request, next: Next) -> Response {
+    let (gate, served) = &*state;
+    let allowed = gate.check(&request, served);
     let (parts, body) = request.into_parts();
     let limit = http::headers(&parts, false).wait_limit().saturating_add(RESPONSE_TIMEOUT);
     // A question has a time limit of its own.
@@ -183,7 +185,7 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
 }
 
 impl Gate {
-    fn check(&self, request: &Request) -> Result<(), Error> {
+    fn check(&self, request: &Request, served: &Served) -> Result<(), Error> {
         let headers = request.headers();
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
         let host = text(header::HOST);
@@ -203,9 +205,9 @@ impl Gate {
                 help,
             ));
         }
-        let (scheme, token) = text(header::AUTHORIZATION).split_once(' ').unwrap_or_default();
-        let has_token = scheme.eq_ignore_ascii_case("bearer")
-            && self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into());
+        let token = http::bearer(headers);
+        let has_token = self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into())
+            || served.tokens.find(token)?.is_some();
         // The other paths are the files of the page, which are the same at every node.
         if has_token || !request.uri().path().starts_with("/v1/") {
             return Ok(());

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -25,13 +26,14 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 pub use loopback::{Loopback, Token};
 
 use crate::error::Error;
-use crate::state::Served;
+use crate::operation::Origin;
+use crate::state::{AgentToken, Served};
 
 /// Limit for each listener. Further connections wait in the listen backlog.
 const MAX_SHORT_CONNECTIONS: usize = 256;
@@ -60,6 +62,8 @@ fn serve_socket(listener: UnixListener, served: Served) -> BoxFuture<'static, ()
 struct Connection {
     /// Whether it arrived on the socket, which only the owner of the node can open.
     is_from_owner: bool,
+    /// The agent token of its latest request. The connection ends with that token.
+    token: watch::Sender<Option<Arc<AgentToken>>>,
     state: Arc<Mutex<State>>,
 }
 
@@ -67,12 +71,21 @@ struct State {
     _permit: OwnedSemaphorePermit,
     is_short: bool,
     /// Present after the handshake of a long connection.
-    upgrade: Option<OnUpgrade>,
+    upgrade: Option<(OnUpgrade, Origin)>,
 }
 
 impl Connection {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Looks up the agent token of a request. Any other token is for the loopback port to check.
+    fn authenticate(&self, served: &Served, headers: &HeaderMap) -> Result<Origin, Error> {
+        let token = served.tokens.find(http::bearer(headers))?;
+        if token.is_some() || self.token.borrow().is_some() {
+            self.token.send_replace(token.clone());
+        }
+        Ok(Origin { is_socket: self.is_from_owner, token })
     }
 
     /// Exchanges the short permit for a persistent one.
@@ -105,8 +118,35 @@ async fn serve_connections<S, F>(
             continue;
         };
         let state = Arc::new(Mutex::new(State { _permit: permit, is_short: true, upgrade: None }));
-        let connection = Connection { is_from_owner, state };
-        connections.spawn(serve_one(stream, connection, router.clone(), served.clone()));
+        let (token, latest) = watch::channel(None);
+        let connection = Connection { is_from_owner, token, state };
+        let (router, served) = (router.clone(), served.clone());
+        connections.spawn(async move {
+            tokio::select! {
+                // Nothing is sent after a revocation, not even to a client that reads slowly.
+                biased;
+                () = token_ended(latest) => {}
+                () = serve_one(stream, connection, router, served) => {}
+            }
+        });
+    }
+}
+
+/// Waits until the token that a connection uses is revoked or has expired.
+async fn token_ended(mut latest: watch::Receiver<Option<Arc<AgentToken>>>) {
+    loop {
+        let token = latest.borrow_and_update().clone();
+        let ended = async {
+            match token {
+                Some(token) => token.ended().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            Ok(()) = latest.changed() => {}
+            () = ended => return,
+        }
     }
 }
 
@@ -129,8 +169,8 @@ where
     if Box::pin(requests).await.is_err() {
         return;
     }
-    let Some(upgrade) = connection.state().upgrade.take() else { return };
+    let Some((upgrade, origin)) = connection.state().upgrade.take() else { return };
     if let Ok(stream) = upgrade.await {
-        long::serve(TokioIo::new(stream), served, connection.is_from_owner).await;
+        long::serve(TokioIo::new(stream), served, origin).await;
     }
 }

@@ -3,7 +3,9 @@
 mod host;
 mod nodes;
 mod seen;
+mod tokens;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use knhk_mesh::Mesh;
@@ -13,6 +15,8 @@ use tokio::time::Instant;
 
 pub(crate) use host::Host;
 pub use nodes::Nodes;
+pub use tokens::{AGENT_TOKEN_PREFIX, MAX_TOKENS};
+pub(crate) use tokens::{AgentToken, Tokens};
 
 use crate::error::{Code, Error};
 use crate::types::Access;
@@ -34,6 +38,7 @@ pub struct Served {
     connections: PermitPool,
     streams: PermitPool,
     pub(crate) access: Option<Arc<Access>>,
+    pub(crate) tokens: Arc<Tokens>,
     /// The cached picture, and when it expires.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
 }
@@ -81,7 +86,18 @@ impl Served {
                 (QuotaKind::Streams, Arc::clone(&streams.free), streams.limit),
             ]);
         }
-        Served { nodes, faults, connections, streams, access: None, picture: Arc::default() }
+        let (tokens, picture) = Default::default();
+        Served { nodes, faults, connections, streams, access: None, tokens, picture }
+    }
+
+    /// Reads the agent tokens in `file`, and keeps new ones there. Without this, they end with the
+    /// process. Call it before this value is cloned.
+    ///
+    /// # Errors
+    /// The file cannot be read. All else is served, but no agent token works or can be made.
+    pub fn keep_tokens_in(&mut self, file: &Path) -> Result<(), Error> {
+        self.tokens = Arc::new(Tokens::load(file));
+        self.tokens.problem.clone().map_or(Ok(()), Err)
     }
 
     /// Lets the clients of the socket ask for the address on loopback and its token.

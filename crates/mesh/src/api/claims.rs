@@ -114,6 +114,21 @@ impl Mesh {
         nonce: u64,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
+        let op = TaskOp::Paths(Mesh::claims_of_paths(project, paths)?, action);
+        let root = format!("path:{}", project.to_lowercase());
+        let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
+        self.inner.leaders.context.act_v2(name, holder, op).await
+    }
+
+    /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to
+    /// allow each of them.
+    ///
+    /// # Errors
+    /// [`ClaimError::Invalid`] if [`Mesh::act_on_paths`] would refuse the project or a path.
+    pub fn claims_of_paths(
+        project: &str,
+        paths: &[impl AsRef<str>],
+    ) -> Result<Vec<String>, ClaimError> {
         if !is_name(project) {
             return Err(ClaimError::Invalid("a project has 1 to 64 letters, digits, - _ and ."));
         }
@@ -123,9 +138,7 @@ impl Mesh {
         if paths.len() > MAX_PATHS {
             return Err(ClaimError::Invalid("a reservation has 1 to 64 paths"));
         }
-        let op = TaskOp::Paths(names.into_iter().collect(), action);
-        let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
-        self.inner.leaders.context.act_v2(name, holder, op).await
+        Ok(names.into_iter().collect())
     }
 
     /// The claims under `prefix` that are held or done, sorted by name.

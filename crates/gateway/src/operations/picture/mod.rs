@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::claims::{self, Claim};
 use super::faults;
 use crate::error::{Code, Error};
-use crate::operation::{Call, operation};
+use crate::operation::{Call, Needs, operation};
 use crate::state::Served;
 use crate::types::Access;
 use crate::types::faults::Order;
@@ -31,9 +31,10 @@ fn refresh_ms(nodes: usize) -> u64 {
 operation! {
     /// Returns the address on loopback and its token.
     GetPage {
-        route: get("/v1/page").without_node().socket_only(),
+        route: get("/v1/page").without_node(),
         answer: Access,
         errors: [],
+        needs: Needs::Socket,
         handler: get_page,
     }
 }
@@ -52,6 +53,7 @@ operation! {
         route: get("/v1/picture").without_node(),
         answer: Picture,
         errors: [],
+        needs: Needs::Look,
         handler: get_picture,
     }
 }
@@ -92,6 +94,7 @@ operation! {
         route: get("/v1/picture/claims"),
         answer: PictureClaims,
         errors: [],
+        needs: Needs::Look,
         handler: get_picture_claims,
     }
 }

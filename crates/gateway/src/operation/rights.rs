@@ -1,0 +1,135 @@
+//! The right that an operation needs, and its check against the client's token and the node's pass
+//! (ADR 0096).
+#![allow(unreachable_pub, reason = "`Operation` names these, which Rust 1.90 overlooks")]
+
+use std::sync::Arc;
+
+use knhk_mesh::{Rights, Verb};
+
+use crate::error::{Code, Error};
+use crate::state::AgentToken;
+
+/// What a client needs for the operation `O`.
+pub enum Needs<O> {
+    /// Nothing, because the operation only reads.
+    Look,
+    /// Any right, if the client has an agent token. The operation changes only what belongs to the
+    /// agent itself, such as its inbox.
+    Own,
+    /// The right that the text names for the OpenAPI document, and that the function checks.
+    Right(&'static str, fn(&O, &Authority) -> Result<(), Error>),
+    /// The socket or the node's token. An agent token is not enough.
+    Node,
+    /// The socket without a token: the operation names local files, returns a secret, or changes
+    /// who has access.
+    Socket,
+}
+
+impl<O> Needs<O> {
+    /// Returns the value of `x-right` in the OpenAPI document.
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Needs::Look => "look",
+            Needs::Own => "own",
+            Needs::Right(name, _) => name,
+            Needs::Node => "node",
+            Needs::Socket => "socket",
+        }
+    }
+
+    /// Checks all that does not depend on the parameters.
+    pub(super) fn admit(&self, may: &Authority) -> Result<(), Error> {
+        match self {
+            Needs::Look | Needs::Right(..) => Ok(()),
+            Needs::Own => may.act(),
+            Needs::Node => may.without_agent_token(),
+            Needs::Socket => may.socket(),
+        }
+    }
+
+    /// Checks the rest.
+    pub(super) fn check(&self, operation: &O, may: &Authority) -> Result<(), Error> {
+        if let Needs::Right(_, check) = self { check(operation, may) } else { Ok(()) }
+    }
+}
+
+/// How a request has reached the node.
+#[derive(Clone)]
+pub(crate) struct Origin {
+    /// Whether it arrived on the socket, which only the owner of the node can open.
+    pub(crate) is_socket: bool,
+    /// The agent token that came with it. On the socket too, it limits the request.
+    pub(crate) token: Option<Arc<AgentToken>>,
+}
+
+/// What a request may do: all that both its token and the node's pass allow.
+pub struct Authority {
+    pub(super) origin: Origin,
+    pub(super) pass: Rights,
+}
+
+impl Authority {
+    pub(crate) fn token(&self) -> Option<&AgentToken> {
+        self.origin.token.as_deref()
+    }
+
+    /// Whether the token or the pass lacks some right.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.token().is_some() || !self.pass.is_all()
+    }
+
+    /// Checks for the right to do `verb` with `name`.
+    pub(crate) fn require(&self, verb: Verb, name: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.require_bytes(verb, name.as_ref())
+    }
+
+    fn require_bytes(&self, verb: Verb, name: &[u8]) -> Result<(), Error> {
+        self.pass.require_bytes(verb, name)?;
+        let Some(token) = self.token() else { return Ok(()) };
+        token.rights.require_bytes(verb, name).map_err(|missing| {
+            let message = format!("{missing} in the token of {}", token.agent);
+            let help = "nothing was changed; the user of the node can grant it, with --allow for \
+                        `knhk-mesh token create` or `knhk-mesh mcp`";
+            Error { message, help: help.into(), ..Error::from(missing) }
+        })
+    }
+
+    /// Checks that `verb` is allowed for some name. A refusal names `name`.
+    pub(crate) fn require_any(&self, verb: Verb, name: &str) -> Result<(), Error> {
+        let has_verb = self.token().is_none_or(|token| token.rights.allows_any(verb));
+        if has_verb && self.pass.allows_any(verb) { Ok(()) } else { self.require(verb, name) }
+    }
+
+    /// Checks that the request may speak as `agent`.
+    pub(crate) fn name(&self, agent: &str) -> Result<(), Error> {
+        let Some(token) = self.token().filter(|token| token.agent != agent) else { return Ok(()) };
+        let message = format!("this token is for the agent {}, not for {agent:?}", token.agent);
+        Err(Error::with_code(Code::Denied, message, "use the name of the token"))
+    }
+
+    /// Checks that the request may do more than look.
+    pub(crate) fn act(&self) -> Result<(), Error> {
+        let Some(token) = self.token().filter(|token| token.rights.iter().next().is_none()) else {
+            return Ok(());
+        };
+        let message = format!("the token of {} has no rights, so it can only look", token.agent);
+        Err(Error::with_code(Code::Denied, message, "use a token with at least one right"))
+    }
+
+    fn without_agent_token(&self) -> Result<(), Error> {
+        let Some(_) = self.token() else { return Ok(()) };
+        let message = "no agent token allows this operation";
+        Err(Error::with_code(Code::Denied, message, "ask the user of the node to do it"))
+    }
+
+    /// Checks that the request came on the socket, and without an agent token.
+    pub(crate) fn socket(&self) -> Result<(), Error> {
+        self.without_agent_token()?;
+        if self.origin.is_socket {
+            return Ok(());
+        }
+        let message = "this operation is only available on the node's socket";
+        let help = "use the command line, or control.sock in the data folder";
+        Err(Error::with_code(Code::Denied, message, help))
+    }
+}

@@ -1,0 +1,276 @@
+//! Agent tokens (ADR 0096). The node keeps only their hashes, in memory and in one text file with a
+//! line of JSON for each.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use data_encoding::HEXLOWER;
+use knhk_mesh::Rights;
+use knhk_mesh::key_file::fresh_id;
+use knhk_mesh::storage::text_file::{self, Condition};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::error::{Code, Error};
+
+/// Every agent token begins with this, and goes on with 32 hexadecimal digits.
+pub const AGENT_TOKEN_PREFIX: &str = "knhka1";
+/// Limit on the agent tokens of a node.
+pub const MAX_TOKENS: usize = 1_024;
+/// Limit on the file. A line has less than 4 KiB.
+const MAX_FILE_BYTES: u64 = 4_096 * MAX_TOKENS as u64;
+/// How often the end of a token in use is compared with the wall clock, which may jump.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A token, without its secret.
+#[derive(Debug)]
+pub(crate) struct AgentToken {
+    hash: String,
+    pub(crate) agent: String,
+    /// Always a list, and never [`Rights::all`].
+    pub(crate) rights: Rights,
+    pub(crate) created_ms: u64,
+    pub(crate) until_ms: Option<u64>,
+    /// Whether only one running program has the secret.
+    pub(crate) is_session: bool,
+    is_revoked: watch::Sender<bool>,
+}
+
+/// A line of the file.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line {
+    hash: String,
+    agent: String,
+    rights: Vec<String>,
+    created_ms: u64,
+    until_ms: Option<u64>,
+    session: bool,
+}
+
+fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+fn hash_of(secret: &str) -> String {
+    HEXLOWER.encode(blake3::hash(secret.as_bytes()).as_bytes())
+}
+
+impl AgentToken {
+    /// The public name of the token: the start of its hash.
+    pub(crate) fn id(&self) -> &str {
+        self.hash.get(..12).unwrap_or_default()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.until_ms.is_some_and(|until| until <= now_ms())
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if *self.is_revoked.borrow() || self.has_expired() { Err(unknown()) } else { Ok(()) }
+    }
+
+    /// Waits until the token is revoked or has expired.
+    pub(crate) async fn ended(&self) {
+        let mut revoked = self.is_revoked.subscribe();
+        while self.check().is_ok() {
+            let left = self.until_ms.map_or(Duration::MAX, |until| {
+                Duration::from_millis(until.saturating_sub(now_ms())).min(CLOCK_CHECK_INTERVAL)
+            });
+            // The condition of the loop covers both outcomes.
+            let _ = tokio::time::timeout(left, revoked.changed()).await;
+        }
+    }
+
+    fn from_line(line: &str) -> Option<Self> {
+        let Line { hash, agent, rights, created_ms, until_ms, session } =
+            serde_json::from_str(line).ok()?;
+        let rights: Option<Vec<_>> = rights.iter().map(|right| right.parse().ok()).collect();
+        let (rights, is_revoked) = (Rights::only(rights?).ok()?, watch::Sender::new(false));
+        let is_session = session;
+        Some(AgentToken { hash, agent, rights, created_ms, until_ms, is_session, is_revoked })
+    }
+
+    fn to_line(&self) -> String {
+        let line = Line {
+            hash: self.hash.clone(),
+            agent: self.agent.clone(),
+            rights: self.rights.texts().unwrap_or_default(),
+            created_ms: self.created_ms,
+            until_ms: self.until_ms,
+            session: self.is_session,
+        };
+        // Texts and numbers can always be written as JSON.
+        serde_json::to_string(&line).unwrap_or_default() + "\n"
+    }
+}
+
+fn unknown() -> Error {
+    let message = "this agent token is unknown, revoked or expired";
+    let help = "the user of the node can make a new one, with `knhk-mesh token create` or by \
+                starting `knhk-mesh mcp` again";
+    Error::with_code(Code::Unauthorized, message, help)
+}
+
+type ByHash = HashMap<String, Arc<AgentToken>>;
+
+/// The agent tokens of a process. The methods that change them block on the disk.
+#[derive(Default)]
+pub(crate) struct Tokens {
+    by_hash: Mutex<ByHash>,
+    /// The file, if there is one. A change holds this lock, so that requests never wait for a disk.
+    file: Mutex<Option<PathBuf>>,
+    /// Why the file cannot be read. Then no token counts, and the file is left as it is.
+    pub(crate) problem: Option<Error>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Tokens {
+    pub(crate) fn load(file: &Path) -> Self {
+        let unreadable = |why: String| {
+            let message = format!("no agent token works, because {} {why}", file.display());
+            let help = "move the file away, restart the node, and create the tokens again";
+            Error::with_code(Code::Failed, message, help)
+        };
+        match read(file) {
+            Ok(all) => {
+                Tokens { by_hash: all.into(), file: Mutex::new(Some(file.into())), problem: None }
+            }
+            Err(why) => Tokens { problem: Some(unreadable(why)), ..Tokens::default() },
+        }
+    }
+
+    fn check_file(&self) -> Result<(), Error> {
+        self.problem.clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns the token with this secret, or `None` if it does not have the form of an agent
+    /// token. The time of the lookup depends only on the hash, so it reveals no secret.
+    pub(crate) fn find(&self, secret: &str) -> Result<Option<Arc<AgentToken>>, Error> {
+        if !secret.starts_with(AGENT_TOKEN_PREFIX) {
+            return Ok(None);
+        }
+        if self.problem.is_some() {
+            let message = "the node cannot read its file of agent tokens";
+            let help = "`knhk-mesh token list` at the node says what to do";
+            return Err(Error::with_code(Code::Unauthorized, message, help));
+        }
+        let token = lock(&self.by_hash).get(&hash_of(secret)).cloned().ok_or_else(unknown)?;
+        token.check().map(|()| Some(token))
+    }
+
+    /// The valid tokens, the oldest first.
+    pub(crate) fn list(&self) -> Result<Vec<Arc<AgentToken>>, Error> {
+        self.check_file()?;
+        let mut all: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        all.retain(|token| token.check().is_ok());
+        all.sort_by(|a, b| (a.created_ms, &a.hash).cmp(&(b.created_ms, &b.hash)));
+        Ok(all)
+    }
+
+    /// Makes a token, and returns its secret with it. A session that is killed leaves its token
+    /// behind, so the next session of that agent replaces it, or any new token if there is no room.
+    pub(crate) fn create(
+        &self,
+        agent: String,
+        rights: Rights,
+        ttl_ms: Option<u64>,
+        is_session: bool,
+    ) -> Result<(String, Arc<AgentToken>), Error> {
+        let file = lock(&self.file);
+        let mut kept = self.list()?;
+        let is_full = kept.len() >= MAX_TOKENS;
+        let is_left_behind = |old: &Arc<AgentToken>| {
+            let is_wanted = is_full || (is_session && old.agent == agent);
+            is_wanted && old.is_session && old.is_revoked.receiver_count() == 0
+        };
+        let replaced = kept.iter().position(is_left_behind).map(|at| kept.remove(at));
+        if kept.len() >= MAX_TOKENS {
+            let message = format!("this node has reached its limit of {MAX_TOKENS} agent tokens");
+            let help = "end some with `knhk-mesh token revoke`, and give new ones a --ttl";
+            return Err(Error::with_code(Code::QuotaExceeded, message, help));
+        }
+        let random = fresh_id().map_err(|why| Error::with_code(Code::Failed, why, "try again"))?;
+        let secret = format!("{AGENT_TOKEN_PREFIX}{}", HEXLOWER.encode(&random));
+        let created_ms = now_ms();
+        let token = Arc::new(AgentToken {
+            hash: hash_of(&secret),
+            agent,
+            rights,
+            created_ms,
+            until_ms: ttl_ms.map(|ttl| created_ms.saturating_add(ttl)),
+            is_session,
+            is_revoked: watch::Sender::new(false),
+        });
+        kept.push(Arc::clone(&token));
+        self.store(file.as_deref(), kept, "no token was made: check the disk of the node")?;
+        if let Some(old) = replaced {
+            old.is_revoked.send_replace(true);
+        }
+        Ok((secret, token))
+    }
+
+    /// Revokes the token with this id, or else all of the agent with this name, and returns them.
+    /// They end at once even if the disk fails, and then stay known for a retry.
+    pub(crate) fn revoke(&self, name: &str) -> Result<Vec<Arc<AgentToken>>, Error> {
+        self.check_file()?;
+        let file = lock(&self.file);
+        let mut found: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let is_id = found.iter().any(|token| token.id() == name);
+        found.retain(|token| if is_id { token.id() == name } else { token.agent == name });
+        if found.is_empty() {
+            let message = format!("no token has the id or the agent {name:?}");
+            return Err(Error::with_code(Code::NotFound, message, "see `knhk-mesh token list`"));
+        }
+        for token in &found {
+            token.is_revoked.send_replace(true);
+        }
+        let help = "the token has ended, but would count again after a restart: check the disk of \
+                    the node, and revoke it again";
+        self.store(file.as_deref(), self.list()?, help).map(|()| found)
+    }
+
+    /// Replaces all tokens, first in the file and then in memory.
+    fn store(
+        &self,
+        file: Option<&Path>,
+        all: Vec<Arc<AgentToken>>,
+        help: &str,
+    ) -> Result<(), Error> {
+        if let Some(file) = file {
+            let content: String = all.iter().map(|token| token.to_line()).collect();
+            text_file::write(file, &content).map_err(|why| {
+                Error::with_code(Code::DiskFailed, format!("{}: {why}", file.display()), help)
+            })?;
+        }
+        *lock(&self.by_hash) = all.into_iter().map(|token| (token.hash.clone(), token)).collect();
+        Ok(())
+    }
+}
+
+/// Reads the file. An error completes a sentence that begins with its name.
+fn read(file: &Path) -> Result<ByHash, String> {
+    let failed = |why: &dyn Display| format!("cannot be read: {why}");
+    let mut text = String::new();
+    match std::fs::File::open(file) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(ByHash::new()),
+        opened => opened.and_then(|file| file.take(MAX_FILE_BYTES).read_to_string(&mut text)),
+    }
+    .map_err(|why| failed(&why))?;
+    let damaged = || "is damaged, or was edited".to_owned();
+    match text_file::condition(text.as_bytes()) {
+        Condition::Intact => {}
+        Condition::Newer(_) => return Err("is of a later release".into()),
+        _ => return Err(damaged()),
+    }
+    let entry = |line| AgentToken::from_line(line).map(|it| (it.hash.clone(), Arc::new(it)));
+    let content = text_file::content(&text);
+    content.lines().map(entry).collect::<Option<_>>().ok_or_else(damaged)
+}
