@@ -58,7 +58,7 @@ fn submit_and_take() -> [TaskOp; 2] {
         limit: 2 * TTL,
         trace: None,
     };
-    let later = Schedule { priority: -2, delay: TTL };
+    let later = Schedule { priority: -2, delay: TTL, signature: None };
     let take = TakeRequest {
         ttl: TTL,
         worker: 5,
@@ -66,6 +66,7 @@ fn submit_and_take() -> [TaskOp; 2] {
         until_empty: true,
         others: vec![6],
         is_failing: true,
+        authors: Vec::new(),
     };
     let tasks = vec![(spec("a-1", &[]), Schedule::default()), (spec("b", &["a"]), later)];
     [TaskOp::Submit(tasks), TaskOp::TakeAs(take)]

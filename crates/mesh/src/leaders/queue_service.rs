@@ -81,6 +81,9 @@ impl Voter {
                 Some(TaskRequest { name, op: TaskOp::Act(id, action), .. }) => {
                     Report::of(action).map(|report| (name.clone(), id.clone(), report))
                 }
+                Some(TaskRequest { name, op: TaskOp::Finish(id, fence, ..), .. }) => {
+                    Some((name.clone(), id.clone(), (Report::Success, *fence)))
+                }
                 _ => None,
             })
             .collect();

@@ -17,7 +17,8 @@ use super::{Context, claims, lock};
 use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
-use crate::protocol::attempts::{MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
+use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
+use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
     TaskRequest, TaskSpec, TaskState,
@@ -35,6 +36,8 @@ const DONE_FOR: RangeInclusive<Duration> =
 const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
 /// For how long a refusal of version 3 is cached.
 const RECHECK: Duration = Duration::from_secs(1);
+/// The longest request that adds signed tasks. A client's longest chunk fits, with 256 signatures.
+const MAX_SUBMIT_BYTES: usize = 7 * PART_BYTES / 2;
 /// The pause after the long poll of an idle worker has failed.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -85,6 +88,11 @@ pub(crate) fn check_delay(delay: Duration) -> Checked {
     require(delay <= MAX_DELAY, "a task can be delayed for up to 365 days")
 }
 
+/// Signatures count against no capacity, so their length is limited.
+fn check_signature(signature: &Signature) -> Checked {
+    require(signature.is_bounded(), "a signature is too long")
+}
+
 /// Validates a request. Its sender does so, and the leader does it again.
 pub(super) fn check(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -120,18 +128,26 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
         }
         TaskOp::Act(id, _) => check_id(id),
         TaskOp::Submit(tasks) => {
-            require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
+            require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;
             tasks.iter().try_for_each(|(spec, schedule)| {
+                schedule.signature.as_deref().map_or(Ok(()), check_signature)?;
                 check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
             })
         }
         TaskOp::Merge(tasks) => {
             require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
-            tasks.iter().try_for_each(|Task { spec, result, .. }| {
+            tasks.iter().try_for_each(|Task { spec, result, details, .. }| {
+                details.signatures().try_for_each(check_signature)?;
                 check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
             })
         }
-        TaskOp::TakeAs(take) => require(take.others.len() <= MAX_OTHERS, "too many workers"),
+        TaskOp::Finish(id, _, result, signature) => {
+            check_id(id).and(check_payload(result)).and(check_signature(signature))
+        }
+        TaskOp::TakeAs(take) => {
+            require(take.authors.len() <= MAX_AUTHORS, "a worker names up to 32 authors")?;
+            require(take.others.len() <= MAX_OTHERS, "too many workers")
+        }
         TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
             check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
         }),
@@ -271,6 +287,7 @@ impl Context {
             }
             (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
             | (TaskOp::Act(_, TaskAction::Release(fence)), _)
+            | (TaskOp::Finish(_, fence, ..), _)
             | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
             (TaskOp::Paths(paths, action), _) => {
                 let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));

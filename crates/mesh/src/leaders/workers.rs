@@ -38,6 +38,8 @@ struct Worker {
     /// When it first asked, or asked again after an absence.
     arrived_at: Instant,
     has_succeeded: bool,
+    /// Whether it takes only the tasks of some authors, so that no task may wait for it.
+    is_selective: bool,
     streak: Option<Streak>,
 }
 
@@ -143,6 +145,7 @@ impl Workers {
             }
             let until = (now + take.wait.min(REFRESH) + GRACE).max(worker.present_until);
             worker.present_until = if leaves { now } else { until };
+            worker.is_selective = !take.authors.is_empty();
         }
         (take.others, take.is_failing) = (Vec::new(), false);
         let view = View { workers: self.queues.get(name)?, queue, now };
@@ -155,6 +158,7 @@ impl Workers {
             take.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
             let others = view.present().filter(|(other, worker)| {
                 *other != key
+                    && !worker.is_selective
                     && !(take.is_failing && has_only_failed(worker))
                     && view.pause(*other, || has_healthy).is_none()
             });
@@ -198,8 +202,9 @@ impl Workers {
             (self.count, *of_node) = (self.count + 1, *of_node + 1);
             let holder = holder.clone();
             let (present_until, arrived_at) = (now, now);
+            let (has_succeeded, is_selective, streak) = Default::default();
             let worker =
-                Worker { holder, present_until, arrived_at, has_succeeded: false, streak: None };
+                Worker { holder, present_until, arrived_at, has_succeeded, is_selective, streak };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
         }
         let worker = self.queues.get_mut(name)?.get_mut(&key)?;

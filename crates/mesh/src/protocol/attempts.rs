@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::signatures::Signature;
 use super::tasks::Payload;
 use super::{Holder, NodeKey};
 
@@ -14,6 +15,8 @@ pub const MAX_LOG: usize = 64 << 10;
 pub(crate) const MAX_INLINE_LOG: usize = 1_024;
 /// The most other workers that a [`TakeRequest`] names.
 pub(crate) const MAX_OTHERS: usize = 32;
+/// The most authors to whose tasks a worker can restrict itself.
+pub const MAX_AUTHORS: usize = 32;
 /// An upper bound of the encoded length of an [`AttemptRecord`], without its strings.
 const RECORD_BYTES: usize = 96;
 
@@ -47,6 +50,10 @@ pub(crate) struct Details {
     pub(crate) after_batches: Vec<String>,
     /// Its attempts, the oldest first.
     pub(crate) history: Vec<AttemptRecord>,
+    /// By its author.
+    pub(crate) signature: Option<Box<Signature>>,
+    /// By the node of its holder.
+    pub(crate) result_signature: Option<Box<Signature>>,
 }
 
 impl Details {
@@ -63,6 +70,10 @@ impl Details {
     pub(crate) fn weight(&self) -> usize {
         let batches: usize = self.after_batches.iter().map(|name| name.len() + 2).sum();
         batches + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
+    }
+
+    pub(crate) fn signatures(&self) -> impl Iterator<Item = &Signature> {
+        self.signature.iter().chain(&self.result_signature).map(Box::as_ref)
     }
 
     /// Whether a worker has died with the task, which may have been the cause.
@@ -182,11 +193,18 @@ pub(crate) fn weight_of_logs(logs: &Logs) -> usize {
     logs.iter().map(|(_, tail)| 16 + tail.weight()).sum()
 }
 
-/// The priority and the initial delay of a new task.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// What version 3 adds to a new task.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Schedule {
     pub(crate) priority: i32,
     pub(crate) delay: Duration,
+    pub(crate) signature: Option<Box<Signature>>,
+}
+
+impl Schedule {
+    pub(crate) fn weight(&self) -> usize {
+        18 + self.signature.as_deref().map_or(0, Signature::weight)
+    }
 }
 
 /// How a task compares with the one that has its id in the queue.
@@ -211,6 +229,8 @@ pub(crate) struct TakeRequest {
     pub(crate) others: Vec<WorkerKey>,
     /// Set by the leader if the worker has only failed so far, so that retries go to `others`.
     pub(crate) is_failing: bool,
+    /// Unless it is empty, the worker takes only tasks that these nodes have signed. It is sorted.
+    pub(crate) authors: Vec<NodeKey>,
 }
 
 /// Why a worker gets no task for now: it fails where others do not.

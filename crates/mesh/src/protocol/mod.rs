@@ -12,6 +12,7 @@ pub(crate) mod copies;
 mod groups;
 mod inbox;
 mod raft_runtime;
+pub(crate) mod signatures;
 pub(crate) mod survey;
 pub(crate) mod tasks;
 mod trace;

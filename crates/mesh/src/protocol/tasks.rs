@@ -9,6 +9,7 @@ use super::attempts::{
     Details, Fingerprint, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow, weight_of_logs,
 };
 use super::files::StoredName;
+use super::signatures::Signature;
 use super::{Action, Holder, Name, TraceContext};
 
 /// The longest body or result in the log, in bytes.
@@ -17,6 +18,8 @@ pub const MAX_INLINE: usize = 4_096;
 pub(crate) const PART_BYTES: usize = 48 << 10;
 /// An upper bound of the encoded length of a request or a task, without its strings.
 const FIXED_BYTES: usize = 80;
+/// The most bytes of a body, a result or an error in a sample.
+const PREVIEW: usize = 200;
 
 /// The state of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -180,8 +183,22 @@ impl Task {
         let Details { blocked_by, author, .. } = &self.details;
         let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
         let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
-        let texts = agent + self.error.len() + details;
+        let signatures: usize = self.details.signatures().map(Signature::weight).sum();
+        let texts = agent + self.error.len() + details + signatures;
         FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+    }
+
+    /// Cuts its texts for a sample.
+    pub(crate) fn shorten(&mut self) {
+        let end_of =
+            |text: &str| (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
+            if let Payload::Bytes(bytes) = payload {
+                let end = str::from_utf8(bytes).map_or(PREVIEW, end_of);
+                bytes.truncate(end);
+            }
+        }
+        self.error.truncate(end_of(&self.error));
     }
 
     /// Whether this is another copy of the task `known`, and has an end that `known` lacks. A
@@ -253,13 +270,26 @@ pub(crate) enum TaskOp {
     /// Adds the tasks of a backup that the queue lacks, and finishes those that are further there.
     /// Only a node that may lead can ask for it.
     Merge(Vec<Task>),
+    /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
+    Finish(String, u64, Payload, Box<Signature>),
 }
 
 impl TaskOp {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
-        use TaskOp::{Log, Merge, Submit, TakeAs};
-        if matches!(self, Submit(_) | TakeAs(_) | Log(..) | Merge(_)) { 3 } else { 2 }
+        use TaskOp::{Finish, Log, Merge, Submit, TakeAs};
+        if matches!(self, Submit(_) | TakeAs(_) | Log(..) | Merge(_) | Finish(..)) { 3 } else { 2 }
+    }
+
+    /// The signatures that its sender makes.
+    pub(crate) fn own_signatures(&mut self) -> Vec<&mut Signature> {
+        match self {
+            TaskOp::Submit(tasks) => {
+                tasks.iter_mut().filter_map(|task| task.1.signature.as_deref_mut()).collect()
+            }
+            TaskOp::Finish(.., signature) => vec![&mut **signature],
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -290,8 +320,9 @@ impl TaskRequest {
             TaskOp::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
             TaskOp::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
             TaskOp::Act(id, _) => id.len(),
-            TaskOp::Submit(tasks) => tasks.iter().map(|(spec, _)| spec.weight() + 16).sum(),
-            TaskOp::TakeAs(take) => 32 + 10 * take.others.len(),
+            TaskOp::Submit(tasks) => tasks.iter().map(|it| it.0.weight() + it.1.weight()).sum(),
+            TaskOp::Finish(id, _, result, by) => id.len() + result.weight() + by.weight(),
+            TaskOp::TakeAs(take) => 32 + 10 * take.others.len() + 32 * take.authors.len(),
             TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
@@ -400,6 +431,8 @@ pub(crate) enum TaskQuery {
     Workers,
     /// Which of these stored contents a task of the region refers to.
     InUse(Vec<Fingerprint>),
+    /// Like [`TaskQuery::Sample`], with whole texts and their signatures.
+    SampleInFull,
 }
 
 impl TaskQuery {

@@ -106,7 +106,7 @@ impl Queue {
                 id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
             let spec = TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None };
             check_spec(&spec).and(check_delay(delay))?;
-            Ok((spec, Schedule { priority, delay }))
+            Ok((spec, Schedule { priority, delay, signature: None }))
         };
         tasks.into_iter().map(spec).collect()
     }

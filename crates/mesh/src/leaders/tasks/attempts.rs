@@ -32,7 +32,7 @@ impl QueueMut<'_> {
     ) -> Outcome {
         let own = self.queue.holders.get(&holder).copied();
         let Some(number) = own.or_else(|| self.queue.select(&holder, take)) else {
-            return Outcome::Task(TaskOutcome::Empty(self.queue.counts()));
+            return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
         };
         if own.is_none() {
             *fence = fence.saturating_add(1);

@@ -46,6 +46,7 @@ impl QueueMut<'_> {
             (task.attempts, task.holder, task.fence) = (saved.attempts, saved.holder, saved.fence);
             task.details.blocked_by = saved.details.blocked_by;
             task.details.history = saved.details.history;
+            task.details.result_signature = saved.details.result_signature;
         });
     }
 }

@@ -2,6 +2,7 @@
 //! (ADR 0076). Only the tasks are stored, and all indexes follow from them.
 
 mod attempts;
+mod authors;
 mod batch;
 mod merge;
 mod queue;
@@ -147,6 +148,9 @@ impl Tasks {
             TaskOp::Merge(tasks) => edit.merge(tasks),
             TaskOp::GiveBack => edit.give_back(&holder),
             TaskOp::Act(id, action) => edit.act(id, &holder, action),
+            TaskOp::Finish(id, fence, result, signature) => {
+                edit.finish_signed(id, &holder, (fence, result), signature)
+            }
             TaskOp::Clear => edit.clear(),
             TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
         });
@@ -236,7 +240,7 @@ impl Tasks {
         let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };
         (!queue.holders.contains_key(&request.holder)
             && queue.select(&request.holder, take).is_none())
-        .then(|| queue.counts())
+        .then(|| queue.counts_for(take))
     }
 
     pub(super) fn counts(&self, name: &Name) -> Counts {
@@ -293,7 +297,8 @@ impl Tasks {
             TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
             TaskQuery::Task(id) => one(id, Detail::Version2),
             TaskQuery::TaskInFull(id) => one(id, Detail::All),
-            TaskQuery::Sample => queue.map(|queue| queue.sample(clock)),
+            TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
+            TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
         TaskReply::Tasks(tasks.unwrap_or_default())
     }

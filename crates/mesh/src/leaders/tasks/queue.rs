@@ -6,13 +6,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::authors::OpenTasks;
 use super::batch::Batch;
-use crate::protocol::Holder;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
-use crate::protocol::tasks::{Counts, PART_BYTES, Payload, Task, TaskState};
+use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
+use crate::protocol::{Holder, NodeKey};
 
-/// The most bytes of a body, a result or an error in a sample.
-const PREVIEW: usize = 200;
 /// The most retried tasks that are searched for an expired lease.
 const MAX_SEARCHED: usize = 1_024;
 /// How many tasks of each state a sample has.
@@ -53,6 +52,7 @@ pub(in crate::leaders) struct Queue {
     pub(super) by_state: [BTreeSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
     pub(super) ready: BTreeSet<ReadyKey>,
+    pub(super) by_author: BTreeMap<NodeKey, OpenTasks>,
     /// The task that each holder has.
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
@@ -183,26 +183,20 @@ impl Queue {
         page
     }
 
-    pub(super) fn sample(&self, clock: Duration) -> Vec<Task> {
+    pub(super) fn sample(&self, detail: Detail, clock: Duration) -> Vec<Task> {
         let last =
             |(state, max): (TaskState, usize)| self.by_state[state as usize].iter().rev().take(max);
         let tasks = SAMPLED.into_iter().flat_map(last).filter_map(|number| self.tasks.get(number));
-        tasks.map(|task| preview(Detail::Version2.of(task, clock))).collect()
+        let sampled = |task: &Arc<Task>| {
+            let mut seen = detail.of(task, clock);
+            seen.spec.after.clear();
+            seen.details.after_batches.clear();
+            // A signature can be verified only with the whole texts.
+            if matches!(detail, Detail::Version2) {
+                seen.shorten();
+            }
+            seen
+        };
+        tasks.map(sampled).collect()
     }
-}
-
-fn preview(mut task: Task) -> Task {
-    for payload in task.result.iter_mut().chain([&mut task.spec.body]) {
-        if let Payload::Bytes(bytes) = payload {
-            let end = str::from_utf8(bytes).map_or(PREVIEW, end_of_preview);
-            bytes.truncate(end);
-        }
-    }
-    task.error.truncate(end_of_preview(&task.error));
-    task.spec.after.clear();
-    task
-}
-
-fn end_of_preview(text: &str) -> usize {
-    (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0)
 }

@@ -54,6 +54,7 @@ impl QueueMut<'_> {
         };
         let is_ready = is_in && queue.is_ready(task);
         set(&mut queue.ready, ready_key(task), is_ready);
+        queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
         set(&mut queue.by_state[task.state as usize], task.number, is_in);
         let timers = if task.state.is_finished() {
@@ -210,6 +211,7 @@ impl QueueMut<'_> {
             details.after_batches = spec.after.extract_if(.., is_batch).collect();
             details.author = Some((by.node, by.agent.clone()));
             (details.added_ms, details.priority) = (added_ms, schedule.priority);
+            details.signature = schedule.signature;
         }
         Task {
             number,
@@ -252,7 +254,7 @@ impl QueueMut<'_> {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
             } else if self.queue.is_ready(task) {
-                self.queue.ready.insert(ready_key(task));
+                self.queue.mark_ready(number);
             }
         }
     }

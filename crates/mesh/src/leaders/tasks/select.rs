@@ -14,7 +14,7 @@ const MAX_SKIPPED: usize = 1_024;
 impl Queue {
     pub(super) fn select(&self, holder: &Holder, take: &TakeRequest) -> Option<u64> {
         if !self.has_retries() {
-            return self.ready.first().map(|(_, number)| *number);
+            return self.candidates(take).next();
         }
         let worker = worker_key(holder, take.worker);
         // Without an id, several processes may look like one worker.
@@ -22,7 +22,7 @@ impl Queue {
         if held.iter().any(|task| task.details.runs_alone()) {
             return None;
         }
-        let ready = self.ready.iter().filter_map(|(_, number)| self.tasks.get(number));
+        let ready = self.candidates(take).filter_map(|number| self.tasks.get(&number));
         let mut is_least_busy = None;
         for task in ready.take(MAX_SKIPPED) {
             if avoids(task, worker, take) {

@@ -21,6 +21,11 @@ fn holder(nonce: u64) -> Holder {
     Holder { node: [1; 32], agent: String::new(), nonce }
 }
 
+/// The table verifies no signature, so any will do. Tasks with the priority 1 have none.
+fn schedule(priority: i32, delay: Duration) -> Schedule {
+    Schedule { priority, delay, signature: (priority != 1).then(Box::default) }
+}
+
 impl Leader {
     fn with(ids: &[&str]) -> Self {
         let mut bench = Bench::with(Vec::new());
@@ -82,7 +87,7 @@ impl Leader {
 fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
     let mut leader = Leader::with(&["old"]);
     for (id, priority, delay) in [("low", -1, 0), ("high", 1, 0), ("later", 2, 5)] {
-        leader.submit(spec(id, &[]), Schedule { priority, delay: delay * SECOND });
+        leader.submit(spec(id, &[]), schedule(priority, delay * SECOND));
     }
     assert_eq!([1; 4].map(|id| leader.take(id)), ["high", "old", "low", "-"]);
     leader.bench.act("later", Cancel);
@@ -108,7 +113,7 @@ fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
     let mut leader = Leader::with(&["part-1", "part-2", "part-x", "part-2-1"]);
     let unknown = leader.submit(spec("sum", &["par"]), Schedule::default());
     assert_eq!(unknown, Outcome::Task(TaskOutcome::Unknown("par".into())));
-    leader.submit(spec("sum", &["part"]), Schedule { priority: 9, delay: Duration::ZERO });
+    leader.submit(spec("sum", &["part"]), schedule(9, Duration::ZERO));
     leader.submit(spec("part-3", &[]), Schedule::default());
     for id in ["part-1", "part-2"] {
         leader.bench.act(id, Cancel);
@@ -309,7 +314,7 @@ proptest! {
         for (kind, a, b) in steps {
             let id_of = |n: u8| format!("{}-{n}", n % 2);
             let (id, batch) = (id_of(a), (b % 2).to_string());
-            let schedule = Schedule { priority: (b % 3).into(), delay: u32::from(b / 5) * TTL };
+            let schedule = schedule((b % 3).into(), u32::from(b / 5) * TTL);
             let task = leader.bench.0.tasks.queues.get(&name()).and_then(|queue| queue.find(&id));
             let fence = task.map_or(0, |task| task.fence);
             let logs = [(0, stored(b)), (0, stored(a))].into();

@@ -1,0 +1,99 @@
+//! The signed tasks of a queue by their authors, for workers that take only those of some. The
+//! table verifies no signature: the node of each worker and reader does (ADR 0097).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::queue::{Queue, ReadyKey, ready_key};
+use super::queue_mut::{QueueMut, set};
+use crate::protocol::attempts::TakeRequest;
+use crate::protocol::signatures::Signature;
+use crate::protocol::tasks::TaskState::{Done, Held};
+use crate::protocol::tasks::{Counts, Payload, Task, TaskAction};
+use crate::protocol::{Holder, NodeKey, Outcome};
+
+/// The unfinished tasks that one node has signed.
+#[derive(Clone, Default, Debug)]
+pub(super) struct OpenTasks {
+    waiting: u64,
+    held: u64,
+    ready: BTreeSet<ReadyKey>,
+}
+
+fn signer_of(task: &Task) -> Option<NodeKey> {
+    task.details.signature.as_ref().and(task.details.author.as_ref()).map(|(node, _)| *node)
+}
+
+impl Queue {
+    /// Enters a task into the index of its author, or takes it out.
+    pub(super) fn index_by_author(&mut self, task: &Task, is_in: bool, is_ready: bool) {
+        let Some(author) = signer_of(task).filter(|_| !task.state.is_finished()) else { return };
+        let open = self.by_author.entry(author).or_default();
+        let count = if task.state == Held { &mut open.held } else { &mut open.waiting };
+        *count = if is_in { *count + 1 } else { *count - 1 };
+        set(&mut open.ready, ready_key(task), is_ready);
+        if open.waiting + open.held == 0 {
+            self.by_author.remove(&author);
+        }
+    }
+
+    /// Marks a waiting task as ready, because its dependencies are done.
+    pub(super) fn mark_ready(&mut self, number: u64) {
+        let Some(task) = self.tasks.get(&number) else { return };
+        self.ready.insert(ready_key(task));
+        if let Some(open) = signer_of(task).and_then(|author| self.by_author.get_mut(&author)) {
+            open.ready.insert(ready_key(task));
+        }
+    }
+
+    fn open_of<'a>(&'a self, authors: &'a [NodeKey]) -> impl Iterator<Item = &'a OpenTasks> {
+        authors.iter().filter_map(|author| self.by_author.get(author))
+    }
+
+    /// The numbers of the ready tasks that `take` allows, in the order in which they are taken.
+    pub(super) fn candidates<'a>(&'a self, take: &'a TakeRequest) -> impl Iterator<Item = u64> {
+        let all = take.authors.is_empty().then_some(&self.ready);
+        let sets = all.into_iter().chain(self.open_of(&take.authors).map(|open| &open.ready));
+        let mut sets: Vec<_> = sets.map(|ready| ready.iter().peekable()).collect();
+        std::iter::from_fn(move || {
+            let heads = sets.iter_mut().filter_map(|set| Some((set.peek().copied()?, set)));
+            heads.min_by_key(|(head, _)| *head)?.1.next().map(|(_, number)| *number)
+        })
+    }
+
+    /// The counts without the unfinished tasks that `take` does not allow, so that its worker can
+    /// tell when nothing is left for it.
+    pub(super) fn counts_for(&self, take: &TakeRequest) -> Counts {
+        if take.authors.is_empty() {
+            return self.counts();
+        }
+        let sum =
+            |count: fn(&OpenTasks) -> u64| self.open_of(&take.authors).map(count).sum::<u64>();
+        Counts {
+            waiting: sum(|open| open.waiting),
+            ready: sum(|open| open.ready.len() as u64),
+            held: sum(|open| open.held),
+            ..self.counts()
+        }
+    }
+}
+
+impl QueueMut<'_> {
+    /// Finishes an attempt, and keeps the signature if its result is the one that is accepted.
+    pub(super) fn finish_signed(
+        &mut self,
+        id: String,
+        by: &Holder,
+        (fence, result): (u64, Payload),
+        signature: Box<Signature>,
+    ) -> Outcome {
+        let open = self.queue.find(&id).filter(|task| task.state != Done).map(|task| task.number);
+        let outcome = self.act(id, by, TaskAction::Finish(fence, result));
+        let task = open.and_then(|number| self.queue.tasks.get_mut(&number));
+        if let Some(task) = task.filter(|task| task.state == Done) {
+            // No index or capacity depends on it.
+            Arc::make_mut(task).details.result_signature = Some(signature);
+        }
+        outcome
+    }
+}

@@ -1,0 +1,129 @@
+//! The signatures of tasks and results, since protocol version 3 (ADR 0097). Each task or result
+//! is a leaf of a Merkle tree, and a node signs the root of those that it sends together.
+
+use knhk_mesh_core::frame::merkle;
+use knhk_mesh_core::hash::{Hash, domain};
+use knhk_mesh_core::identity::{MeshId, NodeId, Signer};
+use serde::{Deserialize, Serialize};
+
+use super::tasks::{Payload, TaskSpec};
+use super::{Name, encode};
+
+/// The depth of a tree. A deeper one saves little time, and costs each task 32 bytes a level.
+const MAX_PATH: usize = 4;
+/// The most tasks and results under one signature.
+const MAX_LEAVES: usize = 1 << MAX_PATH;
+const ROOT: &[u8] = b"knhk-mesh work v1\0";
+const TASK: Hash = domain("knhk-mesh task v1");
+const ATTEMPT: Hash = domain("knhk-mesh attempt v1");
+const RESULT: Hash = domain("knhk-mesh result v1");
+const DEPENDENCIES: Hash = domain("knhk-mesh after v1");
+
+/// Proves who added a task, or who reported a result.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Signature {
+    /// The ed25519 signature of the root, in halves because serde has no longer arrays.
+    halves: [[u8; 32]; 2],
+    index: u8,
+    /// The number of leaves. It is 0 until [`sign_all`] has run, and `path` holds the leaf then.
+    count: u8,
+    path: Vec<Hash>,
+    /// The hash of a task's dependencies, which a worker does not get.
+    pub(crate) dependencies: Option<Hash>,
+    /// The hash of the bytes, if the body or result is a file that could be replaced.
+    pub(crate) file: Option<Hash>,
+}
+
+impl Signature {
+    /// The signature that a new task is to get. `by` is its agent and its priority.
+    pub(crate) fn for_task(
+        queue: &Name,
+        spec: &TaskSpec,
+        by: (&str, i32),
+        file: Option<Hash>,
+    ) -> Box<Self> {
+        let dependencies = hash_of_dependencies(&spec.after);
+        let mut pending = Box::new(Signature { dependencies, file, ..Signature::default() });
+        pending.path = vec![pending.leaf_of_task(queue, spec, by)];
+        pending
+    }
+
+    /// The signature that the result of an attempt is to get.
+    pub(crate) fn for_result(attempt: &Hash, result: &Payload, file: Option<Hash>) -> Box<Self> {
+        let mut pending = Box::new(Signature { file, ..Signature::default() });
+        pending.path = vec![pending.leaf_of_result(attempt, result)];
+        pending
+    }
+
+    pub(crate) fn leaf_of_task(&self, queue: &Name, spec: &TaskSpec, by: (&str, i32)) -> Hash {
+        let TaskSpec { id, body, after: _, max_attempts, limit, trace } = spec;
+        hash(
+            &TASK,
+            &(queue, id, body, max_attempts, limit, trace, by, self.dependencies, self.file),
+        )
+    }
+
+    pub(crate) fn leaf_of_result(&self, attempt: &Hash, result: &Payload) -> Hash {
+        hash(&RESULT, &(attempt, result, self.file))
+    }
+
+    /// The root that has to be signed if `leaf` is genuine; `None` if the path is malformed.
+    pub(crate) fn root(&self, leaf: Hash) -> Option<Hash> {
+        merkle::root_over(leaf, self.index.into(), self.count.into(), &self.path)
+    }
+
+    pub(crate) fn is_by(&self, signer: &NodeId, mesh: &MeshId, root: &Hash) -> bool {
+        let signature = std::array::from_fn(|at| self.halves[at / 32][at % 32]);
+        signer.has_signed(&statement(mesh, root), &signature)
+    }
+
+    pub(crate) const fn is_bounded(&self) -> bool {
+        self.path.len() <= MAX_PATH
+    }
+
+    /// An upper bound of its encoded length in bytes, once it is signed.
+    pub(crate) fn weight(&self) -> usize {
+        let path = if self.count == 0 { self.path.len().max(MAX_PATH) } else { self.path.len() };
+        70 + 32 * (path + self.dependencies.iter().chain(&self.file).count())
+    }
+}
+
+/// Completes signatures of [`Signature::for_task`] and [`Signature::for_result`]. Returns the roots
+/// that it has signed.
+pub(crate) fn sign_all(all: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> Vec<Hash> {
+    let sign = |some: &mut [&mut Signature]| {
+        let leaves: Vec<Hash> =
+            some.iter().map(|pending| pending.path.first().copied().unwrap_or_default()).collect();
+        let nodes = merkle::tree(&leaves);
+        let root = nodes[nodes.len() - 1];
+        let bytes = key.sign(&statement(mesh, &root));
+        for (index, signature) in (0..).zip(some) {
+            signature.halves = [0, 32].map(|half| std::array::from_fn(|at| bytes[half + at]));
+            (signature.index, signature.count) = (index, leaves.len() as u8);
+            signature.path = merkle::path_in(&nodes, leaves.len(), index.into());
+        }
+        root
+    };
+    all.chunks_mut(MAX_LEAVES).map(sign).collect()
+}
+
+/// What a result answers: the attempt of `agent` with `fence` at this body. It has only what a
+/// worker gets in every protocol version.
+pub(crate) fn hash_of_attempt(queue: &Name, spec: &TaskSpec, fence: u64, agent: &str) -> Hash {
+    hash(&ATTEMPT, &(queue, &spec.id, &spec.body, fence, agent))
+}
+
+/// Ignores the order, because the table keeps ids and batches apart.
+pub(crate) fn hash_of_dependencies<'a>(all: impl IntoIterator<Item = &'a String>) -> Option<Hash> {
+    let mut sorted = Vec::from_iter(all);
+    sorted.sort_unstable();
+    (!sorted.is_empty()).then(|| hash(&DEPENDENCIES, &sorted))
+}
+
+fn hash(domain: &Hash, fields: &impl Serialize) -> Hash {
+    blake3::keyed_hash(domain, &encode(fields)).into()
+}
+
+fn statement(mesh: &MeshId, root: &Hash) -> Vec<u8> {
+    [ROOT, &mesh.0, root].concat()
+}
