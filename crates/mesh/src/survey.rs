@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_core::frame::Slot;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::NodeId;
 
 use crate::agents::read_index;
 #[cfg(doc)]
@@ -53,8 +52,7 @@ pub(crate) async fn ask_along(handle: &NodeHandle, path: &[NodeKey]) -> Option<R
 pub(crate) fn census(view: &NodeView<'_>) -> Vec<Member> {
     let node = view.node;
     let describe = |(id, name): (NodeId, String)| {
-        let index = node.store(Scope::Mesh).record(&id, Slot::AGENTS);
-        let agents = index.and_then(|index| Some(read_index(index.record.payload, "")?.0));
+        let agents = node.agent_index(&id).and_then(|index| Some(read_index(index, "")?.0));
         let region = node.member(&id).map(|member| member.region);
         let is_silent = |peer| node.reaches(peer, view.now) == Some(false);
         Member {

@@ -74,35 +74,45 @@ impl Proof {
 
 /// The proofs of all known authors, and the rights in them. Empty if the mesh is open.
 #[derive(Debug, Default)]
-pub struct Admitted(BTreeMap<NodeId, (Proof, Rights)>);
+pub struct Admitted {
+    proofs: BTreeMap<NodeId, (Proof, Rights)>,
+    has_limited: bool,
+}
 
 impl Admitted {
     /// Whether there is a proof of `node`.
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {
-        self.0.contains_key(node)
+        self.proofs.contains_key(node)
     }
 
     /// The proofs of these nodes, as far as they are known.
     pub fn of<'a>(&'a self, nodes: &'a [NodeId]) -> impl Iterator<Item = &'a Proof> {
-        nodes.iter().filter_map(|node| self.0.get(node)).map(|(proof, _)| proof)
+        nodes.iter().filter_map(|node| self.proofs.get(node)).map(|(proof, _)| proof)
     }
 
     /// The rights in the proof of `node`, if that is known.
     #[must_use]
     pub fn rights_of(&self, node: &NodeId) -> Option<&Rights> {
-        self.0.get(node).map(|(_, rights)| rights)
+        self.proofs.get(node).map(|(_, rights)| rights)
+    }
+
+    /// Whether any proof so far has had a list of rights. If not, nothing needs a check.
+    #[must_use]
+    pub const fn has_limited(&self) -> bool {
+        self.has_limited
     }
 
     /// Whether `proof` is valid. The stored proof of a node is not verified again.
     #[must_use]
     pub fn is_valid(&self, settings: &Settings, proof: &Proof) -> bool {
-        self.0.get(&proof.node).is_some_and(|(held, _)| held == proof) || proof.is_valid(settings)
+        self.proofs.get(&proof.node).is_some_and(|(held, _)| held == proof)
+            || proof.is_valid(settings)
     }
 
     /// Forgets the proofs of all nodes for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
-        self.0.retain(|node, _| keep(node));
+        self.proofs.retain(|node, _| keep(node));
     }
 
     /// Whether the node already has a proof, needs none, or `proof` is valid. Stores a valid proof.
@@ -116,10 +126,12 @@ impl Admitted {
         if matches!(settings.admission, Admission::Open) {
             return true;
         }
-        let is_new = self.0.get(&proof.node).is_none_or(|(held, _)| held.proof != proof.proof);
+        let is_new = self.proofs.get(&proof.node).is_none_or(|(held, _)| held.proof != proof.proof);
         let is_valid = is_new && proof.is_valid(settings);
         if is_valid {
-            self.0.insert(proof.node, (proof.clone(), proof.rights(settings)));
+            let rights = proof.rights(settings);
+            self.has_limited |= !rights.is_all();
+            self.proofs.insert(proof.node, (proof.clone(), rights));
         }
         is_valid
     }

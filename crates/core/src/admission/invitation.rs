@@ -31,6 +31,7 @@ const MAX_CANDIDATES: usize = 16;
 /// The tags at the start of a secret. They leave 96 random bits, and grant nothing by themselves.
 const FOR_ADMIN: [u8; 4] = *b"adm3";
 const FOR_VERSION_3: [u8; 4] = *b"mem3";
+const FOR_LIMITED: [u8; 4] = *b"lim3";
 
 /// A bearer token for joining a mesh; the node that issued it limits its uses and its lifetime.
 /// [`fmt::Display`] shows the secret, and [`fmt::Debug`] does not.
@@ -73,6 +74,18 @@ impl Invitation {
         self.secret.starts_with(&FOR_ADMIN)
     }
 
+    /// Whether it says that it gives the node only some rights.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.secret.starts_with(&FOR_LIMITED)
+    }
+
+    /// Tags a new invitation as one that gives only some rights, and so needs protocol version 3.
+    #[doc(hidden)]
+    pub fn mark_limited(&mut self) {
+        self.secret[..FOR_LIMITED.len()].copy_from_slice(&FOR_LIMITED);
+    }
+
     /// Tags a new invitation as one that needs protocol version 3, and perhaps makes an `admin`.
     #[doc(hidden)]
     pub fn require_version_3(&mut self, admin: bool) {
@@ -82,7 +95,8 @@ impl Invitation {
 
     /// Converts a mesh id to the one in the text, and back.
     fn masked(mesh: MeshId, secret: &[u8; 16]) -> MeshId {
-        let is_tagged = secret.starts_with(&FOR_ADMIN) || secret.starts_with(&FOR_VERSION_3);
+        let is_tagged =
+            [FOR_ADMIN, FOR_VERSION_3, FOR_LIMITED].iter().any(|it| secret.starts_with(it));
         if is_tagged { MeshId(mesh.0.map(|byte| !byte)) } else { mesh }
     }
 

@@ -101,7 +101,12 @@ impl Sender {
 
     /// Selects the messages of a batch that are new and fit, and adds their size to `used`. Also
     /// returns whether the rest was refused because too many agents are behind.
-    fn accept<'a>(&mut self, batch: &'a [Mail], used: &mut usize) -> (Vec<&'a Mail>, bool) {
+    fn accept<'a>(
+        &mut self,
+        batch: &'a [Mail],
+        is_allowed: &dyn Fn(&Mail) -> bool,
+        used: &mut usize,
+    ) -> (Vec<&'a Mail>, bool) {
         // The agents for which some message up to the end of this batch is not stored.
         let mut lagging: BTreeMap<_, _> =
             left_out(batch).into_iter().map(|tag| (tag, self.marks.of(tag))).collect();
@@ -113,6 +118,7 @@ impl Sender {
         for mail in batch {
             let agent = AgentTag::of(&mail.to_agent);
             let is_new = mail.id > self.marks.of(agent) && !lagging.contains_key(&agent);
+            let is_new = is_new && is_allowed(mail);
             if is_new && !is_refused && self.has_room(agent, mail.size(), *used) {
                 self.full.remove(&agent);
                 self.count(mail);
@@ -192,6 +198,19 @@ impl Inbox {
         now: WallMs,
         from: NodeId,
         batch: &[Mail],
+        next: impl FnMut() -> MailId,
+    ) -> Taken {
+        self.take_allowed(now, from, batch, &|_| true, next)
+    }
+
+    /// Like [`Inbox::take`]. The other messages are acknowledged and dropped, so that they block no
+    /// later ones.
+    pub(crate) fn take_allowed(
+        &mut self,
+        now: WallMs,
+        from: NodeId,
+        batch: &[Mail],
+        is_allowed: &dyn Fn(&Mail) -> bool,
         mut next: impl FnMut() -> MailId,
     ) -> Taken {
         let is_writing = |sender: &Sender| sender.next_marks.is_some() && !sender.has_failed;
@@ -208,7 +227,7 @@ impl Inbox {
                 *place = next();
             }
         } else {
-            let (accepted, is_refused) = sender.accept(batch, &mut self.size);
+            let (accepted, is_refused) = sender.accept(batch, is_allowed, &mut self.size);
             let placed = |mail: &Mail| (next(), Mail { time: mail.time.min(now), ..mail.clone() });
             sender.writing = accepted.into_iter().map(placed).collect();
             if is_refused {

@@ -30,6 +30,9 @@ pub use inbox::{Inbox, Received, Taken};
 pub(crate) use marks::{Marks, Progress};
 pub use outbox::{Backlog, Outbox, Reach, Sent, State};
 
+/// The built-in agent that takes the envelopes of a leaving node, and forwards them.
+pub const TO_FORWARD: &str = "knhk-mesh.forward";
+
 /// The capacity of an outbox, and of an inbox, in bytes.
 const CAPACITY: usize = 64 << 20;
 /// The bytes charged for each message in addition to its payload.

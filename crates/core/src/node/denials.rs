@@ -65,7 +65,8 @@ impl Node {
             && self.presence(node).is_some_and(|presence| presence != Presence::Gone)
     }
 
-    /// Whether the state has denials or passes by admins, which only protocol version 3 accepts.
+    /// Whether the state has denials or passes by admins, or passes with a list of rights. Only
+    /// protocol version 3 accepts these.
     #[must_use]
     pub fn holds_acts_of_admins(&self) -> bool {
         let store = self.store(Scope::Mesh);

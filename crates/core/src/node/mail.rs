@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::frames::MAX_WAITING;
 use super::reading::{self, Reading};
+use super::rights::require_send;
 use super::{Node, NodeId, Now, Phase};
+use crate::admission::Rights;
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
 use crate::error::{Refused, WriteError};
@@ -119,6 +121,7 @@ impl Node {
         if self.is_receiver(&to) != Some(true) {
             return Err(WriteError::NoReceiver);
         }
+        self.may_send(&to, &to_agent)?;
         let id = self.mail.last_id.next(self.writer_incarnation());
         let time = self.mesh_time(now);
         let mail = Mail { id, from_agent, to_agent, time, payload };
@@ -247,6 +250,10 @@ impl Node {
         batch: &[Mail],
         sink: &mut impl Sink,
     ) {
+        // The node's own messages were checked when they were queued, or are notices.
+        let rights =
+            if sender == self.id() { Some(Rights::all()) } else { self.rights_of(&sender) };
+        let Some(rights) = rights else { return };
         let Mailbox { inbox, .. } = &self.mail;
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
@@ -258,7 +265,9 @@ impl Node {
         let incarnation = self.writer_incarnation();
         let Mailbox { inbox, last_id, .. } = &mut self.mail;
         let next = reading::places(last_id, incarnation);
-        match inbox.take(wall, sender, batch, next) {
+        let name = &self.settings.name;
+        let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
+        match inbox.take_allowed(wall, sender, batch, &is_allowed, next) {
             Taken::Write(on_disk) => {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
                 self.mail.writing.push_back((id, sender));

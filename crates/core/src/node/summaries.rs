@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Node, Now, Phase, Scope};
+use crate::admission::Verb;
 use crate::hierarchy::{Context, Hierarchy};
 use crate::identity::{NodeId, PeerIx};
 use crate::messages::{Lane, Message, Sink};
@@ -36,9 +37,13 @@ impl Node {
         message: &Message,
         sink: &mut impl Sink,
     ) {
+        // The sender repeats its report, so one that precedes its proof of admission can be dropped.
+        let rights = self.registry.get(via).and_then(|peer| self.rights_of(&peer.id));
+        let Some(rights) = rights else { return };
         let (hierarchy, context) = self.hierarchy_context(now, sink);
         let Some(peer) = context.registry.get(via) else { return };
         if let Message::Report(report) = message {
+            let report = &report.clone().within(&rights);
             let held = hierarchy.on_report(&context, peer.id, peer.region, report).unwrap_or(0);
             // Most reports only confirm the last one, and need no answer inside a region.
             if report.summary.is_some() || held != report.version || report.stage == Stage::Region {
@@ -62,6 +67,7 @@ impl Node {
         let peers = self.registry.all().filter_map(|peer| self.registry.get(peer));
         let ids = peers.filter(|peer| peer.is_member()).map(|peer| peer.id);
         let ids = ids.chain(self.registry.failed().copied()).chain([self.id()]);
+        let ids = ids.filter(|id| !self.lacks(id, Verb::Report));
         let mut regions = BTreeMap::new();
         for member in ids.filter_map(|id| self.member(&id)).filter(|member| member.reports) {
             *regions.entry(member.region).or_default() += 1;

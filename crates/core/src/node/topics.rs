@@ -7,6 +7,7 @@
 //! ```
 
 use super::{Checked, Node, Now, Scope};
+use crate::admission::Verb;
 use crate::error::Refused;
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Header, Job, Tag, Unverified, Verified};
@@ -50,11 +51,11 @@ impl Node {
         Ok(Checked::Verify(Box::new(Job::new(message, self.settings.mesh))))
     }
 
-    /// Whether the author is a member and may have written in this incarnation.
+    /// Whether the author is a member that may publish, and may have written in this incarnation.
     fn accepts_messages(&self, scope: Scope, fields: &Header) -> Result<(), Refused> {
         let (author, incarnation) = (&fields.author, fields.incarnation);
         self.check_not_void(author, incarnation)?;
-        if !self.is_admitted(author) || self.has_left(author) {
+        if !self.is_admitted(author) || self.has_left(author) || self.lacks(author, Verb::Pub) {
             return Err(Refused::NotAdmitted);
         }
         self.store(scope).refuses(author, incarnation).map_or(Ok(()), Err)
@@ -90,7 +91,7 @@ impl Node {
             topics.expect_more(message.header(), now.mono);
         }
         let is_last = topics.ends_with(message.header());
-        deliver(scope, &deliveries, sink);
+        self.deliver(scope, &deliveries, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.compare_soon(&mut context);
         if message.tag() != Tag::Frame {
@@ -198,7 +199,7 @@ impl Node {
         let mut deliveries = Vec::new();
         let topics = &mut self.replicas[scope as usize].topics;
         let missing = topics.missing(now.mono, &mut deliveries);
-        deliver(scope, &deliveries, sink);
+        self.deliver(scope, &deliveries, sink);
         let id = self.settings.scope_id(scope).topics();
         for part in missing.chunks(MAX_REFS) {
             let request = Message::Missing(id, part.to_vec());
@@ -218,8 +219,9 @@ impl Node {
     pub(super) fn forget_messages(&mut self, author: &NodeId, up_to: Incarnation) {
         self.replicas.iter_mut().for_each(|replica| replica.topics.forget(author, up_to));
     }
-}
 
-fn deliver(scope: Scope, deliveries: &[Delivery], sink: &mut impl Sink) {
-    deliveries.iter().for_each(|delivery| sink.deliver(scope, delivery));
+    fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut impl Sink) {
+        let allowed = deliveries.iter().filter(|delivery| self.may_deliver(delivery));
+        allowed.for_each(|delivery| sink.deliver(scope, delivery));
+    }
 }

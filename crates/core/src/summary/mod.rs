@@ -9,6 +9,7 @@ use core::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::admission::{Rights, Verb};
 use crate::codec::{Reader, Writer};
 use crate::config::is_name;
 use crate::error::Refused;
@@ -170,6 +171,14 @@ impl Report {
             let keys = self.summary.iter_mut().flat_map(|all| Arc::make_mut(all).0.values_mut());
             keys.for_each(Numbers::double);
             self.version = !self.version;
+        }
+        self
+    }
+
+    /// The report without the keys that `rights` do not allow.
+    pub(crate) fn within(mut self, rights: &Rights) -> Self {
+        if let Some(summary) = self.summary.as_mut().filter(|_| !rights.is_all()) {
+            Arc::make_mut(summary).0.retain(|key, _| rights.allows(Verb::Report, key));
         }
         self
     }

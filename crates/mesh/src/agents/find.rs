@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::frame::Slot;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
 use tokio::task::JoinSet;
@@ -109,7 +108,7 @@ impl Search {
     /// Counts the matching agents in the index of the node `of`. Adds them if the index lists them,
     /// and otherwise notes that the node has to be asked.
     fn read_index(&mut self, node: &Node, of: NodeId, is_off: bool) -> Option<()> {
-        let index = node.store(Scope::Mesh).record(&of, Slot::AGENTS)?.record.payload;
+        let index = node.agent_index(&of)?;
         let (counts, agents) = read_index(index, self.filter.skill.as_deref().unwrap_or(""))?;
         let shown =
             |state| if is_off && state != AgentState::Gone { AgentState::Asleep } else { state };

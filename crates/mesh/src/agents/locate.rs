@@ -4,7 +4,7 @@
 //! no attached agent, other nodes are asked as well: the agent may be newer than the index, or may
 //! only read its inbox.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -49,6 +49,8 @@ pub(crate) struct Search {
     name: String,
     indexes: u64,
     own: Option<Location>,
+    /// The other nodes that have only some rights.
+    limited: BTreeSet<NodeId>,
     found: BTreeMap<NodeId, Standing>,
     /// The nodes whose index has only counts, and whether each can be asked for one agent.
     large: Vec<(NodeId, bool)>,
@@ -65,10 +67,16 @@ const fn rank(standing: Standing) -> u8 {
     }
 }
 
-fn best(own: Option<Location>, others: &[Location]) -> Vec<Location> {
+/// An agent of a `limited` node ranks like one that has gone, so that it diverts no mail from an
+/// agent of a member with all rights.
+fn best(own: Option<Location>, others: &[Location], limited: &BTreeSet<NodeId>) -> Vec<Location> {
     let mut all: Vec<Location> = own.into_iter().chain(others.iter().copied()).collect();
-    let highest = all.iter().map(|(_, standing)| rank(*standing)).max();
-    all.retain(|(_, standing)| Some(rank(*standing)) == highest);
+    let has_unlimited = all.iter().any(|(node, _)| !limited.contains(node));
+    let rank_of = |(node, standing): &Location| {
+        if has_unlimited && limited.contains(node) { 0 } else { rank(*standing) }
+    };
+    let highest = all.iter().map(rank_of).max();
+    all.retain(|location| Some(rank_of(location)) == highest);
     all
 }
 
@@ -84,7 +92,10 @@ impl Agents {
         let (me, store) = (view.node.id(), view.node.store(Scope::Mesh));
         let own = nodes.contains(&me).then(|| self.standing(view, name)).flatten();
         let own = own.map(|standing| (me, standing));
-        let others = || nodes.iter().copied().filter(|node| *node != me);
+        // The agent of a reader is found only by an address that names its node.
+        let counts = |node: &NodeId| nodes.len() == 1 || !view.node.is_reader(node);
+        let others = || nodes.iter().copied().filter(|node| *node != me && counts(node));
+        let limited: BTreeSet<NodeId> = others().filter(|it| view.node.is_limited(it)).collect();
         let index = |node| store.record(&node, Slot::AGENTS).map(|live| live.record);
         let mut hasher = DefaultHasher::new();
         others()
@@ -95,10 +106,11 @@ impl Agents {
             && cache.indexes == indexes
             && at.elapsed() < CACHE_TTL
         {
-            return Located::At(best(own, locations));
+            return Located::At(best(own, locations, &limited));
         }
         let (found, large, unlikely) = Default::default();
-        let mut search = Search { name: name.into(), indexes, own, found, large, unlikely };
+        let mut search =
+            Search { name: name.into(), indexes, own, limited, found, large, unlikely };
         let mut dials = 0;
         for node in others() {
             let is_off = view
@@ -144,13 +156,15 @@ impl Search {
     pub(crate) async fn finish(mut self, agents: &Agents, handle: &NodeHandle) -> Vec<Location> {
         let large = std::mem::take(&mut self.large);
         self.ask(handle, large).await;
-        let mut all = self.found.values().chain(self.own.as_ref().map(|(_, standing)| standing));
+        let unlimited = self.found.iter().filter(|(node, _)| !self.limited.contains(node));
+        let own = self.own.as_ref().map(|(_, standing)| standing);
+        let mut all = unlimited.map(|(_, standing)| standing).chain(own);
         if !all.any(|standing| rank(*standing) == 2) {
             let unlikely = std::mem::take(&mut self.unlikely);
             self.ask(handle, unlikely).await;
         }
         let others = Vec::from_iter(self.found);
-        let locations = best(self.own, &others);
+        let locations = best(self.own, &others, &self.limited);
         // Misses are not cached, because the agent may appear at any moment.
         if !locations.is_empty() {
             let mut cache = agents.located.lock().unwrap_or_else(PoisonError::into_inner);

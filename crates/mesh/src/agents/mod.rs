@@ -14,6 +14,7 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_core::admission::MissingRight;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::summary::Aggregate;
@@ -91,6 +92,9 @@ pub enum AgentError {
     /// A value is not finite, or a weight is negative.
     #[error("a value has to be finite, and a weight must not be negative")]
     Number,
+    /// The pass or certificate of this node does not allow the report.
+    #[error(transparent)]
+    MissingRight(#[from] MissingRight),
 }
 
 /// The agents of a node, shared by all its handles.

@@ -1,5 +1,6 @@
 //! Admins: members that may do what otherwise needs the operator's key (ADR 0091).
 
+use knhk_mesh_core::admission::Rights;
 use knhk_mesh_core::identity::{Incarnation, NodeId};
 
 use super::Mesh;
@@ -25,7 +26,7 @@ impl Mesh {
             return Err(InviteError::LimitedAdmin);
         }
         let grant = Grant { uses: grant.uses.or(Some(1)), inviter: true, ..grant };
-        self.invitation(grant, Role::Admin).await
+        self.invitation(grant, Role::Admin, Rights::all()).await
     }
 
     /// The members that are admins, which may include this node.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh_core::admission::Rights;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::time::WallMs;
@@ -25,6 +26,18 @@ pub(super) enum Role {
     Admin,
 }
 
+impl Role {
+    fn add_to(self, open: &mut Invitations, made: &Invitation, grant: Grant, rights: Rights) {
+        open.add(&made.secret, grant, made.until);
+        open.set_rights(&made.secret, rights);
+        match self {
+            Role::Ordinary => {}
+            Role::Ephemeral => open.make_ephemeral(&made.secret),
+            Role::Admin => open.make_admin(&made.secret),
+        }
+    }
+}
+
 impl Mesh {
     /// Makes an invitation, which this node exchanges for passes. So it works while this node runs,
     /// also after a restart.
@@ -43,7 +56,7 @@ impl Mesh {
     /// # Errors
     /// [`InviteError`] says which node can make it.
     pub async fn invite(&self, grant: Grant) -> Result<Invitation, InviteError> {
-        self.invitation(grant, Role::Ordinary).await
+        self.invite_limited(grant, Rights::all()).await
     }
 
     /// Makes an invitation for short-lived machines, such as those of CI. They never count for a
@@ -54,10 +67,7 @@ impl Mesh {
     /// Fails like [`Mesh::invite`], and also if `grant` makes an inviter or a member is too old to
     /// know such members.
     pub async fn invite_ephemeral(&self, grant: Grant) -> Result<Invitation, InviteError> {
-        if grant.inviter {
-            return Err(InviteError::EphemeralInviter);
-        }
-        self.invitation(grant, Role::Ephemeral).await
+        self.invite_limited_ephemeral(grant, Rights::all()).await
     }
 
     /// Dials `hosts` and those of [`MeshBuilder::via`](crate::MeshBuilder::via) for an hour, each
@@ -72,12 +82,16 @@ impl Mesh {
         &self,
         mut grant: Grant,
         role: Role,
+        rights: Rights,
     ) -> Result<Invitation, InviteError> {
+        if grant.inviter && !rights.is_all() {
+            return Err(InviteError::LimitedInviter);
+        }
         let own = self.handle().read(|view| {
             let is_gone = view.node.presence(&view.node.id()) == Some(Presence::Gone);
             (view.trust(), is_gone, view.node.holds_acts_of_admins())
         });
-        let (trust, is_gone, has_acts_of_admins) = own.await.ok_or(AdmissionError::Stopped)?;
+        let (trust, is_gone, has_acts_of_v3) = own.await.ok_or(AdmissionError::Stopped)?;
         let addresses =
             self.handle().invitation_addresses().await.ok_or(AdmissionError::Stopped)?;
         if is_gone {
@@ -106,8 +120,8 @@ impl Mesh {
         {
             return Err(InviteError::OutOfRange);
         }
-        let needs_admins = as_admin || role == Role::Admin;
-        if needs_admins {
+        let needs_version_3 = as_admin || role == Role::Admin || !rights.is_all();
+        if needs_version_3 {
             let checked = self.handle().read(|view| require_version_of_all(view.node, 3));
             checked.await.ok_or(AdmissionError::Stopped)??;
         }
@@ -124,15 +138,13 @@ impl Mesh {
         let (mesh, inviter) = (self.mesh_id(), self.node_id());
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
         let has_group_of_admin = self.inner.leaders.context.has_group_of_admin();
-        if needs_admins || has_acts_of_admins || has_group_of_admin || pass.needs_version_3() {
+        if !rights.is_all() {
+            made.mark_limited();
+        } else if needs_version_3 || has_acts_of_v3 || has_group_of_admin || pass.needs_version_3()
+        {
             made.require_version_3(role == Role::Admin);
         }
-        trust.lock().invitations.add(&made.secret, grant, until);
-        match role {
-            Role::Ordinary => {}
-            Role::Ephemeral => trust.lock().invitations.make_ephemeral(&made.secret),
-            Role::Admin => trust.lock().invitations.make_admin(&made.secret),
-        }
+        role.add_to(&mut trust.lock().invitations, &made, grant, rights);
         trust.save_invitations().await?;
         Ok(made)
     }

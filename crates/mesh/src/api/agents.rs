@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::summary::Aggregate;
 use tokio::task::JoinSet;
@@ -64,7 +65,8 @@ impl Drop for Attached {
 /// A node serves up to 16,384 agents. Others [find](Mesh::find) them, and read the totals of the
 /// numbers that they report.
 impl Mesh {
-    /// Attaches an agent to this node.
+    /// Attaches an agent to this node. Other nodes do not list the agents of a member without any
+    /// [right](Mesh::rights).
     ///
     /// # Errors
     /// Fails if a name is not valid or is taken, or if a limit is reached. Nothing has changed.
@@ -128,6 +130,7 @@ impl Mesh {
     /// Fails like [`Mesh::report`], and if the weight is negative.
     pub fn report_weighted(&self, key: &str, value: f64, weight: f64) -> Result<(), AgentError> {
         check_name(key)?;
+        self.rights().require(Verb::Report, key)?;
         if !(value * weight).is_finite() || weight < 0.0 {
             return Err(AgentError::Number);
         }

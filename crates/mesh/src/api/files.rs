@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
@@ -163,6 +164,7 @@ impl Mesh {
         ttl: Option<Duration>,
     ) -> Result<FileWriter, FileError> {
         catalogue::key_of(name)?;
+        self.rights().require(Verb::Write, name).map_err(|why| FileError::Write(why.into()))?;
         self.create_writer(Target::File(name.into(), ttl)).await
     }
 

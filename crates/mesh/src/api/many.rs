@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_core::admission::{Rights, Verb};
 use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::crdt::{Key, Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
@@ -56,7 +57,7 @@ impl Mesh {
         entries: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
         ttl: Option<Duration>,
     ) -> Result<Vec<Receipt>, BatchError> {
-        let entries = checked(entries)?;
+        let entries = checked(entries, &self.rights(), Verb::Write)?;
         let keys: Vec<Key> = entries.iter().map(|(key, _)| key.clone()).collect();
         let scope = self.scope;
         let idempotency_keys =
@@ -81,7 +82,7 @@ impl Mesh {
         &self,
         messages: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<Receipt>, BatchError> {
-        let messages = checked(messages)?;
+        let messages = checked(messages, &self.rights(), Verb::Pub)?;
         let idempotency_keys =
             self.idempotency_keys(&messages, |request| request.part("publish_many"));
         let writes = batch(idempotency_keys.zip(messages), |(topic, payload), reply| {
@@ -117,9 +118,11 @@ fn all_or_first_error(
     numbered.map(|(index, result)| result.map_err(|error| failed(index, error))).collect()
 }
 
-/// Copies the entries, and refuses those that no node would take.
+/// Copies the entries, and refuses those that this node would not take.
 fn checked(
     entries: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    rights: &Rights,
+    verb: Verb,
 ) -> Result<Vec<(Key, Bytes)>, BatchError> {
     let entries: Vec<_> = entries.into_iter().collect();
     if entries.len() > MAX_BATCH {
@@ -132,6 +135,8 @@ fn checked(
             return Err(refused(index, WriteError::TooLarge { len: bytes.len(), max: MAX_VALUE }));
         }
         let key = key_of(key).map_err(|error| refused(index, error))?;
+        let allowed = rights.require_bytes(verb, key.as_bytes());
+        allowed.map_err(|missing| refused(index, WriteError::from(missing)))?;
         copies.push((key, Bytes::copy_from_slice(bytes)));
     }
     Ok(copies)

@@ -23,6 +23,7 @@ use crate::protocol::{Question, Unanswerable};
 #[non_exhaustive]
 pub enum AskError {
     /// The address or the name of the asking agent is not valid, or names no receiver or several.
+    /// Also holds the error of a node that lacks the right to send there.
     #[error(transparent)]
     Address(SendError),
     /// The question is too long.
@@ -123,6 +124,9 @@ impl Mesh {
         address: &str,
         question: Question,
     ) -> Result<DirectMessage, AskError> {
+        if !self.rights().is_all() {
+            Box::pin(self.require_send(address)).await?;
+        }
         let (agents, text) = (self.inner.agents.clone(), address.to_owned());
         // An address that needs no other node costs no trip of its own.
         let begun = self.handle().begin_question(question, move |view| {
@@ -162,6 +166,13 @@ impl Mesh {
         let time = WallMs(wall.0 + began.elapsed().as_millis() as u64);
         let (id, agent) = (MailId::default(), self.agent.to_string());
         Ok(DirectMessage { id, sender: to.node, sender_agent: to.agent, agent, time, payload })
+    }
+
+    /// Fails if this node may not send to `address`.
+    async fn require_send(&self, address: &str) -> Result<(), AskError> {
+        let Address { node, agent } = self.resolve(address).await?;
+        let allowed = self.query(move |view| view.node.may_send(&node, &agent)).await?;
+        Ok(allowed.map_err(|missing| SendError::Write(missing.into()))?)
     }
 
     async fn unanswerable(&self, to: &Address, cause: Unanswerable) -> Result<AskError, Stopped> {

@@ -113,7 +113,7 @@ async fn forward(handle: &NodeHandle, envelope: Envelope) -> Option<Outcome> {
     let payload = [&via.0[..], &sealed].concat().into();
     let draft = Draft { to, to_agent: TO_OPEN.into(), from_agent: TO_FORWARD.into(), payload };
     match handle.send_mail(draft).await {
-        Ok(_) | Err(WriteError::NoReceiver) => Some(Outcome::Done),
+        Ok(_) | Err(WriteError::NoReceiver | WriteError::MissingRight(_)) => Some(Outcome::Done),
         Err(WriteError::Stopped) => None,
         Err(error) => {
             tracing::debug!(%error, "a parcel cannot be forwarded yet");

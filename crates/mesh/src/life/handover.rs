@@ -234,8 +234,12 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
             let mut waiting = queued(node);
             waiting.retain(|to, _| reads_version_2(node, to));
             // A member for which messages still wait does not answer, or its inbox is full.
-            let takes =
-                |peer: &NodeId| reads_version_2(node, peer) && !node.outbox().waits_for(peer);
+            // One with limited rights may not send the envelopes on.
+            let takes = |peer: &NodeId| {
+                reads_version_2(node, peer)
+                    && !node.outbox().waits_for(peer)
+                    && !node.is_limited(peer)
+            };
             let mut forwarders: Vec<NodeId> =
                 lasting_peers(node).into_iter().filter(takes).collect();
             forwarders.sort_by_key(|peer| !node.is_always_on(peer));

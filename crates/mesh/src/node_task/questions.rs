@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::identity::NodeId;
@@ -260,6 +261,12 @@ impl TaskContext<'_> {
         // The link may have ended in the turn in which the question arrived.
         if !self.is_linked(&from) {
             return Err(Unanswerable::LinkLost);
+        }
+        let shown = || self.transport.trust().rights_of_peer(&from);
+        let rights = self.node.rights_of(&from).or_else(shown).ok_or(Unanswerable::NodeStarting)?;
+        let name = if it.to_agent.is_empty() { &self.node.settings().name } else { &it.to_agent };
+        if !rights.allows(Verb::Send, name) {
+            return Err(Unanswerable::NotAllowed);
         }
         let Some(place) = self.node.place_for_question() else {
             let phase = self.node.status(self.now).phase;

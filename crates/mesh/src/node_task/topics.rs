@@ -129,7 +129,7 @@ impl Subscription {
         let (pattern, queue) = (Pattern::new(topics), task.effects.subscribers.queue(scope, since));
         if replays {
             let copies = &mut task.effects.subscribers.copies[scope as usize];
-            queue.replay(&pattern, task.node.topics(scope).kept(), copies);
+            queue.replay(&pattern, task.node.kept_messages(scope), copies);
         }
         task.effects.subscribers.add(scope, pattern, &queue);
         Subscription(queue)

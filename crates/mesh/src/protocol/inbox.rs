@@ -69,6 +69,9 @@ pub enum Unanswerable {
     /// The agent's node has not finished its start.
     #[error("its node is still starting")]
     NodeStarting,
+    /// The agent's node has found that the asking node lacks the right `send` for it.
+    #[error("its node refuses the question, because this node lacks the right `send` for it")]
+    NotAllowed,
 }
 
 impl Unanswerable {
@@ -86,6 +89,7 @@ impl Unanswerable {
             Self::NodeLeft => "node_left",
             Self::NodeOutdated => "node_outdated",
             Self::NodeStarting => "node_starting",
+            Self::NotAllowed => "not_allowed",
         }
     }
 }

@@ -44,7 +44,7 @@ use survey::Report;
 
 /// The reserved agent name under which every node forwards the direct messages of a node that
 /// leaves.
-pub(crate) const TO_FORWARD: &str = "knhk-mesh.forward";
+pub(crate) const TO_FORWARD: &str = knhk_mesh_core::mail::TO_FORWARD;
 
 /// Per scope: the hash of one author's records, and the total number of entries.
 pub(crate) type Holdings = [([u8; 32], u64); 2];

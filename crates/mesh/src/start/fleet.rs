@@ -111,7 +111,10 @@ pub(super) async fn redeem(
         Some(stored) if stored.mesh_id() != invitation.mesh_id() => {
             return Err(AdmissionError::OtherMesh(stored.mesh_id()).into());
         }
-        Some(stored) if stored.check(&own, options.clock.now()).is_ok() => return Ok(false),
+        Some(stored) if stored.check(&own, options.clock.now()).is_ok() => {
+            let is_within = invitation.terms().rights.covers(stored.pass.rights());
+            return if is_within { Ok(false) } else { Err(AdmissionError::WiderRights.into()) };
+        }
         _ => {}
     }
     if options.seeds.is_empty() && options.via.is_empty() {
@@ -224,7 +227,9 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             others.sort_by_key(|(id, _)| !view.has_link(id));
             let others = others.iter().filter_map(|(_, addresses)| addresses.first().copied());
             let inviters = others.take(NAMED_INVITERS).collect();
-            (has_seen, Outlook { is_informed, version: node.mesh_version(), inviters })
+            let knows_rights = node.announced_by_members().all(|(_, told)| told.protocol >= 3);
+            let version = node.mesh_version();
+            (has_seen, Outlook { is_informed, version, knows_rights, inviters })
         });
         let (has_seen, outlook) = query.await?;
         had_seen = has_seen;

@@ -148,6 +148,9 @@ fn keeps(
     if stored.check(&own, now).is_err() {
         return Ok(false);
     }
+    if invitation.is_limited() && stored.pass.rights().is_all() {
+        return Err(AdmissionError::WiderRights.into());
+    }
     if !promotes(invitation, &stored.pass, now) {
         return Ok(true);
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
+use knhk_mesh_core::admission::Rights;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
 use rcgen::{
@@ -23,7 +24,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 pub use super::certificates::CertificateError;
 use super::certificates::{CertificateKey, named, read, set_dates};
-use super::chain::{URI_SCHEME, public_key, uri};
+use super::chain::{URI_SCHEME, member_uri, public_key, uri};
+use super::rights::to_query;
 
 /// The public key of a node, as the subject of a certificate.
 struct NodeKey([u8; 32]);
@@ -98,12 +100,29 @@ impl Authority {
         now: WallMs,
         valid: Duration,
     ) -> Result<String, CertificateError> {
+        self.issue_limited(mesh, node, &Rights::all(), now, valid)
+    }
+
+    /// Like [`Authority::issue`], for a node with only these rights. Releases before protocol
+    /// version 3 refuse a certificate with a list of rights.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be made or signed.
+    pub fn issue_limited(
+        &self,
+        mesh: &MeshId,
+        node: &NodeId,
+        rights: &Rights,
+        now: WallMs,
+        valid: Duration,
+    ) -> Result<String, CertificateError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = named(&format!("knhk-mesh node {}", node.short()));
         set_dates(&mut params, now, valid);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.subject_alt_names = vec![SanType::URI(uri(mesh, node).as_str().try_into()?)];
+        let uri = uri(mesh, node) + &to_query(rights);
+        params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into()?)];
         Ok(pem(params.signed_by(&NodeKey(node.0), &self.issuer)?.der()))
     }
 }
@@ -145,7 +164,16 @@ pub struct Description {
 
 /// The mesh and the node in the URI of a member.
 fn parts_of_uri(uri: &str) -> Option<(&str, &str)> {
-    uri.strip_prefix(URI_SCHEME)?.split_once('/')
+    uri.strip_prefix(URI_SCHEME)?.split('?').next()?.split_once('/')
+}
+
+/// The rights in each certificate of a PEM file, in the order of [`describe`]. They are `None`
+/// unless it is a valid certificate of a node.
+///
+/// # Errors
+/// Fails if the file cannot be read, or holds no certificate.
+pub fn rights_in(path: &Path) -> Result<Vec<Option<Rights>>, CertificateError> {
+    Ok(read(path)?.iter().map(|one| member_uri(one).map(|(_, rights)| rights)).collect())
 }
 
 /// Describes each certificate of a PEM file.

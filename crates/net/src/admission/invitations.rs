@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use knhk_mesh_core::admission::Pass;
+use knhk_mesh_core::admission::{Pass, Rights};
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::NodeId;
@@ -21,7 +21,9 @@ use crate::fs::sealed::{self, Unreadable};
 /// The name of the file.
 pub(crate) const FILE: &str = "invitations";
 /// Format 2 is the content of format 1 in a checksummed envelope.
-const FORMAT: u32 = 2;
+const SEALED: u32 = 2;
+/// Format 3 adds rights. It is written only while an invitation has some.
+const FORMAT: u32 = 3;
 /// The maximum number of open invitations. A further one evicts the one that expires first.
 const MAX_OPEN: usize = 256;
 /// The highest limit on the uses of an invitation.
@@ -63,6 +65,7 @@ struct Open {
     may_lead: bool,
     ephemeral: bool,
     admin: bool,
+    rights: Rights,
     /// The nodes that used it, if uses are counted.
     used_by: BTreeSet<NodeId>,
 }
@@ -75,6 +78,7 @@ pub(crate) struct Granted {
     pub(crate) may_lead: bool,
     pub(crate) ephemeral: bool,
     pub(crate) admin: bool,
+    pub(crate) rights: Rights,
     /// Whether the use has to be on disk before the pass is sent.
     pub(crate) counted: bool,
 }
@@ -115,11 +119,12 @@ impl Invitations {
             return Ok((Self::default(), true));
         }
         let (format, content) = sealed::open(bytes, FORMAT)?;
-        Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < FORMAT))
+        Ok((Self::decode(content).map_err(|_| Unreadable::Damaged)?, format < SEALED))
     }
 
     pub(crate) fn to_file(&self) -> Vec<u8> {
-        sealed::seal(FORMAT, &self.encode())
+        let has_rights = self.0.values().any(|open| !open.rights.is_all());
+        sealed::seal(if has_rights { FORMAT } else { SEALED }, &self.encode())
     }
 
     /// Adds an invitation that expires at `until`.
@@ -131,8 +136,9 @@ impl Invitations {
         let Grant { uses, region, inviter, may_lead, .. } = grant;
         let may_lead = may_lead || inviter;
         let used_by = BTreeSet::new();
-        let (ephemeral, admin) = (false, false);
-        let open = Open { until, uses, region, inviter, may_lead, ephemeral, admin, used_by };
+        let (ephemeral, admin, rights) = (false, false, Rights::all());
+        let open =
+            Open { until, uses, region, inviter, may_lead, ephemeral, admin, rights, used_by };
         self.0.insert(id(secret), open);
     }
 
@@ -147,6 +153,13 @@ impl Invitations {
     pub fn make_admin(&mut self, secret: &[u8; 16]) {
         if let Some(open) = self.0.get_mut(&id(secret)) {
             open.admin = true;
+        }
+    }
+
+    /// Gives the nodes that use the invitation with this secret only these rights.
+    pub fn set_rights(&mut self, secret: &[u8; 16], rights: Rights) {
+        if let Some(open) = self.0.get_mut(&id(secret)) {
+            open.rights = rights;
         }
     }
 
@@ -173,13 +186,14 @@ impl Invitations {
             }
             open.used_by.insert(node);
         }
-        let Open { region, inviter, may_lead, ephemeral, admin, uses, .. } = open;
+        let Open { region, inviter, may_lead, ephemeral, admin, rights, uses, .. } = open;
         Ok(Granted {
             region: region.clone(),
             inviter: *inviter,
             may_lead: *may_lead,
             ephemeral: *ephemeral,
             admin: *admin,
+            rights: rights.clone(),
             counted: uses.is_some(),
         })
     }
@@ -190,7 +204,11 @@ impl Invitations {
             w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
             let [inviter, no_lead, ephemeral, admin] =
                 [open.inviter, !open.may_lead, open.ephemeral, open.admin].map(u8::from);
-            w.u8(inviter | no_lead << 1 | ephemeral << 2 | admin << 3);
+            let limited = u8::from(!open.rights.is_all());
+            w.u8(inviter | no_lead << 1 | ephemeral << 2 | admin << 3 | limited << 4);
+            if !open.rights.is_all() {
+                w.bytes(&open.rights.encode());
+            }
             let region = open.region.as_deref().unwrap_or_default();
             w.u8(region.len() as u8).bytes(region.as_bytes());
             w.u16(open.used_by.len() as u16);
@@ -213,6 +231,7 @@ impl Invitations {
             let may_lead = flags & 2 == 0;
             let ephemeral = flags & 4 != 0;
             let admin = flags & 8 != 0;
+            let rights = if flags & 16 == 0 { Rights::all() } else { Rights::read(&mut r)? };
             let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
             let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
             let region = Some(region.to_owned()).filter(|region| !region.is_empty());
@@ -220,7 +239,7 @@ impl Invitations {
             let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
             all.insert(
                 id,
-                Open { until, uses, region, inviter, may_lead, ephemeral, admin, used_by },
+                Open { until, uses, region, inviter, may_lead, ephemeral, admin, rights, used_by },
             );
         }
         Ok(Invitations(all))
@@ -258,6 +277,7 @@ mod tests {
                     may_lead: true,
                     ephemeral: false,
                     admin: true,
+                    rights: Rights::all(),
                     counted: true,
                 };
                 assert_eq!(granted, Ok(expected), "again: {again}");
@@ -292,10 +312,21 @@ mod tests {
                 assert_eq!(Invitations::of_file(&bytes), Err(Unreadable::Damaged), "{at} {bit}");
             }
         }
-        assert_eq!(Invitations::of_file(&sealed::seal(3, &[])), Err(Unreadable::Newer(3)));
+        assert_eq!(Invitations::of_file(&sealed::seal(4, &[])), Err(Unreadable::Newer(4)));
         let (first, is_older) = Invitations::of_file(&all.encode()).unwrap();
         assert!(is_older && first == all);
         assert_eq!(Invitations::of_file(&whole), Ok((all, false)));
+    }
+
+    #[test]
+    fn rights_are_stored_in_a_format_that_older_releases_refuse() {
+        let (mut all, rights) = (Invitations::default(), Rights::role("worker:lint").unwrap());
+        all.add(&[1; 16], Grant::default(), WallMs(NOW.0 + 10));
+        assert!(sealed::open(&all.to_file(), SEALED).is_ok());
+        all.set_rights(&[1; 16], rights.clone());
+        assert_eq!(sealed::open(&all.to_file(), SEALED).err(), Some(Unreadable::Newer(3)));
+        let (mut read, _) = Invitations::of_file(&all.to_file()).unwrap();
+        assert_eq!(read.redeem(&[1; 16], node(1), NOW).unwrap().rights, rights);
     }
 
     #[test]

@@ -177,6 +177,13 @@ pub enum AdmissionError {
     /// Some members would not accept the signature of an admin.
     #[error("older releases do not accept what an admin signs: {0}")]
     Version(#[from] VersionError),
+    /// The node is a member already, and has rights that the invitation does not give.
+    #[error(
+        "this node is a member already, with more rights than the invitation gives, and a pass \
+         cannot be taken back. Run `knhk-mesh leave` here or `knhk-mesh deny` at an admin, and \
+         join with another data folder"
+    )]
+    WiderRights,
 }
 
 impl AdmissionError {
@@ -246,6 +253,12 @@ pub enum InvitationRefused {
     /// No inviter has redeemed the standing invitation, for these causes. One may do so later.
     #[error("no inviter has admitted this node: {0}. Check the seeds, and that an inviter runs")]
     NoInviter(String),
+    /// The invitation has a list of rights, and a member does not read protocol version 3.
+    #[error(
+        "the invitation limits the rights of this node, and a member runs an older release, which \
+         knows no rights: upgrade the machines that `knhk-mesh status` names at a member"
+    )]
+    Outdated,
 }
 
 /// Why a node cannot invite others.
@@ -297,4 +310,7 @@ pub enum InviteError {
         Pass::MAX_ADMINS
     )]
     ChainTooLong,
+    /// The grant makes an inviter or an admin, and limits its rights.
+    #[error("a member with limited rights cannot invite others")]
+    LimitedInviter,
 }

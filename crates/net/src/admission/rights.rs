@@ -8,8 +8,10 @@
 //! granting it everything.
 
 use knhk_mesh_core::admission::{Pass, Right, Rights};
+use knhk_mesh_core::identity::NodeId;
+use tokio::sync::oneshot;
 
-use super::Trust;
+use super::{Credentials, InvitationRefused, Outlook, Trust};
 
 const QUERY: &str = "?allow=";
 
@@ -20,6 +22,23 @@ impl Trust {
         let of_pass = state.pass.as_ref().map(Pass::rights);
         let rights = of_pass.unwrap_or(&state.certified_rights);
         if state.ignores_rights { Rights::all() } else { rights.clone() }
+    }
+
+    /// The rights that `node` has shown in a handshake, for the moment until its member record
+    /// arrives. Those of certificates are not kept.
+    pub fn rights_of_peer(&self, node: &NodeId) -> Option<Rights> {
+        match self.credentials {
+            Credentials::None => Some(Rights::all()),
+            _ => self.lock().peer_passes.get(node).map(|pass| pass.rights().clone()),
+        }
+    }
+
+    /// Asks the node task what it knows about the mesh.
+    pub(super) async fn ask_outlook(&self) -> Result<Outlook, InvitationRefused> {
+        let (reply, outlook) = oneshot::channel();
+        let asked = self.outlook.get().and_then(|node| node.try_send(reply).ok());
+        asked.ok_or(InvitationRefused::Busy)?;
+        outlook.await.map_err(|_| InvitationRefused::Busy)
     }
 
     /// Makes [`Trust::rights`] return all rights, for drills.
@@ -73,7 +92,8 @@ mod tests {
         for rights in [odd, Rights::all(), Rights::none()] {
             assert_eq!(of_query(&to_query(&rights)), Some(rights));
         }
-        for query in ["?", "x", "?allow", "?deny=pub:x", "?allow=,", "?allow=pub:%4", "?allow=a:b"] {
+        for query in ["?", "x", "?allow", "?deny=pub:x", "?allow=,", "?allow=pub:%4", "?allow=a:b"]
+        {
             assert_eq!(of_query(query), None, "{query}");
         }
     }

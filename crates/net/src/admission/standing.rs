@@ -13,6 +13,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use knhk_mesh_core::admission::Rights;
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
@@ -27,6 +28,8 @@ const NO_LEAD: u8 = 1;
 const EPHEMERAL: u8 = 2;
 /// An admin signed the voucher, and its pass follows the signature.
 const BY_ADMIN: u8 = 4;
+/// A list of rights follows the region. An older inviter refuses this flag.
+const LIMITED: u8 = 8;
 
 /// What a standing invitation grants. By default it never expires, and admits permanent members.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,11 +43,15 @@ pub struct StandingTerms {
     pub may_lead: bool,
     /// Whether the nodes are ephemeral members.
     pub ephemeral: bool,
+    /// What the nodes may do. With a list of rights they never lead, and every member has to read
+    /// protocol version 3.
+    pub rights: Rights,
 }
 
 impl Default for StandingTerms {
     fn default() -> Self {
-        StandingTerms { until: NEVER, region: None, may_lead: true, ephemeral: false }
+        let rights = Rights::all();
+        StandingTerms { until: NEVER, region: None, may_lead: true, ephemeral: false, rights }
     }
 }
 
@@ -59,13 +66,17 @@ pub(crate) struct Voucher {
 
 impl Voucher {
     fn fields(&self) -> Vec<u8> {
-        let StandingTerms { until, region, may_lead, ephemeral } = &self.terms;
+        let StandingTerms { until, region, may_lead, ephemeral, rights } = &self.terms;
         let flags = (u8::from(!may_lead) * NO_LEAD)
             | (u8::from(*ephemeral) * EPHEMERAL)
+            | (u8::from(!rights.is_all()) * LIMITED)
             | (u8::from(self.admin.is_some()) * BY_ADMIN);
         let region = region.as_deref().unwrap_or_default();
         let mut w = Writer::default();
         w.bytes(&self.id.0).u64(until.0).u8(flags).u8(region.len() as u8).bytes(region.as_bytes());
+        if !rights.is_all() {
+            w.bytes(&rights.encode());
+        }
         w.into_vec()
     }
 
@@ -93,13 +104,17 @@ impl Voucher {
     fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let (id, until, flags) = (NodeId(r.array()?), WallMs(r.u64()?), r.u8()?);
         let len = usize::from(r.u8()?);
-        if flags & !(NO_LEAD | EPHEMERAL | BY_ADMIN) != 0 || len > Pass::MAX_REGION {
+        if flags & !(NO_LEAD | EPHEMERAL | BY_ADMIN | LIMITED) != 0 || len > Pass::MAX_REGION {
             return Err(Refused::Malformed);
         }
         let region = str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
         let region = (len > 0).then(|| region.to_owned());
         let (may_lead, ephemeral) = (flags & NO_LEAD == 0, flags & EPHEMERAL != 0);
-        let terms = StandingTerms { until, region, may_lead, ephemeral };
+        let rights = if flags & LIMITED == 0 { Rights::all() } else { Rights::read(r)? };
+        if rights.is_all() && flags & LIMITED != 0 {
+            return Err(Refused::Malformed);
+        }
+        let terms = StandingTerms { until, region, may_lead, ephemeral, rights };
         let signature = r.array()?;
         let mut admin = None;
         if flags & BY_ADMIN != 0 {
@@ -146,6 +161,8 @@ pub struct Outlook {
     pub is_informed: bool,
     /// The protocol version of the mesh.
     pub version: u8,
+    /// Whether every member reads protocol version 3, and so enforces rights.
+    pub knows_rights: bool,
     /// One address each of some other inviters.
     pub inviters: Vec<SocketAddr>,
 }
@@ -302,7 +319,8 @@ mod tests {
         let operator = Keypair::from_secret(&[1; 32]);
         let (by, mesh, node) = (operator.node_id(), MeshId([2; 32]), NodeId([3; 32]));
         let region = Some("eu".into());
-        let terms = StandingTerms { region, ephemeral: true, ..StandingTerms::default() };
+        let rights = Rights::role("worker:lint").unwrap();
+        let terms = StandingTerms { region, ephemeral: true, rights, ..StandingTerms::default() };
         let invitation = StandingInvitation::sign(&operator, mesh, terms, WallMs(4)).unwrap();
         let application = invitation.application_of(&node);
         assert!(application.is_signed(&node, &by, &mesh));

@@ -92,7 +92,7 @@ pub struct State {
     /// When the last root expires.
     pub(crate) roots_end: Option<WallMs>,
     /// The valid passes that peers presented.
-    peer_passes: HashMap<NodeId, Pass>,
+    pub(super) peer_passes: HashMap<NodeId, Pass>,
     /// When each denied node was last sent its denial.
     denial_sent: HashMap<NodeId, Instant>,
 }
@@ -326,6 +326,10 @@ impl Trust {
     ) -> Result<Membership, InvitationRefused> {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
         let granted = self.lock().invitations.redeem(secret, node, self.now())?;
+        // An outdated member may have joined since the invitation was made.
+        if !granted.rights.is_all() && !self.ask_outlook().await?.knows_rights {
+            return Err(InvitationRefused::Outdated);
+        }
         // If saving fails, the use stays reserved for the node, which can retry.
         let what = "the use of an invitation cannot be stored";
         if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
@@ -341,23 +345,23 @@ impl Trust {
         node: NodeId,
         application: &Application,
     ) -> Result<Result<Membership, Vec<SocketAddr>>, InvitationRefused> {
-        let StandingTerms { until, region, may_lead, ephemeral } =
+        let StandingTerms { until, region, may_lead, ephemeral, rights } =
             application.voucher.terms.clone();
         let is_signed = |key: NodeId| application.is_signed(&node, &key, &self.mesh);
         if until <= self.now() || !self.admission_key.is_some_and(is_signed) {
             return Err(InvitationRefused::Ended);
         }
-        let (reply, outlook) = oneshot::channel();
-        let asked = self.outlook.get().and_then(|node| node.try_send(reply).ok());
-        asked.ok_or(InvitationRefused::Busy)?;
-        let outlook = outlook.await.map_err(|_| InvitationRefused::Busy)?;
+        let outlook = self.ask_outlook().await?;
         let invitation = application.voucher.id;
         self.check_node(&invitation).map_err(|_| InvitationRefused::Revoked)?;
         if application.voucher.admin.as_ref().is_some_and(|admin| self.excludes(admin)) {
             return Err(InvitationRefused::Revoked);
         }
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        let granted = Granted { region, may_lead, ephemeral, ..Granted::default() };
+        if !rights.is_all() && !outlook.knows_rights {
+            return Err(InvitationRefused::Outdated);
+        }
+        let granted = Granted { region, may_lead, ephemeral, rights, ..Granted::default() };
         let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
         // Members of protocol version 1 would count an ephemeral one for the quorum.
         if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
@@ -375,9 +379,10 @@ impl Trust {
         valid.map_err(|_| InvitationRefused::Excluded)?;
         let Terms { region, inviter, .. } = pass.terms().clone();
         let (may_lead, ephemeral) = (pass.may_lead(), pass.is_ephemeral());
+        let rights = pass.rights().clone();
         self.admit(
             node,
-            Granted { region, inviter, may_lead, ephemeral, ..Granted::default() },
+            Granted { region, inviter, may_lead, ephemeral, rights, ..Granted::default() },
             Some(pass),
         )
     }
@@ -387,7 +392,7 @@ impl Trust {
     fn admit(
         &self,
         node: NodeId,
-        Granted { region, inviter, may_lead, ephemeral, admin, .. }: Granted,
+        Granted { region, inviter, may_lead, ephemeral, admin, rights, .. }: Granted,
         old: Option<&Pass>,
     ) -> Result<Membership, InvitationRefused> {
         let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
@@ -407,6 +412,7 @@ impl Trust {
             false => Pass::sign(&**signer, own, &self.mesh, terms, old),
         };
         let pass = if ephemeral { pass.into_ephemeral(&**signer, &self.mesh) } else { pass };
+        let pass = pass.with_rights(rights, &**signer, &self.mesh);
         let given = Membership { genesis: genesis.clone(), pass };
         // This node may not be an inviter, or not one for this region.
         given.check(&node, self.now()).map_err(|_| InvitationRefused::Ended)?;

@@ -22,6 +22,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::{Node, Now, Phase, Scope};
+use crate::admission::Verb;
 use crate::config::{Settings, is_name};
 use crate::crdt::{Edit, Key};
 use crate::error::WriteError;
@@ -189,6 +190,18 @@ impl Node {
         if let Some(why) = self.shown_phase().refuses_writes().or(retired).or(busy).or(bad_name) {
             sink.done(by.0, Err(why));
             return;
+        }
+        let allowed = match &request {
+            _ if self.own_rights().is_all() => Ok(()),
+            Request::Write(edit) => {
+                self.own_rights().require_key(&self.id(), edit.key().as_bytes())
+            }
+            Request::Publish(topic, _) => {
+                self.own_rights().require_bytes(Verb::Pub, topic.as_bytes())
+            }
+        };
+        if let Err(missing) = allowed {
+            return sink.done(by.0, Err(missing.into()));
         }
         self.outgoing.waiting.push_back((by, request));
         self.fill_frames(now, sink);

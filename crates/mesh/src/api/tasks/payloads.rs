@@ -132,8 +132,10 @@ impl Queue {
     pub async fn create_payload(&self, purpose: Purpose) -> Result<FileWriter, TaskError> {
         check_queue(&self.name.text)?;
         let all_read_it = self.mesh.handle().read_versions(|view| {
-            view.node.mesh_version() >= 3
-                && view.node.announced_by_members().all(|(_, announced)| announced.protocol >= 3)
+            let mut members = view.node.announced_by_members();
+            // Older releases ignore a limited node, which may not write the name of a file either.
+            view.node.is_limited(&view.node.id())
+                || (view.node.mesh_version() >= 3 && members.all(|(_, told)| told.protocol >= 3))
         });
         let target = match all_read_it.await.ok_or(FileError::from(Stopped))? {
             true => Target::Task(purpose.stem(&self.name.text)),

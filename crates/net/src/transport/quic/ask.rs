@@ -42,7 +42,7 @@ const MEMBERSHIP: u8 = 0;
 const ADDRESSES: u8 = 1;
 const REFUSED: u8 = 2;
 /// The size limit of an answer.
-const MAX_ANSWER: usize = 2_048;
+const MAX_ANSWER: usize = 4_096;
 const MAX_ADDRESSES: usize = 4;
 /// The time to let the last packet of a relayed connection leave.
 const LINGER: Duration = Duration::from_millis(10);
@@ -94,6 +94,7 @@ impl Answer {
                     InvitationRefused::Excluded => 2,
                     InvitationRefused::Busy => 3,
                     InvitationRefused::Revoked => 4,
+                    InvitationRefused::Outdated => 5,
                     _ => 0,
                 });
             }
@@ -122,6 +123,7 @@ impl Answer {
                 2 => InvitationRefused::Excluded,
                 3 => InvitationRefused::Busy,
                 4 => InvitationRefused::Revoked,
+                5 => InvitationRefused::Outdated,
                 _ => InvitationRefused::Ended,
             }),
             _ => return Err(unknown),
