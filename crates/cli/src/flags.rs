@@ -60,6 +60,18 @@ impl ConnectionFlags {
     }
 }
 
+/// The rights of an agent.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct AgentRights {
+    /// A right of the agent, such as 'write:notes/*'; can be repeated. The verbs are write, pub,
+    /// send, claim, report, add, work and manage
+    #[arg(long, value_name = "VERB:NAME")]
+    pub(crate) allow: Vec<String>,
+    /// The rights of a role: reader or worker:QUEUE; can be repeated
+    #[arg(long = "role", value_name = "ROLE")]
+    pub(crate) roles: Vec<String>,
+}
+
 /// Which scope of which node.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct InScope {

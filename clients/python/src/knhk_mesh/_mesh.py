@@ -32,6 +32,7 @@ from ._streams import Inbox, events
 from ._time import Duration, seconds
 from .models import (
     ClaimInfo,
+    CreatedToken,
     Data,
     File,
     Found,
@@ -41,10 +42,12 @@ from .models import (
     LogChunk,
     Message,
     Queue,
+    Rights,
     State,
     Status,
     Summary,
     Task,
+    Token,
     Value,
     Worker,
     as_bytes,
@@ -52,6 +55,8 @@ from .models import (
 
 # The most entries in one request.
 MAX_BATCH = 256
+# Every agent token begins with this.
+AGENT_TOKEN_PREFIX = "knhka1"
 
 
 class Connecting(AbstractAsyncContextManager["Mesh"]):
@@ -98,6 +103,9 @@ def connect(
     which founds a mesh the first time. That node runs until `knhk-mesh down`. A node that is a
     service is not started, and the error says how to start it.
 
+    With an agent token, the program has the name and the rights of that token. If it has no
+    rights, the program can only look, and the agent is not attached.
+
     If the node stops later, calls and streams wait for `reconnect` seconds until it is back. A
     write that was under way is repeated, and counts once.
     """
@@ -114,7 +122,13 @@ def connect(
         try:
             _process.current.handle_signals()
             await client.connect()
-            if agent is None:
+            is_agent_token = (token or "").strip().startswith(AGENT_TOKEN_PREFIX)
+            own = (await mesh.rights()).token if is_agent_token else None
+            if own:
+                mesh._session.agent = escape(own.agent)
+            if own and not own.rights:
+                mesh.address = f"{own.agent}@{(await mesh.status()).name}"
+            elif agent is None and own is None:
                 mesh.address = (await mesh.status()).name
             else:
                 await mesh.set_state("idle")
@@ -509,6 +523,38 @@ class Mesh:
     async def status(self) -> Status:
         """Returns the state of the node."""
         return Status.model_validate(await self._client.ask("GET", "status"))
+
+    async def rights(self) -> Rights:
+        """Returns the agent token of this connection, and the rights of its node."""
+        return Rights.model_validate(await self._client.ask("GET", "rights"))
+
+    async def create_token(
+        self,
+        agent: str,
+        *,
+        allow: Sequence[str] = (),
+        roles: Sequence[str] = (),
+        ttl: Duration | None = None,
+    ) -> CreatedToken:
+        """Makes a token for `agent`, for good or for `ttl` seconds. This needs the node's socket.
+
+        It has rights such as `"write:notes/*"`, and those of roles such as `"worker:lint"`. Without
+        any, it can only look. Whoever can open the socket has all rights without a token.
+        """
+        if isinstance(allow, str) or isinstance(roles, str):
+            raise TypeError("allow and roles are lists, such as ['write:notes/*']")
+        wanted = {"agent": agent, "allow": list(allow), "roles": list(roles), "ttl_ms": ms(ttl)}
+        created = await self._client.ask("POST", "tokens", wanted, repeat="never")
+        return CreatedToken.model_validate(created)
+
+    async def tokens(self) -> list[Token]:
+        """Returns the agent tokens of the node, without their secrets."""
+        return list(map(Token.model_validate, await self._client.ask("GET", "tokens")))
+
+    async def revoke_token(self, name: str) -> list[Token]:
+        """Ends the token with this id, or all of the agent with this name, and returns them."""
+        revoked = await self._client.ask("DELETE", f"tokens/{escape(name)}", repeat="never")
+        return list(map(Token.model_validate, revoked))
 
     async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
         is_read = method == "GET"

@@ -3,7 +3,7 @@
 from base64 import b64decode
 from typing import Annotated, Literal, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator
+from pydantic import BaseModel, BeforeValidator, Field
 
 
 def _decode(data: object) -> object:
@@ -302,3 +302,28 @@ class Status(BaseModel, extra="allow"):
     copies: list[Copies] = []
     admin: bool = False
     admins: list[str] = []
+
+
+class Token(BaseModel):
+    """An agent token, without its secret."""
+
+    id: str
+    agent: str
+    rights: list[str]
+    created_ms: int
+    until_ms: int | None
+    session: bool
+
+
+class CreatedToken(Token):
+    """A new agent token. Pass its `url` and `token` to `connect`."""
+
+    token: str = Field(repr=False)
+    url: str | None
+
+
+class Rights(BaseModel):
+    """A connection may do all that both its token and its node allow. None stands for no limit."""
+
+    token: Token | None
+    node: list[str] | None

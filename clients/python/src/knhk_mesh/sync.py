@@ -208,6 +208,10 @@ class Mesh:
     report = _call(_Async.report)
     aggregate = _call(_Async.aggregate)
     status = _call(_Async.status)
+    rights = _call(_Async.rights)
+    create_token = _call(_Async.create_token)
+    tokens = _call(_Async.tokens)
+    revoke_token = _call(_Async.revoke_token)
 
 
 class _Unconnected(Mesh):

@@ -221,7 +221,7 @@ fn list(Found { total, agents, unanswered, .. }: Found) -> String {
     text
 }
 
-fn table(heads: [&str; 5], rows: impl Iterator<Item = [String; 5]>) -> String {
+pub(super) fn table(heads: [&str; 5], rows: impl Iterator<Item = [String; 5]>) -> String {
     let rows: Vec<_> = [heads.map(String::from)].into_iter().chain(rows).collect();
     let widths = [0, 1, 2, 3, 4].map(|i| rows.iter().map(|row| row[i].len()).max().unwrap_or(0));
     let line = |row: &[String; 5]| {

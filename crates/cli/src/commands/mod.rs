@@ -17,6 +17,7 @@ pub(crate) mod peers;
 pub(crate) mod setup;
 pub(crate) mod status;
 pub(crate) mod tasks;
+pub(crate) mod tokens;
 pub(crate) mod topics;
 
 use std::io::{IsTerminal as _, Read};

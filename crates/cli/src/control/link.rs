@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::claimant::random_nonce;
 use super::retry::Retry;
-use super::{connect, connect_long, running};
+use super::{connect_long, connect_with, running};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag, millis};
 use crate::output::terminal::escaped;
@@ -66,6 +66,8 @@ pub(crate) struct Link {
     pub(crate) connection: ConnectionFlags,
     /// The agent in whose name the requests are made; `None` for the node itself.
     pub(crate) agent: Option<String>,
+    /// The agent token that limits the requests.
+    token: Option<Arc<str>>,
     scope: Scope,
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
@@ -74,7 +76,8 @@ pub(crate) struct Link {
 impl Link {
     /// The link to the node at `socket`.
     pub(crate) fn at(socket: PathBuf, connection: &ConnectionFlags) -> Link {
-        Link { socket, connection: connection.clone(), agent: None, scope: Scope::Mesh, long: None }
+        let connection = connection.clone();
+        Link { socket, connection, agent: None, token: None, scope: Scope::Mesh, long: None }
     }
 
     /// Makes this link and its clones share one long connection. If the node restarts during a
@@ -101,6 +104,11 @@ impl Link {
 
     pub(crate) fn for_agent(self, agent: Option<String>) -> Link {
         Link { agent, ..self }
+    }
+
+    /// The same link, with only the rights of an agent token. It shares no connection with others.
+    pub(crate) fn with_token(self, token: &str) -> Link {
+        Link { token: Some(token.into()), long: self.long.map(|_| Arc::default()), ..self }
     }
 
     /// The same link, whose requests may take `extra` longer.
@@ -237,7 +245,7 @@ impl Link {
         Box::pin(async move {
             let client = match &self.long {
                 Some(long) => self.share(&mut *long.lock().await).await?,
-                None => connect(&self.socket).await?,
+                None => connect_with(&self.socket, self.token.as_deref()).await?,
             };
             let client =
                 client.at_node(self.connection.number).in_scope(self.scope).in_trace(*TRACE);
@@ -250,7 +258,7 @@ impl Link {
         if let Some(client) = cached.as_ref().and_then(Client::share) {
             return Ok(client);
         }
-        let client = connect_long(&self.socket).await?;
+        let client = connect_long(&self.socket, self.token.as_deref()).await?;
         *cached = client.share();
         Ok(client)
     }

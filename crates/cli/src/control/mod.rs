@@ -30,12 +30,17 @@ use service_mark::ServiceMark;
 
 /// Connects to the node whose socket is at `path`.
 pub(crate) async fn connect(path: &Path) -> Result<Client, Failure> {
-    Client::connect(path).await.map_err(|error| unreachable(path, &error))
+    connect_with(path, None).await
+}
+
+/// Connects with an agent token, if one is given.
+async fn connect_with(path: &Path, token: Option<&str>) -> Result<Client, Failure> {
+    Client::connect_with(path, token).await.map_err(|error| unreachable(path, &error))
 }
 
 /// Opens a long connection: a persistent one, on which requests are multiplexed.
-async fn connect_long(path: &Path) -> Result<Client, Failure> {
-    Client::connect_long(path).await.map_err(|error| match error.downcast::<Error>() {
+async fn connect_long(path: &Path, token: Option<&str>) -> Result<Client, Failure> {
+    Client::connect_long_with(path, token).await.map_err(|error| match error.downcast::<Error>() {
         Ok(refusal) => refusal.into(),
         Err(error) => unreachable(path, &error),
     })

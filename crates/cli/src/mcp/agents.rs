@@ -40,11 +40,18 @@ async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
     }
-    Ok(json!({
+    let mut answer = json!({
         "address": address, "skills": session.skills, "claims": session.claims.held(),
         "tasks": session.tasks.held(), "paths": session.paths.held(),
         "nodes": status.members, "problems": problems,
-    }))
+    });
+    for (field, rights) in [("rights", &session.access.own), ("node_rights", &session.access.node)]
+    {
+        if let Some(texts) = rights.texts() {
+            answer[field] = texts.into();
+        }
+    }
+    Ok(answer)
 }
 
 async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer {
@@ -62,6 +69,10 @@ async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer 
 /// The address of this agent. The list of agents has the one that others can use even if two nodes
 /// have the same name.
 async fn address(session: &Session) -> Result<String, Failure> {
+    if session.access.only_looks() {
+        let node = session.link.call(GetStatus::new()).await?.status.name;
+        return Ok(format!("{}@{node}", session.name));
+    }
     let me = session.attach().await?;
     let Found { agents, .. } = session.link.call(FindAgents::new()).await?;
     let is_me = |one: &Agent| one.node == me.node && one.address.starts_with(&me.address);

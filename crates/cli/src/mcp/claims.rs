@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::access::Needs;
 use super::answer::Answer;
 use super::tool::{Call, Tool};
 use crate::control::claimant::{Claimant, random_nonce};
@@ -28,9 +29,17 @@ pub(super) fn tools() -> Vec<Tool> {
                  that is in no queue. If `claimed` is false, do something else.";
     let ends = "Ends your claim. Use it when you have finished a task or give it up.";
     vec![
-        Tool::new("claim", takes, claim).non_destructive().idempotent().closed_world(),
+        Tool::new("claim", takes, claim)
+            .needs(Needs::Right(knhk_mesh::Verb::Claim))
+            .non_destructive()
+            .idempotent()
+            .closed_world(),
         // Finished work has to be marked as done, even if the client stops waiting.
-        Tool::new("release", ends, release).idempotent().closed_world().never_cancelled(),
+        Tool::new("release", ends, release)
+            .needs(Needs::Right(knhk_mesh::Verb::Claim))
+            .idempotent()
+            .closed_world()
+            .never_cancelled(),
     ]
 }
 

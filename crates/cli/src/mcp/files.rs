@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page};
 use super::secrets;
 use super::tool::{Call, Tool};
@@ -32,7 +33,9 @@ pub(super) fn tools() -> Vec<Tool> {
     let put = "Shares a file of your working folder under a name, which it replaces.";
     let get = "Saves a shared file in your working folder, or without `path` lists shared files.";
     vec![
-        Tool::new("file_put", put, file_put).idempotent(),
+        Tool::new("file_put", put, file_put)
+            .needs(Needs::Right(knhk_mesh::Verb::Write))
+            .idempotent(),
         Tool::new("file_get", get, file_get).idempotent(),
     ]
 }

@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep_until};
 
+use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::session::Session;
 use super::tool::{Call, MAX_WAIT_SECONDS, Tool, seconds, wait_deadline};
@@ -28,10 +29,10 @@ pub(super) fn tools() -> Vec<Tool> {
     let reads =
         "Returns your new messages, or waits for one. Use it for replies and between tasks.";
     vec![
-        Tool::new("send", sends, send).non_destructive(),
-        Tool::new("ask", asks, ask).non_destructive(),
-        Tool::new("inbox", reads, inbox).non_destructive(),
-        Tool::new("reply", replies, reply).non_destructive().idempotent(),
+        Tool::new("send", sends, send).needs(Needs::Right(knhk_mesh::Verb::Send)).non_destructive(),
+        Tool::new("ask", asks, ask).needs(Needs::Right(knhk_mesh::Verb::Send)).non_destructive(),
+        Tool::new("inbox", reads, inbox).needs(Needs::Own).non_destructive(),
+        Tool::new("reply", replies, reply).needs(Needs::Own).non_destructive().idempotent(),
     ]
 }
 

@@ -7,6 +7,7 @@
 //!
 //! Each of these files declares its tools in `tools`, beside their arguments and handlers.
 
+mod access;
 mod agents;
 mod answer;
 mod claims;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use knhk_mesh::Rights;
 use knhk_mesh::config::is_name;
 use rmcp::model::{
     CallToolRequestParams, CallToolResponse, CallToolResult, CancelledNotificationParam,
@@ -42,7 +44,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 use crate::failure::{Code, Failure, Local};
-use crate::flags::ConnectionFlags;
+use crate::flags::{AgentRights, ConnectionFlags};
 use crate::output::eprint;
 use crate::output::terminal::escaped_json;
 use crate::process::{StopSignals, block_on_current_thread, listen};
@@ -70,6 +72,8 @@ pub(crate) struct Mcp {
     #[arg(long = "skill", value_name = "SKILL", value_parser = name)]
     skills: Vec<String>,
     #[command(flatten)]
+    rights: AgentRights,
+    #[command(flatten)]
     connection: ConnectionFlags,
 }
 
@@ -80,6 +84,8 @@ fn name(text: &str) -> Result<String, &'static str> {
 
 /// Runs `mcp` until its input ends or a signal arrives.
 pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
+    let rights = Rights::parse(&options.rights.allow, &options.rights.roles)
+        .map_err(|why| Failure::new(Code::Usage, &why, "see `knhk-mesh mcp --help`"))?;
     if io::stdin().is_terminal() {
         eprint("(coding agents start this command: `claude mcp add mesh -- knhk-mesh mcp`)\n");
     }
@@ -92,17 +98,17 @@ pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
                 _ = hangup.recv() => {}
             }
         };
-        let served = serve(options, stop).await;
+        let served = serve(options, rights, stop).await;
         served.map_err(|error| Failure::new(Local::Mcp, &error, "see `knhk-mesh mcp --help`"))
     })
 }
 
-async fn serve(options: Mcp, stop: impl Future<Output = ()>) -> io::Result<()> {
+async fn serve(options: Mcp, rights: Rights, stop: impl Future<Output = ()>) -> io::Result<()> {
     let stdio::Stdio { stream, input, mut output } = stdio::open()?;
     let tools = [agents::tools, mail::tools, topics::tools, claims::tools, notes::tools];
     let tools = tools.into_iter().chain([tasks::tools, paths::tools, files::tools]);
     let tools = tools.flat_map(|family| family()).collect();
-    let server = Arc::new(Server { options, tools, input, session: OnceCell::new() });
+    let server = Arc::new(Server { options, rights, tools, input, session: OnceCell::new() });
     let serving = async {
         match Arc::clone(&server).serve(stream).await {
             Ok(running) => drop(running.waiting().await?),
@@ -126,6 +132,8 @@ async fn serve(options: Mcp, stop: impl Future<Output = ()>) -> io::Result<()> {
 
 struct Server {
     options: Mcp,
+    /// The rights that the options grant.
+    rights: Rights,
     tools: Vec<Tool>,
     input: watch::Receiver<()>,
     session: OnceCell<Arc<Session>>,
@@ -136,8 +144,18 @@ impl Server {
     /// again and returns the error, because clients hide what a server prints.
     async fn session(&self, client: Option<Implementation>) -> Result<&Arc<Session>, Failure> {
         let client = client.map_or_else(|| "agent".into(), |client| client.name);
-        let open = || Session::open(&self.options, &client, self.input.clone());
+        let open = || Session::open(&self.options, &self.rights, &client, self.input.clone());
         self.session.get_or_try_init(open).await
+    }
+
+    /// The tools that the agent may use. The node refuses the requests of all others, and names the
+    /// missing right.
+    fn usable_tools(&self) -> impl Iterator<Item = &Tool> {
+        let node = self.session.get().map(|session| &session.access.node);
+        self.tools.iter().filter(move |tool| {
+            tool.needs.is_met_by_token(&self.rights)
+                && node.is_none_or(|node| tool.needs.is_met_by_pass(node))
+        })
     }
 
     /// Opens the session early, so that others find the agent before its first tool call.
@@ -202,7 +220,7 @@ impl ServerHandler for Server {
         context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
         self.begin(&context).await;
-        let tools = self.tools.iter().map(|tool| tool.declaration.clone());
+        let tools = self.usable_tools().map(|tool| tool.declaration.clone());
         Ok(ListToolsResult::with_all_items(tools.collect()))
     }
 
@@ -213,7 +231,7 @@ impl ServerHandler for Server {
     ) -> Result<CallToolResponse, ErrorData> {
         let tool = self.tools.iter().find(|tool| tool.declaration.name == request.name);
         let tool = tool.ok_or_else(|| {
-            let names: Vec<_> = self.tools.iter().map(|tool| &*tool.declaration.name).collect();
+            let names: Vec<_> = self.usable_tools().map(|tool| &*tool.declaration.name).collect();
             let (name, names) = (&request.name, names.join(", "));
             ErrorData::invalid_params(
                 format!("unknown tool `{name}`, expected one of {names}"),

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
+use super::access::Needs;
 use super::answer::{Answer, Page, WARNING};
 use super::tool::{Call, Tool};
 use crate::failure::Code;
@@ -22,7 +23,9 @@ pub(super) fn tools() -> Vec<Tool> {
                 longer prefix.";
     vec![
         Tool::new("note_get", get, note_get).read_only(),
-        Tool::new("note_set", set, note_set).idempotent(),
+        Tool::new("note_set", set, note_set)
+            .needs(Needs::Right(knhk_mesh::Verb::Write))
+            .idempotent(),
         Tool::new("note_list", list, note_list).read_only(),
     ]
 }

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::sync::OnceCell;
 
+use super::access::Needs;
 use super::answer::{Answer, WARNING};
 use super::claims::TTL;
 use super::session::Session;
@@ -22,7 +23,13 @@ pub(super) fn tools() -> Vec<Tool> {
     let about = "Reserves files or folders of this project for you, all or none, and frees those \
                  that you had before. Use it before you edit shared files, and with [] afterwards.";
     // A cancelled call has to finish before it can be undone.
-    vec![Tool::new("reserve", about, reserve).non_destructive().idempotent().never_cancelled()]
+    vec![
+        Tool::new("reserve", about, reserve)
+            .needs(Needs::Path)
+            .non_destructive()
+            .idempotent()
+            .never_cancelled(),
+    ]
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use knhk_mesh_gateway::AGENT_TOKEN_PREFIX;
 use memchr::memmem;
 
 /// A folder with both names of a pair is a data folder, or the folder of a fleet.
@@ -40,7 +41,8 @@ pub(super) fn is_private_link(file: &File) -> io::Result<bool> {
     file.metadata().map(|about| about.nlink() > 1 && about.mode() & 0o077 == 0)
 }
 
-/// Whether `file` contains a key of any node, or a secret from the data folder `own`. Blocks.
+/// Whether `file` contains a key or an agent token of any node, or a secret from the data folder
+/// `own`. Blocks.
 pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
     let last_line =
         |name| Some(fs::read_to_string(own.join(name)).ok()?.lines().last()?.to_owned());
@@ -51,6 +53,7 @@ pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
         let read = file.read_at(&mut buffer, offset)?;
         let block = &buffer[..read];
         if has_key(block)
+            || has_agent_token(block)
             || secrets.iter().any(|secret| memmem::find(block, secret.as_bytes()).is_some())
         {
             return Ok(true);
@@ -60,6 +63,12 @@ pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
         }
         offset += (read - OVERLAP) as u64;
     }
+}
+
+fn has_agent_token(bytes: &[u8]) -> bool {
+    let mut rests = memmem::find_iter(bytes, AGENT_TOKEN_PREFIX)
+        .map(|at| &bytes[at + AGENT_TOKEN_PREFIX.len()..]);
+    rests.any(|rest| rest.get(..32).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit)))
 }
 
 fn has_key(bytes: &[u8]) -> bool {

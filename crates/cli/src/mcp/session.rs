@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh::AgentState;
+use knhk_mesh::{AgentState, Rights};
 use knhk_mesh_gateway::agents::{Agent, Attach};
 use knhk_mesh_gateway::operations::AttachAgent;
 use serde_json::{Value as Json, json};
@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Mcp;
+use super::access::Access;
 use super::claims::Claims;
 use super::mail::Inbox;
 use super::node::{self, POLL_INTERVAL};
@@ -37,6 +38,7 @@ const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Session {
     pub(super) link: Link,
+    pub(super) access: Access,
     pub(super) claims: Claims,
     pub(super) tasks: Tasks,
     pub(super) paths: Paths,
@@ -56,6 +58,7 @@ pub(super) struct Session {
 impl Session {
     pub(super) async fn open(
         options: &Mcp,
+        rights: &Rights,
         client: &str,
         input: watch::Receiver<()>,
     ) -> Result<Arc<Session>, Failure> {
@@ -71,8 +74,11 @@ impl Session {
         let note = serde_json::to_vec(&started).unwrap_or_default();
         // If this fails, the only effect is that the hook does not find the agent.
         let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
+        let owner = Link::at(socket, &options.connection);
+        let (access, link) = Access::open(owner, &name, rights.clone()).await?;
         let session = Arc::new(Session {
-            link: Link::at(socket, &options.connection).persistent().for_agent(Some(name.clone())),
+            link,
+            access,
             claims: Claims::new(),
             tasks: Tasks::default(),
             paths: Paths::default(),
@@ -86,8 +92,10 @@ impl Session {
             background: Mutex::default(),
             _lock_of_name: lock,
         });
-        session.attach().await?;
-        session.background.lock().await.spawn(boxed(Arc::clone(&session).keep_alive()));
+        if !session.access.only_looks() {
+            session.attach().await?;
+            session.background.lock().await.spawn(boxed(Arc::clone(&session).keep_alive()));
+        }
         Ok(session)
     }
 
@@ -116,6 +124,7 @@ impl Session {
             self.tasks.give_all_back(),
             self.paths.release_all()
         );
+        self.access.close().await;
     }
 
     /// Attaches the agent, also to a node that has restarted. While it holds something, its state
@@ -140,6 +149,9 @@ impl Session {
     /// Adds notices of unread mail and lost leases to a result, because a model sees nothing but
     /// tool results.
     pub(super) async fn add_notices(&self, answer: &mut Json) {
+        if self.access.only_looks() {
+            return;
+        }
         if let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await {
             answer["unread"] = unread.into();
         }

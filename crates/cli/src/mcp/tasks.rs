@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
+use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::claims::TTL;
 use super::session::Session;
@@ -40,9 +41,15 @@ pub(super) fn tools() -> Vec<Tool> {
     let list = "Shows the tasks of a queue with their results, or one in full, or the queues.";
     vec![
         // Half a list of tasks, or a result that is dropped, would be lost work.
-        Tool::new("task_add", add, task_add).non_destructive().never_cancelled(),
-        Tool::new("task_take", take, task_take).non_destructive(),
+        Tool::new("task_add", add, task_add)
+            .needs(Needs::Right(knhk_mesh::Verb::Add))
+            .non_destructive()
+            .never_cancelled(),
+        Tool::new("task_take", take, task_take)
+            .needs(Needs::Right(knhk_mesh::Verb::Work))
+            .non_destructive(),
         Tool::new("task_finish", finish, task_finish)
+            .needs(Needs::Right(knhk_mesh::Verb::Work))
             .non_destructive()
             .idempotent()
             .never_cancelled(),

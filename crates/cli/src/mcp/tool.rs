@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
+use super::access::Needs;
 use super::answer::Answer;
 use super::session::Session;
 use crate::process::BoxFuture;
@@ -37,6 +38,7 @@ pub(super) struct Tool {
     pub(super) declaration: model::Tool,
     pub(super) prepare: Prepare,
     pub(super) may_be_cancelled: bool,
+    pub(super) needs: Needs,
 }
 
 impl Tool {
@@ -72,7 +74,7 @@ impl Tool {
         // The defaults are the cautious ones: destructive, not idempotent, and open-world.
         let hints = ToolAnnotations::new().read_only(false).destructive(true).idempotent(false);
         let declaration = model::Tool::new(name, text, schema).annotate(hints.open_world(true));
-        Tool { declaration, prepare, may_be_cancelled: true }
+        Tool { declaration, prepare, may_be_cancelled: true, needs: Needs::Look }
     }
 
     fn hinting(mut self, change: fn(ToolAnnotations) -> ToolAnnotations) -> Tool {
@@ -98,6 +100,11 @@ impl Tool {
     /// Tells clients that the tool neither sends a text to other agents nor returns one of theirs.
     pub(super) fn closed_world(self) -> Tool {
         self.hinting(|hints| hints.open_world(false))
+    }
+
+    /// Lists the tool only for an agent that has what it needs.
+    pub(super) fn needs(self, needs: Needs) -> Tool {
+        Tool { needs, ..self }
     }
 
     /// Lets a call run to its end even if the client cancels it.

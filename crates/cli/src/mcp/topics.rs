@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::access::Needs;
 use super::answer::{Answer, Page};
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
@@ -30,7 +31,9 @@ pub(super) fn tools() -> Vec<Tool> {
     let publishes = "Publishes a message on a topic. Use it for news that concerns several agents.";
     let reads = "Returns what is new on a topic, at first from the last hour. Use it to catch up.";
     vec![
-        Tool::new("publish", publishes, publish).non_destructive(),
+        Tool::new("publish", publishes, publish)
+            .needs(Needs::Right(knhk_mesh::Verb::Pub))
+            .non_destructive(),
         Tool::new("read", reads, read).read_only(),
     ]
 }

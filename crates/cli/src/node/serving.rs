@@ -20,6 +20,8 @@ use crate::process::boxed;
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
+/// The file in the data folder with the hashes of agent tokens.
+const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// File descriptors that are reserved for short connections, TCP links and the data folder.
 const RESERVED_FILES: usize = 1_024;
 /// This many agents can connect, however low the limit of open files is.
@@ -47,6 +49,10 @@ impl Serving {
         if let Some(folder) = data_dir {
             socket.link_from(folder);
             known_folders::add(folder);
+            if let Err(error) = served.keep_tokens_in(&folder.join(AGENT_TOKENS_FILE)) {
+                let fields = [("why", text(&error)), ("help", text(&error.help))];
+                log.warn("cannot read the agent tokens", &fields);
+            }
         }
         let mut listeners = JoinSet::new();
         let is_wanted = fixed.is_wanted();

@@ -10,7 +10,7 @@ use super::generated;
 use crate::commands::{
     agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
-use crate::commands::{fleet, setup, tasks};
+use crate::commands::{fleet, setup, tasks, tokens};
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
@@ -21,7 +21,7 @@ use crate::{mcp, output};
 /// The commands by their job, the everyday ones first.
 const GROUPS: [(&str, &str); 9] = [
     ("Start a mesh and look at it", "up join down invite status peers page fleet"),
-    ("Connect agents", "mcp setup hook agents attach detach report aggregate"),
+    ("Connect agents", "mcp setup hook token agents attach detach report aggregate"),
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
     ("Divide work", "task work reserve claim claims reopen leaders"),
@@ -69,7 +69,14 @@ enum Command {
     /// Serves the Model Context Protocol on standard input and output, and starts the node if none
     /// runs. The agent can find others, exchange messages, share notes and files, do the tasks of
     /// queues and reserve paths. docs/AGENTS.md is a guide.
+    ///
+    /// With --allow or --role, the agent has only these rights, and only the tools that they allow.
+    /// That does not stop an agent that can run commands: whoever can open the socket of the node
+    /// has all rights.
     Mcp(mcp::Mcp),
+    /// Give an agent a token with limited rights; list and revoke them
+    #[command(subcommand)]
+    Token(tokens::Command),
     /// Run many nodes in one process, to try and measure the mesh
     ///
     /// Each node has its own key, socket and records.
@@ -194,6 +201,7 @@ impl Cli {
             Command::Config(config) => config::run(&config, json),
             Command::Doctor(doctor) => block_on(doctor::run(doctor, json)),
             Command::Mcp(mcp) => mcp::run(mcp),
+            Command::Token(command) => until_interrupted(tokens::run(command, json)),
             Command::Agents(command) => until_interrupted(agents::run(command, json)),
             Command::Mail(command) => until_interrupted(mail::run(command, json)),
             Command::Topics(command) => until_interrupted(topics::run(command, json)),

@@ -182,9 +182,9 @@ pub(super) async fn permitted(call: &Call, address: String) -> Result<String, Er
     }
     match call.node.resolve(&address).await {
         Ok(to) if to.agent.is_empty() => {
-            let members = call.node.member_states().await?.into_iter();
-            let name = members.filter(|member| member.id == to.node).map(|it| it.name).next();
-            call.may.require(Verb::Send, name.unwrap_or(address))?;
+            // The label of a node with a namesake is `name~id`.
+            let label = call.host.name_of(to.node).await?.unwrap_or(address);
+            call.may.require(Verb::Send, label.split('~').next().unwrap_or_default())?;
             Ok(to.node.to_string())
         }
         // The caller reports an address that does not resolve.

@@ -1,0 +1,109 @@
+//! `token`: creates, lists and revokes the tokens of agents.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use knhk_mesh::{in_words, parse_duration};
+use knhk_mesh_gateway::operations::{CreateToken, ListTokens, RevokeToken};
+use knhk_mesh_gateway::tokens::{CreatedToken, NewToken, TokenInfo};
+
+use super::agents::table;
+use super::show;
+use crate::control::link::Link;
+use crate::failure::Failure;
+use crate::flags::{AgentRights, ConnectionFlags, millis};
+use crate::output::eprint;
+use crate::output::formatting::{age, seconds_until};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Make a token for one agent, and print it
+    ///
+    /// For example: `knhk-mesh token create linter --role worker:lint --allow 'pub:lint/*'`
+    ///
+    /// With the token, a program uses HTTP or Python under this name and with these rights. Without
+    /// --allow and --role, it can only look. The node cannot show the token again.
+    ///
+    /// Whoever can open the socket of the node has all rights, so run the program as another user
+    /// or in a container.
+    Create(Create),
+    /// List the tokens, without their secrets
+    List(ConnectionFlags),
+    /// End a token, and the connections that use it
+    Revoke(Revoke),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// The name of the agent
+    #[arg(value_name = "AGENT")]
+    name: String,
+    #[command(flatten)]
+    rights: AgentRights,
+    /// End it after this time, such as 8h or 90d [default: never]
+    #[arg(long, value_name = "D", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Revoke {
+    /// The id of a token, or the name of an agent for all its tokens
+    #[arg(value_name = "ID|AGENT")]
+    name: String,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Create(Create { name, rights, ttl, connection }) => {
+            let mut wanted = NewToken::new(name);
+            (wanted.allow, wanted.roles) = (rights.allow, rights.roles);
+            wanted.ttl_ms = ttl.map(millis);
+            show(&Link::to(&connection)?, CreateToken::new(wanted), json, created).await
+        }
+        Command::List(connection) => {
+            show(&Link::to(&connection)?, ListTokens::new(), json, |all| listed(&all)).await
+        }
+        Command::Revoke(Revoke { name, connection }) => {
+            let line = |one: &TokenInfo| format!("revoked the token {} of {}\n", one.id, one.agent);
+            let text = |all: Vec<TokenInfo>| all.iter().map(line).collect();
+            show(&Link::to(&connection)?, RevokeToken::new(name), json, text).await
+        }
+    }
+}
+
+/// Only the secret goes to standard output, so that a script can capture it.
+fn created(CreatedToken { token, url, info, .. }: CreatedToken) -> String {
+    let TokenInfo { id, agent, .. } = &info;
+    eprint(&format!("token {id} of {agent}: {}; ends {}\n", rights(&info), end(&info)));
+    eprint(&url.map_or_else(
+        || "this node has no port on loopback, and its log says why\n".into(),
+        |url| format!("use it at {url}; without --http-port, the port changes at each start\n"),
+    ));
+    format!("{token}\n")
+}
+
+fn listed(all: &[TokenInfo]) -> String {
+    if all.is_empty() {
+        return String::new();
+    }
+    let row = |one: &TokenInfo| {
+        [one.id.clone(), one.agent.clone(), age(one.created_ms), end(one), rights(one)]
+    };
+    table(["ID", "AGENT", "AGE", "ENDS", "RIGHTS"], all.iter().map(row))
+}
+
+fn rights(token: &TokenInfo) -> String {
+    if token.rights.is_empty() { "read only".into() } else { token.rights.join(", ") }
+}
+
+fn end(token: &TokenInfo) -> String {
+    match token.until_ms {
+        Some(at) => format!("in {}", in_words(Duration::from_secs(seconds_until(at) + 1))),
+        None if token.session => "with its session".into(),
+        None => "never".into(),
+    }
+}

@@ -1,0 +1,92 @@
+//! What a session may do. With `--allow` or `--role`, it makes an agent token, and sends all its
+//! requests with that. So the node enforces the rights, and the list of tools only reflects them.
+
+use knhk_mesh::{Right, Rights, Verb};
+use knhk_mesh_gateway::operations::{CreateToken, GetRights, RevokeToken};
+use knhk_mesh_gateway::tokens::NewToken;
+
+use crate::control::link::Link;
+use crate::failure::{Code, Failure};
+
+/// What a tool needs to be of any use.
+#[derive(Clone, Copy)]
+pub(super) enum Needs {
+    /// Nothing, because it only reads.
+    Look,
+    /// Any right of a token, because it acts on the agent's own inbox.
+    Own,
+    /// A right with this verb.
+    Right(Verb),
+    /// The right to claim some path.
+    Path,
+}
+
+impl Needs {
+    pub(super) fn is_met_by_token(self, rights: &Rights) -> bool {
+        self.is_met_by_pass(rights) && (matches!(self, Needs::Look) || !only_looks(rights))
+    }
+
+    pub(super) fn is_met_by_pass(self, rights: &Rights) -> bool {
+        let is_path =
+            |right: &Right| right.verb() == Verb::Claim && right.name().starts_with("path:");
+        match self {
+            Needs::Look | Needs::Own => true,
+            Needs::Right(verb) => rights.allows_any(verb),
+            Needs::Path => rights.allows(Verb::Claim, "path:") || rights.iter().any(is_path),
+        }
+    }
+}
+
+fn only_looks(rights: &Rights) -> bool {
+    !rights.is_all() && rights.iter().next().is_none()
+}
+
+pub(super) struct Access {
+    /// The rights of the session's token; all if it has none.
+    pub(super) own: Rights,
+    /// The rights of the node when the session began.
+    pub(super) node: Rights,
+    /// The id of the token, and the link without it, on which it can be revoked.
+    token: Option<(String, Link)>,
+}
+
+impl Access {
+    /// Returns the link for the requests of `agent` too. `owner` must not be a persistent link.
+    pub(super) async fn open(
+        owner: Link,
+        agent: &str,
+        own: Rights,
+    ) -> Result<(Access, Link), Failure> {
+        let link = owner.clone().persistent().for_agent(Some(agent.into()));
+        let node = match owner.call(GetRights::new()).await {
+            Ok(rights) => rights.node.map_or_else(Rights::all, |texts| {
+                let known = texts.iter().filter_map(|text| text.parse().ok());
+                Rights::only(known).unwrap_or_default()
+            }),
+            Err(why) if !why.is(Code::NoSuchPath) => return Err(why),
+            Err(_) if own.is_all() => Rights::all(),
+            Err(_) => {
+                let message = "the node is of a release that cannot limit the rights of an agent";
+                return Err(Failure::new(Code::Conflict, &message, "upgrade it, and restart it"));
+            }
+        };
+        let Some(allow) = own.texts() else { return Ok((Access { own, node, token: None }, link)) };
+        let mut wanted = NewToken::new(agent);
+        (wanted.allow, wanted.session) = (allow, true);
+        let created = owner.call(CreateToken::new(wanted)).await?;
+        let access = Access { own, node, token: Some((created.info.id, owner)) };
+        Ok((access, link.with_token(&created.token)))
+    }
+
+    /// Whether the agent can change nothing, not even attach itself.
+    pub(super) fn only_looks(&self) -> bool {
+        only_looks(&self.own)
+    }
+
+    pub(super) async fn close(&self) {
+        if let Some((id, owner)) = &self.token {
+            // If this fails, the secret still ends with this process.
+            let _ = owner.call(RevokeToken::new(id)).await;
+        }
+    }
+}
