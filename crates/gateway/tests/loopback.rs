@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
-use knhk_mesh_gateway::{Access, Loopback};
+use knhk_mesh_gateway::operations::RevokeToken;
+use knhk_mesh_gateway::{Access, Loopback, Served};
 use knhk_mesh_testkit::{InTime, TIMEOUT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -64,6 +65,22 @@ async fn the_token_gives_no_access_to_files_and_secrets() {
         let answer = send(&access, request, &[HOST, TOKEN]).await;
         assert!(answer.starts_with("403") && answer.contains("socket"), "{request}: {answer}");
     }
+}
+
+#[tokio::test]
+async fn an_agent_token_has_its_rights_until_it_is_revoked() {
+    let mesh = knhk_mesh_testkit::on_loopback().join().await.unwrap();
+    let (served, loopback) = (Served::from(mesh.clone()), Loopback::bind().await.unwrap());
+    let node = Node::serving(mesh, served.clone());
+    let access =
+        Access { token: node.token("eve", &["write:a"]).await, ..loopback.access().clone() };
+    tokio::spawn(loopback.serve(served));
+    let status = async |request| send(&access, request, &[HOST, TOKEN]).await[..3].to_owned();
+    assert_eq!(status("PUT /v1/keys/a").await, "200");
+    assert_eq!(status("PUT /v1/keys/b").await, "403");
+    assert_eq!(status("GET /v1/inbox?agent=bob").await, "403");
+    node.client().await.call(RevokeToken::new("eve")).await.unwrap();
+    assert_eq!(status("GET /v1/keys/a").await, "401");
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ mod pages;
 mod picture;
 mod questions;
 mod resume;
+mod rights;
+mod tokens;
 mod topics;
 mod typed;
 mod values;
@@ -19,8 +21,10 @@ mod values;
 use std::path::PathBuf;
 
 use knhk_mesh::Mesh;
+use knhk_mesh_gateway::operations::CreateToken;
+use knhk_mesh_gateway::tokens::NewToken;
 use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};
-use knhk_mesh_testkit::{TIMEOUT, on_loopback};
+use knhk_mesh_testkit::{TIMEOUT, on_loopback, started};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -40,17 +44,39 @@ impl Node {
     }
 
     async fn with_limit(connections: usize) -> Node {
+        let mesh = on_loopback().join().await.unwrap();
+        let served = Served::with_limit(Nodes::new(vec![mesh.clone()]), None, connections);
+        Node::serving(mesh, served)
+    }
+
+    /// The founder `ada` of a mesh with invitations and leaders.
+    async fn founder() -> Node {
+        let mesh = started(on_loopback().name("ada").found().join().await.unwrap()).await;
+        mesh.claims("").await.unwrap();
+        Node::of(mesh)
+    }
+
+    fn of(mesh: Mesh) -> Node {
+        Node::serving(mesh.clone(), mesh.into())
+    }
+
+    fn serving(mesh: Mesh, served: Served) -> Node {
         let folder = TempDir::new().unwrap();
         let socket = folder.path().join("control.sock");
-        let mesh = on_loopback().join().await.unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
-        let served = Served::with_limit(Nodes::new(vec![mesh.clone()]), None, connections);
         let server = tokio::spawn(serve(listener, served));
         Node { mesh, socket, server, _folder: folder }
     }
 
     async fn client(&self) -> Client {
         Client::connect(&self.socket).await.unwrap()
+    }
+
+    /// Makes an agent token, and returns its secret.
+    async fn token(&self, agent: &str, rights: &[impl ToString]) -> String {
+        let mut wanted = NewToken::new(agent);
+        wanted.allow = rights.iter().map(ToString::to_string).collect();
+        self.client().await.call(CreateToken::new(wanted)).await.unwrap().token
     }
 
     async fn long_client(&self) -> Client {
