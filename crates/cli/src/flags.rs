@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use knhk_mesh::identity::Scope;
+use knhk_mesh::{InvalidRight, Rights};
 
 /// How long an answer may take without --timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,6 +71,25 @@ pub(crate) struct AgentRights {
     /// The rights of a role: reader or worker:QUEUE; can be repeated
     #[arg(long = "role", value_name = "ROLE")]
     pub(crate) roles: Vec<String>,
+}
+
+/// The rights of new members.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct MemberRights {
+    /// Give only this right, such as 'write:ci/*'; can be repeated. The verbs are write, pub, send,
+    /// claim, report, add, work and manage [default: all rights]
+    #[arg(long, value_name = "VERB:NAME")]
+    pub(crate) allow: Vec<String>,
+    /// Give only the rights of a role: reader or worker:QUEUE; can be repeated
+    #[arg(long = "role", value_name = "ROLE")]
+    pub(crate) roles: Vec<String>,
+}
+
+impl MemberRights {
+    /// The sum of both lists; all rights if they are empty.
+    pub(crate) fn parse(&self) -> Result<Rights, InvalidRight> {
+        Rights::parse(&self.allow, &self.roles)
+    }
 }
 
 /// Which scope of which node.

@@ -59,6 +59,7 @@ ephemeral:
   # With null, the chart leaves the number to an autoscaler or to `kubectl scale`.
   replicas: 0
   # A Secret whose key `invitation` is from `knhk-mesh fleet invite --ephemeral` [RELEASE-invitation].
+  # The nodes get the rights in it: add `--role worker:QUEUE` or `--allow VERB:NAME` to limit them.
   secret: ""
   config: {}
   extraEnv: []

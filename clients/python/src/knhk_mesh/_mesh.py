@@ -524,6 +524,27 @@ class Mesh:
         """Returns the state of the node."""
         return Status.model_validate(await self._client.ask("GET", "status"))
 
+    async def invite(
+        self,
+        *,
+        allow: Sequence[str] | None = None,
+        role: str | None = None,
+        uses: int | None = None,
+        within: Duration | None = None,
+        ephemeral: bool = False,
+    ) -> str:
+        """Returns an invitation for `knhk-mesh join`. It is a secret, and needs the node's socket.
+
+        With `allow`, such as `["write:ci/*"]`, or a `role`, such as `"worker:lint"`, the new
+        members have only these rights. An empty `allow` makes readers.
+        """
+        rights = None if allow is None else [allow] if isinstance(allow, str) else list(allow)
+        grant = {"allow": rights, "roles": None if role is None else [role], "uses": uses}
+        options = {**grant, "within_ms": ms(within), "ephemeral": ephemeral or None}
+        body = {name: value for name, value in options.items() if value is not None}
+        answer = await self._client.ask("POST", "invitations", body, repeat="never")
+        return str(answer["invitation"])
+
     async def rights(self) -> Rights:
         """Returns the agent token of this connection, and the rights of its node."""
         return Rights.model_validate(await self._client.ask("GET", "rights"))

@@ -208,6 +208,7 @@ class Mesh:
     report = _call(_Async.report)
     aggregate = _call(_Async.aggregate)
     status = _call(_Async.status)
+    invite = _call(_Async.invite)
     rights = _call(_Async.rights)
     create_token = _call(_Async.create_token)
     tokens = _call(_Async.tokens)

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::{bytes_of, until_interrupted};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local, exit};
-use crate::flags::ConnectionFlags;
+use crate::flags::{ConnectionFlags, MemberRights};
 use crate::node::run::entry;
 use crate::operator::{key, keygen};
 use crate::output::{eprint, stdout};
@@ -80,6 +80,8 @@ pub(crate) struct Invite {
     /// For short-lived machines: they never count for a quorum, and are gone when they stop
     #[arg(long)]
     ephemeral: bool,
+    #[command(flatten)]
+    rights: MemberRights,
 }
 
 #[derive(Debug, Args)]
@@ -206,11 +208,13 @@ fn open(dir: &Path) -> Result<Authority, Failure> {
 }
 
 fn invite(options: Invite, json: bool) -> Result<(), Failure> {
+    let rights = options.rights.parse()?;
     let authority = open(&options.dir)?;
     let until = options.within.map(after);
     let mut terms = StandingTerms::default();
     (terms.until, terms.region) = (until.unwrap_or(NEVER), options.region);
     (terms.may_lead, terms.ephemeral) = (!options.no_lead, options.ephemeral);
+    terms.rights = rights.clone();
     let signed = match authority {
         Authority::Operator(key, genesis) => {
             StandingInvitation::sign(&key, genesis.mesh_id(), terms, key::now())
@@ -226,10 +230,14 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     })?;
     let (id, invitation) = (invitation.id().to_string(), invitation.to_string());
     if json {
-        let until = until.map(|until| until.0);
+        let (until, rights) = (until.map(|until| until.0), rights.texts());
         return stdout::print_line(
-            &json!({ "invitation": invitation, "id": id, "until_ms": until }),
+            &json!({ "invitation": invitation, "id": id, "until_ms": until, "rights": rights }),
         );
+    }
+    if !rights.is_all() {
+        eprint(&format!("The rights of the new members: {rights}\n"));
+        eprint("It admits them only while all members run release 0.1.2 or later.\n");
     }
     eprint(&format!("Its id is {id}.\n`knhk-mesh fleet revoke FILE` revokes it.\n"));
     stdout::print_line(&invitation)

@@ -18,7 +18,7 @@ use super::{absolute_path, print_json, show, until_interrupted, without_controls
 use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{ConnectionFlags, duration, millis};
+use crate::flags::{ConnectionFlags, MemberRights, duration, millis};
 use crate::node::up;
 use crate::operator;
 use crate::output::formatting::{counted, short};
@@ -114,10 +114,10 @@ pub(crate) struct Invite {
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
     /// Let the machines invite others, too
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["allow", "roles"])]
     inviter: bool,
     /// Let the machines do all that needs the operator's key: invite, deny, recover the leaders
-    #[arg(long, conflicts_with_all = ["region", "no_lead", "ephemeral"])]
+    #[arg(long, conflicts_with_all = ["region", "no_lead", "ephemeral", "allow", "roles"])]
     admin: bool,
     /// Dial the new machine at its public name or address, because it cannot reach a member
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
@@ -128,6 +128,8 @@ pub(crate) struct Invite {
     /// For short-lived machines: they never count for a quorum, and are gone when they stop
     #[arg(long, conflicts_with = "inviter")]
     ephemeral: bool,
+    #[command(flatten)]
+    rights: MemberRights,
     #[command(flatten)]
     connection: ConnectionFlags,
 }
@@ -145,12 +147,14 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
-    let Invite { uses, within, region, inviter, admin, via, no_lead, ephemeral, connection } =
-        options;
+    let rights = options.rights.parse()?;
+    let Invite {
+        uses, within, region, inviter, admin, via, no_lead, ephemeral, connection, ..
+    } = options;
     let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
     let via: Vec<_> = via.iter().map(ToString::to_string).collect();
     let mut grant = WholeGrant::new(grant, ephemeral);
-    (grant.admin, grant.via) = (admin, via.clone());
+    (grant.admin, grant.via, grant.allow) = (admin, via.clone(), rights.texts());
     let invite = operations::Invite::new(grant);
     let text = |whole: WholeInvited| {
         // Standard output is the invitation alone, so that it can be given to `join`.
@@ -163,6 +167,9 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
         if admin {
             let admins = counted(uses.unwrap_or(1) as usize, "admin");
             eprint(&format!("It admits {admins}. An admin can remove any member and its data.\n"));
+        }
+        if !rights.is_all() {
+            eprint(&format!("The rights of the new members: {rights}\n"));
         }
         whole.invited.invitation + "\n"
     };

@@ -10,7 +10,9 @@ use super::{print_json, show};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
+use crate::output::formatting::rights_in_words;
 use crate::output::stdout;
+use crate::output::terminal::escaped;
 
 const TITLES: [&str; 11] = [
     "name",
@@ -113,7 +115,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         };
     };
     row(&mut out, TITLES);
-    for PeerRow { peer, release, mesh_version, path, admin, .. } in peers {
+    for PeerRow { peer, release, mesh_version, path, admin, rights, .. } in peers {
         let relay = path.relay.as_deref();
         let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
         let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
@@ -128,7 +130,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
             release.as_deref().unwrap_or("-"),
             &mesh_version.map_or("-".into(), |version| version.to_string()),
             joined.as_deref().or(path.path.as_deref()).unwrap_or("-"),
-            if *admin { "admin" } else { "member" },
+            &role(*admin, rights.as_deref()),
         ];
         row(&mut out, cells);
     }
@@ -136,10 +138,25 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     if on_terminal && !admins.is_empty() {
         let _ = writeln!(out, "admins among them: {}", admins.join(", "));
     }
+    for PeerRow { peer, rights, .. } in peers.iter().filter(|_| on_terminal) {
+        if let Some(rights) = rights {
+            let _ = writeln!(out, "rights of {}: {}", peer.name, rights_in_words(rights));
+        }
+    }
     if let Some(version) = peers.first().and_then(|row| row.mesh_version).filter(|_| on_terminal) {
         let _ = writeln!(out, "the mesh speaks protocol version {version}");
     }
     out
+}
+
+/// The role of a member or its list of rights, as one word.
+fn role(admin: bool, rights: Option<&[String]>) -> String {
+    match rights {
+        None if admin => "admin".into(),
+        None => "member".into(),
+        Some([]) => "reader".into(),
+        Some(all) => escaped(&all.join(",")).replace(' ', "%20"),
+    }
 }
 
 /// A line for each node, and below it what changed its reputation.
@@ -247,6 +264,11 @@ mod tests {
         assert!(peers(&all, false).ends_with(&format!(" relayed:vm       admin  {id}\n")));
         assert!(shown.contains("\nadmins among them: adas-macbook-2\n"), "{shown}");
         assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));
+        let mut ci = peer.clone();
+        (ci["admin"], ci["rights"]) = (false.into(), json!(["write:a b", "work:lint"]));
+        let ci = [from_value(ci).unwrap()];
+        assert!(peers(&ci, false).ends_with(&format!(" write:a%20b,work:lint {id}\n")));
+        assert!(peers(&ci, true).contains("\nrights of adas-macbook-2: write:a b, work:lint\n"));
         peer["path"] = serde_json::Value::Null;
         assert!(round_trip(&from_value(peer).unwrap()).is_err(), "its relay is gone");
     }

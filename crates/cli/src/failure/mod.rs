@@ -129,6 +129,12 @@ impl From<knhk_mesh_gateway::Error> for Failure {
     }
 }
 
+impl From<knhk_mesh::InvalidRight> for Failure {
+    fn from(why: knhk_mesh::InvalidRight) -> Self {
+        Failure::new(Code::Usage, &why, "for example: --allow 'write:ci/*' --role worker:lint")
+    }
+}
+
 impl Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)

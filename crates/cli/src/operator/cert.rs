@@ -8,16 +8,19 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use knhk_mesh::admission::authority::{Authority, CertificateError, Description, describe};
+use knhk_mesh::admission::authority::{
+    Authority, CertificateError, Description, describe, rights_in,
+};
 use knhk_mesh::identity::{MeshId, NodeId, Signer};
-use knhk_mesh::key_file;
+use knhk_mesh::{Rights, key_file};
 use serde_json::{Value as Json, json};
 
 use crate::failure::{Code, Failure, Local};
+use crate::flags::MemberRights;
 use crate::operator::key::{self, WhichMesh, days, now};
 use crate::operator::keygen;
-use crate::output::stdout;
 use crate::output::terminal::escaped;
+use crate::output::{eprint, stdout};
 
 const KEY: &str = "ca.key";
 const CERTIFICATE: &str = "ca.crt";
@@ -61,8 +64,10 @@ enum Action {
         /// Days that the certificate is valid
         #[arg(long, value_name = "N", default_value_t = 30, value_parser = days_from)]
         days: u32,
+        #[command(flatten)]
+        rights: MemberRights,
     },
-    /// Renew the certificate of a node
+    /// Renew the certificate of a node, with the same rights
     ///
     /// A running node reads the new certificate at SIGHUP, and its links stay.
     Rotate {
@@ -91,24 +96,28 @@ fn days_from(text: &str) -> Result<u32, String> {
 pub(crate) fn run(cert: &Cert, json: bool) -> Result<(), Failure> {
     match &cert.action {
         Action::Ca { dir, name, days } => make(dir, name, *days, json),
-        Action::Issue { node, dir, mesh, out, days } => {
-            let mesh = mesh.id()?;
-            issue(dir, mesh, *node, *days, out, false, json)
+        Action::Issue { node, dir, mesh, out, days, rights } => {
+            let subject = (mesh.id()?, *node, rights.parse()?);
+            issue(dir, &subject, *days, out, false)?;
+            if !subject.2.is_all() && !json {
+                eprint(
+                    "Only members of release 0.1.2 or later accept a certificate with rights.\n",
+                );
+            }
+            show(out, json)
         }
         Action::Rotate { file, dir, days } => {
-            let held = describe(file).map_err(|error| unreadable(&error))?;
-            let ours =
-                held.iter().find_map(|one| Some((one.mesh.as_ref()?.parse().ok()?, one.node?)));
-            let (mesh, node) = ours.ok_or_else(|| {
+            let ours = read(file)?
+                .into_iter()
+                .find_map(|(one, rights)| Some((one.mesh?.parse().ok()?, one.node?, rights?)));
+            let subject = ours.ok_or_else(|| {
                 let message = format!("{} is not the certificate of a node", file.display());
                 Failure::new(Local::Certificate, &message, "make one with `knhk-mesh cert issue`")
             })?;
-            issue(dir, mesh, node, *days, file, true, json)
+            issue(dir, &subject, *days, file, true)?;
+            show(file, json)
         }
-        Action::Show { file } => {
-            let found = describe(file).map_err(|error| unreadable(&error))?;
-            show(&found, json)
-        }
+        Action::Show { file } => show(file, json),
     }
 }
 
@@ -134,23 +143,28 @@ fn make(dir: &Path, name: &str, valid: u32, json: bool) -> Result<(), Failure> {
 
 fn issue(
     dir: &Path,
-    mesh: MeshId,
-    node: NodeId,
+    (mesh, node, rights): &(MeshId, NodeId, Rights),
     valid: u32,
     out: &Path,
     replace: bool,
-    json: bool,
 ) -> Result<(), Failure> {
     let keypair = key::load(&dir.join(KEY))?;
     let authority =
         Authority::open(&dir.join(CERTIFICATE), keypair).map_err(|error| unreadable(&error))?;
-    let pem = authority.issue(&mesh, &node, now(), days(valid)).map_err(|error| failed(&error))?;
-    key::write(out, &pem, 0o644, replace)?;
-    let made = describe(out).map_err(|error| unreadable(&error))?;
-    show(&made, json)
+    let pem = authority.issue_limited(mesh, node, rights, now(), days(valid));
+    key::write(out, &pem.map_err(|error| failed(&error))?, 0o644, replace)
 }
 
-fn show(found: &[Description], json: bool) -> Result<(), Failure> {
+/// A certificate, and its rights if it is that of a node.
+type Described = (Description, Option<Rights>);
+
+fn read(file: &Path) -> Result<Vec<Described>, Failure> {
+    let all = describe(file).map_err(|error| unreadable(&error))?;
+    Ok(all.into_iter().zip(rights_in(file).map_err(|error| unreadable(&error))?).collect())
+}
+
+fn show(file: &Path, json: bool) -> Result<(), Failure> {
+    let found = read(file)?;
     let now = i64::try_from(now().0 / 1_000).unwrap_or(i64::MAX);
     if json {
         let all: Vec<Json> = found.iter().map(|one| as_json(one, now)).collect();
@@ -170,7 +184,7 @@ fn state(one: &Description, now: i64) -> &'static str {
     }
 }
 
-fn as_json(one: &Description, now: i64) -> Json {
+fn as_json((one, rights): &Described, now: i64) -> Json {
     json!({
         "kind": one.kind,
         "subject": one.subject,
@@ -178,24 +192,28 @@ fn as_json(one: &Description, now: i64) -> Json {
         "key": one.key.map(|key| key.to_string()),
         "mesh": one.mesh,
         "node": one.node.map(|node| node.to_string()),
+        "rights": rights.as_ref().and_then(Rights::texts),
         "not_before": one.not_before,
         "not_after": one.not_after,
         "state": state(one, now),
     })
 }
 
-fn as_text(one: &Description, now: i64) -> String {
+fn as_text((one, rights): &Described, now: i64) -> String {
     let days = (one.not_after - now).div_euclid(86_400);
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+    let rights = rights.as_ref().filter(|rights| !rights.is_all());
+    let rights = rights.map(|it| format!("rights     {}\n", escaped(&it.to_string())));
     format!(
         "kind       {}\nsubject    {}\nissuer     {}\nkey        {}\nmesh       {}\n\
-         node       {}\nstate      {}, {days} days left\n",
+         node       {}\n{}state      {}, {days} days left\n",
         one.kind,
         escaped(&one.subject),
         escaped(&one.issuer),
         or_none(one.key.map(|key| key.to_string())),
         or_none(one.mesh.as_deref().map(escaped)),
         or_none(one.node.map(|node| node.to_string())),
+        rights.unwrap_or_default(),
         state(one, now),
     )
 }

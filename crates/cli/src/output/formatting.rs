@@ -71,3 +71,12 @@ pub(crate) fn line_of(message: &Data) -> String {
     let text = bytes(message);
     escaped(&String::from_utf8_lossy(text.strip_suffix(b"\n").unwrap_or(&text)))
 }
+
+/// A list of rights in one line.
+pub(crate) fn rights_in_words(rights: &[String]) -> String {
+    if rights.is_empty() {
+        "read only".into()
+    } else {
+        super::terminal::escaped(&rights.join(", "))
+    }
+}

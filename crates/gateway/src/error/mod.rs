@@ -152,8 +152,8 @@ impl From<Stopped> for Error {
 impl From<MissingRight> for Error {
     fn from(missing: MissingRight) -> Self {
         let message = format!("{missing} in the pass of this node");
-        let help = "nothing was changed; use another node, or join again with an invitation that \
-                    has the right: `knhk-mesh invite --allow`";
+        let help = "nothing was changed; use another node, or `leave` and join with an invitation \
+                    that has the right: `knhk-mesh invite --allow`";
         let right = format!("{}:{}", missing.verb, missing.name);
         Error::with_code(Code::Denied, message, help).with(&json!({ "right": right }))
     }

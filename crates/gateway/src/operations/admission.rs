@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hyper::body::Bytes;
-use knhk_mesh::Host;
 use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
+use knhk_mesh::{Host, Rights};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,13 @@ pub struct WholeGrant {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_HOSTS))]
     pub via: Vec<String>,
+    /// The only rights of the nodes, such as `write:ci/*`. They have all rights if this and `roles`
+    /// are absent, and none if both are empty. With a list of rights, they never vote or invite.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow: Option<Vec<String>>,
+    /// Roles whose rights the nodes have too: `reader` or `worker:QUEUE`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<Vec<String>>,
 }
 
 /// An invitation.
@@ -144,7 +151,18 @@ impl WholeGrant {
     /// Returns a grant for lasting nodes, or for `ephemeral` ones.
     #[must_use]
     pub fn new(grant: Grant, ephemeral: bool) -> Self {
-        WholeGrant { grant, ephemeral, admin: false, via: Vec::new() }
+        WholeGrant { grant, ephemeral, admin: false, via: Vec::new(), allow: None, roles: None }
+    }
+
+    fn rights(&self) -> Result<Rights, Error> {
+        if self.allow.is_none() && self.roles.is_none() {
+            return Ok(Rights::all());
+        }
+        let [allow, roles] = [&self.allow, &self.roles].map(|it| it.as_deref().unwrap_or_default());
+        let rights = Rights::parse(allow, roles);
+        let rights =
+            rights.map_err(|why| Error::with_code(Code::Usage, why, "correct the list"))?;
+        Ok(if rights.is_all() { Rights::none() } else { rights })
     }
 }
 
@@ -163,7 +181,8 @@ operation! {
 }
 
 async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
-    let WholeGrant { grant, ephemeral, admin, via } = grant;
+    let rights = grant.rights()?;
+    let WholeGrant { grant, ephemeral, admin, via, .. } = grant;
     if via.len() > MAX_HOSTS {
         let message = format!("there are more than {MAX_HOSTS} hosts");
         return Err(Error::with_code(Code::Usage, message, "name fewer"));
@@ -176,9 +195,10 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
     let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
     let made = match (ephemeral, admin) {
         (true, true) => Err(InviteError::EphemeralInviter),
-        (true, false) => call.node.invite_ephemeral(grant).await,
+        (true, false) => call.node.invite_limited_ephemeral(grant, rights).await,
+        (false, true) if !rights.is_all() => Err(InviteError::LimitedInviter),
         (false, true) => call.node.invite_admin(grant).await,
-        (false, false) => call.node.invite(grant).await,
+        (false, false) => call.node.invite_limited(grant, rights).await,
     };
     let made = made.map_err(|error| {
         let (code, help) = match error {
@@ -200,7 +220,9 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
             InviteError::OutOfRange | InviteError::LimitedAdmin => {
                 (Code::Usage, "choose other limits")
             }
-            InviteError::EphemeralInviter => (Code::Usage, "choose one of the two"),
+            InviteError::EphemeralInviter | InviteError::LimitedInviter => {
+                (Code::Usage, "choose one of the two")
+            }
             InviteError::Version(_) => (
                 Code::Conflict,
                 "upgrade every member, or retire those that are gone: `knhk-mesh retire NODE`",

@@ -333,6 +333,7 @@ impl From<AgentError> for Error {
             AgentError::TooMany { .. } => {
                 Error::with_code(Code::QuotaExceeded, error, "use fewer of them")
             }
+            AgentError::MissingRight(missing) => missing.into(),
             _ => Error::usage(error),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::status::{self, Blame, Refused, Standing};
-use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped, Versions};
+use knhk_mesh::{FindError, LinkInfo, MemberStatus, Rights, Stopped, Versions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +55,9 @@ pub struct PeerRow {
     /// Whether it is an admin, which may do what needs the operator's key.
     #[serde(default)]
     pub admin: bool,
+    /// Its only rights, such as `write:ci/*`; null if it has all rights, or is not a member.
+    #[serde(default)]
+    pub rights: Option<Vec<String>>,
     /// How it is reached. A node of release 0.1.0 does not tell it.
     #[serde(flatten)]
     pub path: Path,
@@ -66,6 +69,7 @@ impl PeerRow {
         versions: &Versions,
         paths: &BTreeMap<NodeId, Path>,
         admins: &[NodeId],
+        limited: &BTreeMap<NodeId, Rights>,
     ) -> Self {
         let id: Option<NodeId> = peer.node.parse().ok();
         let member = id.and_then(|id| versions.members.get(&id));
@@ -75,6 +79,7 @@ impl PeerRow {
             protocol: member.map(|member| member.protocol),
             mesh_version: Some(versions.mesh),
             admin: id.is_some_and(|id| admins.contains(&id)),
+            rights: id.and_then(|id| limited.get(&id)?.texts()),
             path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
         }
     }
@@ -170,7 +175,9 @@ async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
     let admins = call.node.admins().await?;
-    Ok(peers.into_iter().map(|peer| PeerRow::new(peer, &versions, &paths, &admins)).collect())
+    let limited = call.node.limited_members().await?;
+    let row = |peer| PeerRow::new(peer, &versions, &paths, &admins, &limited);
+    Ok(peers.into_iter().map(row).collect())
 }
 
 operation! {
@@ -209,7 +216,9 @@ async fn get_node(
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
     let admins = call.node.admins().await?;
-    listed.or(gone).map(|peer| PeerRow::new(peer, &versions, &paths, &admins)).ok_or_else(|| {
+    let limited = call.node.limited_members().await?;
+    let row = |peer| PeerRow::new(peer, &versions, &paths, &admins, &limited);
+    listed.or(gone).map(row).ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)
     })

@@ -65,6 +65,7 @@ fn advice(address: &str, cause: Unanswerable) -> String {
     let send = "a message waits until it is read: `knhk-mesh send`";
     match cause {
         Unanswerable::NodeOutdated => format!("upgrade knhk-mesh on {node}; {send}"),
+        Unanswerable::NotAllowed => "`knhk-mesh status` shows the rights of this node".into(),
         Unanswerable::NodeLeft => "`knhk-mesh agents` lists the agents".into(),
         Unanswerable::Full | Unanswerable::NodeStarting => format!("ask again later; {send}"),
         Unanswerable::NodeAbsent => format!("`knhk-mesh peers` shows when {node} is back; {send}"),

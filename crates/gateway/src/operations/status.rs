@@ -104,6 +104,9 @@ pub struct WholeStatus {
     /// The names of all admins, sorted.
     #[serde(default)]
     pub admins: Vec<String>,
+    /// The only rights of the node, such as `write:ci/*`; null if it has all rights.
+    #[serde(default)]
+    pub rights: Option<Vec<String>>,
     /// How each member with a link is reached, by its name.
     #[serde(default)]
     pub paths: BTreeMap<String, Path>,
@@ -203,7 +206,19 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     admins.sort_unstable();
     let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
     let health = Some((&health).into());
-    Ok(WholeStatus { status, versions, health, ephemeral, admin, admins, paths, reach, copies })
+    let rights = call.node.rights().texts();
+    Ok(WholeStatus {
+        status,
+        versions,
+        health,
+        ephemeral,
+        admin,
+        admins,
+        rights,
+        paths,
+        reach,
+        copies,
+    })
 }
 
 async fn state_of(

@@ -180,8 +180,7 @@ pub enum AdmissionError {
     /// The node is a member already, and has rights that the invitation does not give.
     #[error(
         "this node is a member already, with more rights than the invitation gives, and a pass \
-         cannot be taken back. Run `knhk-mesh leave` here or `knhk-mesh deny` at an admin, and \
-         join with another data folder"
+         cannot be taken back. Run `knhk-mesh leave` here, and then join again"
     )]
     WiderRights,
 }

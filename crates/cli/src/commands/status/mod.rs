@@ -16,7 +16,7 @@ use super::{print_json, show, without_controls};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::{ConnectionFlags, InScope};
-use crate::output::formatting::short;
+use crate::output::formatting::{rights_in_words, short};
 use crate::output::stdout;
 
 /// How many absent members `status` names.
@@ -91,6 +91,9 @@ fn status(whole: &WholeStatus) -> String {
     };
     if *ephemeral {
         out.push_str("it is ephemeral: it leaves the mesh for good when it stops\n");
+    }
+    if let Some(rights) = &whole.rights {
+        let _ = writeln!(out, "its rights: {}", rights_in_words(rights));
     }
     if others.is_empty() {
         out.push_str("no other members\n");

@@ -12,6 +12,7 @@ use super::options::Options;
 use crate::control::service_mark::ServiceMark;
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
+use crate::output::formatting::rights_in_words;
 use crate::output::stdout;
 
 /// The file with the operator's key, in the data folder of the node that founded the mesh.
@@ -48,6 +49,9 @@ pub(super) struct Greeting {
     /// Whether the node is an admin.
     #[serde(default)]
     admin: bool,
+    /// The only rights of the node; null if it has all.
+    #[serde(default)]
+    rights: Option<Vec<String>>,
     /// Problems that keep the node from reaching its mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
@@ -116,6 +120,7 @@ impl Greeter {
             retired: mesh.is_retired().await == Ok(true),
             ephemeral: mesh.is_ephemeral().await == Ok(true),
             admin: mesh.admins().await.is_ok_and(|admins| admins.contains(&mesh.node_id())),
+            rights: mesh.rights().texts(),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
             warnings: super::warnings::at_start(mesh, self.is_invited && !self.is_new).await,
         };
@@ -159,6 +164,9 @@ impl Greeting {
         if self.ephemeral {
             text.push_str("It is ephemeral: it leaves the mesh for good when it stops.\n");
         }
+        if let Some(rights) = &self.rights {
+            text.push_str(&format!("Its rights: {}\n", rights_in_words(rights)));
+        }
         if self.admin {
             text.push_str("It is an admin: it can invite, remove nodes and recover the leaders.\n");
         }
@@ -193,7 +201,7 @@ impl Greeting {
                  an invitation for one that can take over if {name} is lost.\n"
             ));
         }
-        if is_new && !founded {
+        if is_new && !founded && self.rights.is_none() {
             text.push_str(&format!(
                 "\nTry it: `knhk-mesh set greeting hello{flag}` here, and `knhk-mesh get greeting` \
                  on another machine.\n"

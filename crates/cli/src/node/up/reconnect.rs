@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use knhk_mesh::Host;
-use knhk_mesh::admission::Invitation;
+use knhk_mesh::admission::{AdmissionError, Invitation};
 use knhk_mesh_gateway::Status;
 use knhk_mesh_gateway::operations::contacts::Contacts;
 use knhk_mesh_gateway::operations::{AddContacts, GetStatus};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::control::link::Link;
 use crate::control::socket;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::node::run::start::no_answer;
 use crate::output::stdout;
@@ -40,6 +40,9 @@ pub(super) async fn running_node(
     if invitation.is_for_admin() && !whole.admin {
         let help = "run `knhk-mesh down`, and then this command again. The node keeps its data";
         return Err(Failure::new(Code::Conflict, &"a node becomes an admin at its start", help));
+    }
+    if invitation.is_limited() && whole.rights.is_none() {
+        return Err(Failure::new(Local::Admission, &AdmissionError::WiderRights, ""));
     }
     let before = whole.status;
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {

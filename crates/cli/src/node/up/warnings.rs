@@ -15,6 +15,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The warnings for the greeting. Problems that arise later go to the log.
 pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
     let mut warnings = about_reach(mesh).await;
+    if joins_again && !mesh.rights().is_all() {
+        let warning = "it was a member already, and keeps its rights. To get those of the \
+                       invitation, run `knhk-mesh leave`, and join again";
+        warnings.push(warning.into());
+    }
     let is_alone = joins_again && stays_alone(mesh).await;
     let causes = clock_and_pass(mesh).await;
     if is_alone && causes.is_empty() {
