@@ -322,6 +322,7 @@ fn the_file_tools_reach_no_data_folder_and_no_copy_of_a_key() {
     for (from, to) in [("stopped/node.key", "key"), ("ada/token", "t"), ("fleet/nodes/a", "a")] {
         std::fs::copy(at(from), at(to)).unwrap();
     }
+    folder.write("agent", &format!("TOKEN={}", ada.tell(&["token", "create", "bob"])));
     folder.write("notes", "# knhk-mesh identity of node is how a key file begins");
     let mut mcp = command();
     mcp.arg("mcp").arg("--data-dir").arg(&ada.data).current_dir(folder.root());
@@ -329,13 +330,54 @@ fn the_file_tools_reach_no_data_folder_and_no_copy_of_a_key() {
     let file = |path: &str| json!({ "name": "f", "path": path });
     assert_eq!(eve.call("file_put", file("notes"))["saved"], true);
     let paths = "ada/operator.key ada/node.yaml ada/files/new link/token stopped/state.redb \
-                 fleet/membership fleet/nodes/b backup hard key t a";
+                 fleet/membership fleet/nodes/b backup hard key t a agent";
     for path in paths.split(' ') {
         for tool in ["file_put", "file_get"] {
             assert_eq!(eve.call(tool, file(path))["error"]["code"], "usage", "{tool} {path}");
         }
     }
     assert_eq!(eve.call("file_get", file("notes"))["saved"], true);
+}
+
+fn tool_names(client: &mut Client) -> String {
+    let tools = client.request("tools/list", &json!({})).result();
+    let names = tools["tools"].as_array().unwrap().iter().filter_map(|tool| tool["name"].as_str());
+    Vec::from_iter(names).join(" ")
+}
+
+#[test]
+fn a_session_has_only_its_rights_and_their_tools_until_its_token_is_revoked() {
+    let folder = Folder::new();
+    let up = || Node::named(&folder.path("ada"), "ada", &["up"], &mut command()).0;
+    let ada = up();
+    assert_eq!(ada.ask(&["mcp", "--allow", "read:x"]).status.code(), Some(2));
+    let mut reader = Client::start(&ada.data, &["--name", "reader", "--role", "reader"]);
+    assert_eq!(tool_names(&mut reader), "whoami agents read note_get note_list task_list file_get");
+    assert_eq!(reader.address(), "reader@ada");
+    reader.server.close_stdin();
+    reader.end();
+    assert_eq!(ada.json(&["token", "list"]), json!([]));
+
+    let rights = ["--name", "eve", "--role", "worker:lint", "--allow", "write:lint/*"];
+    let mut eve = Client::start(&ada.data, &rights);
+    let tools = "whoami agents inbox reply read note_get note_set note_list task_take task_finish \
+                 task_list file_put file_get";
+    assert_eq!(tool_names(&mut eve), tools);
+    ada.tell(&["task", "add", "lint", "a.py", "--id", "a"]);
+    eve.call("task_take", json!({ "queue": "lint", "wait_seconds": 20 }));
+    eve.call("task_finish", json!({ "queue": "lint", "id": "a", "result": "fine" }));
+    assert_eq!(ada.json(&["task", "show", "lint", "a"])["state"], "done");
+    let unlisted = eve.call("publish", json!({ "topic": "t", "text": "x" }));
+    assert_eq!(unlisted["error"]["right"], "pub:t", "{unlisted}");
+
+    ada.stop();
+    let ada = up();
+    let mut set = |key| eve.call("note_set", json!({ "key": key, "value": "x" }))["error"].clone();
+    assert_eq!(set("lint/state"), Value::Null, "the token outlasts a restart");
+    assert_eq!(set("release")["right"], "write:release");
+    assert!(ada.tell(&["token", "list"]).contains("write:lint/*, work:lint"));
+    ada.tell(&["token", "revoke", "eve"]);
+    assert_eq!(set("lint/state")["code"], "unauthorized");
 }
 
 fn waker(node: &Node, how: &str, what: &str) -> Process {
