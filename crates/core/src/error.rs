@@ -237,6 +237,9 @@ pub enum WriteError {
     /// The pass or certificate of this node does not allow it.
     #[error(transparent)]
     MissingRight(#[from] MissingRight),
+    /// The operator or an admin froze this node.
+    #[error("this node is frozen, so the mesh ignores it: nothing was written or sent")]
+    Frozen,
 }
 
 /// A kind of action. Its position is its code on the wire.

@@ -63,6 +63,10 @@ pub enum Event {
     Refused(Refused),
     /// A member shut down cleanly: it does not count for the quorum until it is back.
     MemberStopped(NodeId),
+    /// A node was frozen.
+    Frozen(NodeId),
+    /// A node is no longer frozen.
+    Unfrozen(NodeId),
 }
 
 /// Work whose duration a caller can measure. Operations of different kinds may be nested.

@@ -83,6 +83,7 @@ pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
 pub use api::condition::{Condition, NotAVersion, Version};
 pub use api::files::{FileInfo, FileReader, FileWriter, StoredFile};
+pub use api::freezing::{FreezeError, ValueChange};
 pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};
 pub use api::life::LeaveError;

@@ -577,6 +577,23 @@ class Mesh:
         revoked = await self._client.ask("DELETE", f"tokens/{escape(name)}", repeat="never")
         return list(map(Token.model_validate, revoked))
 
+    async def freeze(self, node: str, *, key: str | None = None) -> bool:
+        """Cuts a member off and hides what it did. Returns False if it was frozen already.
+
+        This needs the socket of an admin or of the founder, or else `key`: the path of the
+        operator's key on the node's machine.
+        """
+        return await self._set_frozen(node, key, frozen=True)
+
+    async def unfreeze(self, node: str, *, key: str | None = None) -> bool:
+        """Takes back `freeze`. Returns False if the member was not frozen."""
+        return await self._set_frozen(node, key, frozen=False)
+
+    async def _set_frozen(self, node: str, key: str | None, *, frozen: bool) -> bool:
+        body = {"frozen": frozen, "key": key}
+        answer = await self._client.ask("POST", f"freezes/{escape(node)}", body, repeat="never")
+        return bool(answer["new"])
+
     async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
         is_read = method == "GET"
         repeat: Repeat = "always" if is_read else "keyed"

@@ -302,6 +302,7 @@ class Status(BaseModel, extra="allow"):
     copies: list[Copies] = []
     admin: bool = False
     admins: list[str] = []
+    frozen: list[str] = []
     rights: list[str] | None = None
     """The only rights of the node; None if it has all."""
 

@@ -208,6 +208,8 @@ class Mesh:
     report = _call(_Async.report)
     aggregate = _call(_Async.aggregate)
     status = _call(_Async.status)
+    freeze = _call(_Async.freeze)
+    unfreeze = _call(_Async.unfreeze)
     invite = _call(_Async.invite)
     rights = _call(_Async.rights)
     create_token = _call(_Async.create_token)

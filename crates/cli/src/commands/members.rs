@@ -1,5 +1,5 @@
 //! The commands that begin and end a membership. `leave` and `retire` keep what the member wrote,
-//! and `forget` and `deny` delete it.
+//! `freeze` hides it, and `forget` and `deny` delete it.
 
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::PathBuf;
@@ -11,6 +11,7 @@ use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
 use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
 use knhk_mesh_gateway::operations::admission::Exclusion;
+use knhk_mesh_gateway::operations::freezes::{Freezing, Frozen};
 use knhk_mesh_gateway::operations::{self, DenyNode, GetAuthor, GetNode, GetStatus, ListDenials};
 use knhk_mesh_gateway::{Denied, Excluded, Grant, Status, WholeGrant, WholeInvited};
 
@@ -47,6 +48,15 @@ pub(crate) enum Command {
     /// It no longer counts for the quorum, votes or holds its name. Run this on a machine that can
     /// invite, or give the operator's key.
     Retire(Retire),
+    /// Cut a node off and hide what it did, until `unfreeze`
+    ///
+    /// Run this on an admin, or with the operator's key. What the node overwrote or deleted in the
+    /// last seven days shows again, and its unread messages are held back. Nothing is deleted.
+    Freeze(Freeze),
+    /// Take back `freeze`
+    ///
+    /// The node is a member again, and what it wrote counts again.
+    Unfreeze(Freeze),
     /// Exclude a node from the mesh for good, and delete what it wrote
     ///
     /// Run this on an admin, or with the operator's key. It is for a machine that was stolen or
@@ -82,6 +92,20 @@ pub(crate) struct Retire {
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// Accepted as by `leave` and `forget`; this command deletes nothing, and does not ask
+    #[arg(long, hide = true)]
+    yes: bool,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Freeze {
+    /// Name or id of the node, or the first characters of its id
+    node: String,
+    /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// Accepted as by `deny`; this command deletes nothing, and does not ask
     #[arg(long, hide = true)]
     yes: bool,
     #[command(flatten)]
@@ -139,6 +163,8 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Invite(options) => until_interrupted(invite(options, json)),
         Command::Denied(connection) => until_interrupted(list_denied(&connection, json)),
         Command::Retire(options) => until_interrupted(retire(&options, json)),
+        Command::Freeze(options) => until_interrupted(freeze(&options, true, json)),
+        Command::Unfreeze(options) => until_interrupted(freeze(&options, false, json)),
         // These wait for an answer on the terminal, which a handler of Ctrl-C would not end.
         Command::Leave(options) => block_on_current_thread(leave(&options, json)),
         Command::Deny(options) => block_on_current_thread(deny(&options, true, json)),
@@ -275,6 +301,37 @@ fn retired(retired: Retired) -> String {
     if majority_lost {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
+    }
+    text
+}
+
+async fn freeze(options: &Freeze, frozen: bool, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&options.connection)?;
+    let own_key = link.socket.with_file_name("operator.key");
+    let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
+    let key = key.map(|file| absolute_path(file)).transpose()?;
+    let request = operations::Freeze::new(&options.node, Freezing::new(frozen, key));
+    show(&link, request, json, frozen_in_words).await
+}
+
+fn frozen_in_words(answer: Frozen) -> String {
+    let Frozen { name, node, frozen, new, records, inviter, .. } = answer;
+    let (records, node) = (counted(records, "record"), short(&node));
+    let mut text = match (frozen, new) {
+        (true, true) => format!("{name} is frozen. All nodes ignore what it wrote: {records}.\n"),
+        (true, false) => format!("{name} was frozen already.\n"),
+        (false, true) => format!("{name} is unfrozen. What it wrote counts again: {records}.\n"),
+        (false, false) => format!("{name} was not frozen.\n"),
+    };
+    if frozen {
+        text += &format!(
+            "  knhk-mesh changes --by {node}   lists what it did\n  \
+             knhk-mesh unfreeze {node}       takes the freeze back\n  \
+             knhk-mesh deny {node}           makes it final\n"
+        );
+    }
+    if frozen && inviter {
+        text += "It can still sign passes for other machines. Only `deny` excludes those too.\n";
     }
     text
 }

@@ -115,13 +115,13 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         };
     };
     row(&mut out, TITLES);
-    for PeerRow { peer, release, mesh_version, path, admin, rights, .. } in peers {
+    for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, .. } in peers {
         let relay = path.relay.as_deref();
         let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
         let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
         let cells: [&str; 11] = [
             &peer.name,
-            &peer.state,
+            if *frozen { "frozen" } else { &peer.state },
             by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
             &peer.region,
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),

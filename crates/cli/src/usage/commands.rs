@@ -25,7 +25,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
     ("Divide work", "task work reserve claim claims reopen leaders"),
-    ("Remove machines", "leave retire forget deny denied"),
+    ("Remove machines", "leave retire freeze unfreeze forget deny denied"),
     ("Operate nodes", "doctor ping digest service run config backup restore keygen cert genesis"),
     ("Try and measure", "dev chaos sim"),
     ("Get help", "help completions man"),

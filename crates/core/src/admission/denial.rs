@@ -10,6 +10,9 @@
 //!
 //! A node that leaves for good denies all of its own later incarnations. That makes its key
 //! useless, even to somebody who copied it earlier.
+//!
+//! A freeze is a denial that can be taken back, and makes nothing void (ADR 0095). Its date is its
+//! serial number: of the freezes and unfreezes of a node, the latest is in force.
 
 use core::cmp::Reverse;
 use core::ops::RangeInclusive;
@@ -21,6 +24,10 @@ use crate::time::WallMs;
 
 const DOMAIN: &[u8] = b"knhk-mesh denial v2\0";
 const LEFT_DOMAIN: &[u8] = b"knhk-mesh left v1\0";
+const FREEZE_DOMAIN: &[u8] = b"knhk-mesh freeze v1\0";
+/// The values of the encoded incarnation that mark a freeze and an unfreeze.
+const FREEZES: u64 = u64::MAX - 1;
+const UNFREEZES: u64 = u64::MAX - 2;
 
 /// A statement that certain incarnations of a node are void. The operator or an admin signs it,
 /// or the node itself when it leaves. A node that is denied for ever needs a new key to join again.
@@ -32,12 +39,14 @@ pub struct Denial {
     pub from: Incarnation,
     /// The last incarnation whose records are void.
     pub up_to: Incarnation,
-    /// When it was signed, for display.
+    /// When it was signed. For a freeze or an unfreeze, this is the serial number.
     pub at: WallMs,
     signature: [u8; 64],
     /// The pass of the signer, unless that is the operator. For a node that denies itself, it
     /// proves that the node was a member, so that nobody can fill the state with invented ones.
     pass: Option<Box<Pass>>,
+    /// See [`Denial::freezes`].
+    freezes: Option<bool>,
 }
 
 impl Denial {
@@ -45,6 +54,8 @@ impl Denial {
     pub const MAX_LEN: usize = 32 + 8 + 8 + 64 + Pass::MAX_LEN;
     /// The first byte of a message that contains a denial.
     pub const TAG: u8 = 5;
+    /// The same for a freeze or an unfreeze. Nodes of protocol version 2 skip such a message.
+    pub const FREEZE_TAG: u8 = 7;
     /// The value of `up_to` that makes a denial permanent.
     pub const FOR_EVER: Incarnation = Incarnation(u64::MAX);
 
@@ -63,8 +74,32 @@ impl Denial {
         up_to: Incarnation,
         at: WallMs,
     ) -> Self {
+        Self::unsigned(node, up_to, at).signed(operator, mesh)
+    }
+
+    const fn unsigned(node: NodeId, up_to: Incarnation, at: WallMs) -> Self {
         let from = Incarnation(0);
-        Denial { node, from, up_to, at, signature: [0; 64], pass: None }.signed(operator, mesh)
+        Denial { node, from, up_to, at, signature: [0; 64], pass: None, freezes: None }
+    }
+
+    /// Signs that `node` is `frozen`, or no longer, with the operator's key or with the key of an
+    /// admin whose pass is `own`. `serial` is the current time, and has to be above the date of the
+    /// statement that this one replaces. Only nodes of protocol version 3 accept it.
+    #[must_use]
+    pub fn freeze(
+        key: &impl Signer,
+        own: Option<Pass>,
+        mesh: &MeshId,
+        node: NodeId,
+        frozen: bool,
+        serial: WallMs,
+    ) -> Self {
+        let unsigned =
+            Denial { freezes: Some(frozen), ..Self::unsigned(node, Incarnation(0), serial) };
+        match own {
+            Some(own) => unsigned.signed_as_admin(key, own, mesh),
+            None => unsigned.signed(key, mesh),
+        }
     }
 
     /// Signs a denial of the incarnations up to `up_to` with the `key` of an admin, whose pass is
@@ -78,10 +113,12 @@ impl Denial {
         up_to: Incarnation,
         at: WallMs,
     ) -> Self {
-        let unsigned =
-            Denial { node, from: Incarnation(0), up_to, at, signature: [0; 64], pass: None };
-        let signature = own.sign_as_admin(key, &unsigned.statement(mesh));
-        Denial { signature, pass: Some(Box::new(own)), ..unsigned }
+        Self::unsigned(node, up_to, at).signed_as_admin(key, own, mesh)
+    }
+
+    fn signed_as_admin(self, key: &impl Signer, own: Pass, mesh: &MeshId) -> Self {
+        let signature = own.sign_as_admin(key, &self.statement(mesh));
+        Denial { signature, pass: Some(Box::new(own)), ..self }
     }
 
     /// Signs the denial with which the node of `key` leaves. Its records up to the incarnation
@@ -96,8 +133,7 @@ impl Denial {
     ) -> Self {
         let node = key.node_id();
         let from = Incarnation(last.0.saturating_add(1));
-        let up_to = Self::FOR_EVER;
-        Denial { node, from, up_to, at, signature: [0; 64], pass: Some(Box::new(pass)) }
+        Denial { from, pass: Some(Box::new(pass)), ..Self::unsigned(node, Self::FOR_EVER, at) }
             .signed(key, mesh)
     }
 
@@ -108,7 +144,8 @@ impl Denial {
 
     fn statement(&self, mesh: &MeshId) -> Vec<u8> {
         let mut w = Writer::with_capacity(128);
-        w.bytes(if self.is_of_itself() { LEFT_DOMAIN } else { DOMAIN }).bytes(&mesh.0);
+        let domain = if self.is_of_itself() { LEFT_DOMAIN } else { DOMAIN };
+        w.bytes(if self.freezes.is_some() { FREEZE_DOMAIN } else { domain }).bytes(&mesh.0);
         self.write_fields(&mut w);
         w.into_vec()
     }
@@ -117,7 +154,12 @@ impl Denial {
     /// last valid one in a node's own.
     fn write_fields(&self, w: &mut Writer) {
         let stays = self.from.0.wrapping_sub(1);
-        let incarnation = if self.is_of_itself() { stays } else { self.up_to.0 };
+        let incarnation = match self.freezes {
+            Some(true) => FREEZES,
+            Some(false) => UNFREEZES,
+            None if self.is_of_itself() => stays,
+            None => self.up_to.0,
+        };
         w.bytes(&self.node.0).u64(incarnation).u64(self.at.0);
     }
 
@@ -169,11 +211,36 @@ impl Denial {
         let signature = r.array()?;
         let pass = (r.remaining() > 0).then(|| Pass::decode(r.rest()).map(Box::new)).transpose()?;
         if pass.as_ref().is_none_or(|pass| pass.terms().node != node) {
-            let from = Incarnation(0);
-            return Ok(Denial { node, from, up_to: incarnation, at, signature, pass });
+            let freezes =
+                matches!(incarnation.0, FREEZES | UNFREEZES).then_some(incarnation.0 == FREEZES);
+            let up_to = if freezes.is_some() { Incarnation(0) } else { incarnation };
+            return Ok(Denial { signature, pass, freezes, ..Self::unsigned(node, up_to, at) });
         }
         let from = Incarnation(incarnation.0.checked_add(1).ok_or(NotAdmitted::Malformed)?);
-        Ok(Denial { node, from, up_to: Self::FOR_EVER, at, signature, pass })
+        Ok(Denial { from, signature, pass, ..Self::unsigned(node, Self::FOR_EVER, at) })
+    }
+
+    /// `Some(true)` for a freeze, `Some(false)` for an unfreeze, and `None` for any other denial.
+    #[must_use]
+    pub const fn freezes(&self) -> Option<bool> {
+        self.freezes
+    }
+
+    /// The first byte of the message that contains it.
+    pub(crate) const fn tag(&self) -> u8 {
+        if self.freezes.is_some() { Self::FREEZE_TAG } else { Self::TAG }
+    }
+
+    /// The id of the admin that signed it; `None` for the operator's key and the node itself.
+    #[must_use]
+    pub fn signer(&self) -> Option<NodeId> {
+        self.admin().map(|pass| pass.terms().node)
+    }
+
+    /// The total order of the freezes and unfreezes of a node, of which the greatest is in force.
+    /// Between equal serial numbers the operator's wins, and then a freeze.
+    pub(crate) const fn freeze_rank(&self) -> (WallMs, bool, Option<bool>, [u8; 64]) {
+        (self.at, self.pass.is_none(), self.freezes, self.signature)
     }
 
     /// The incarnations whose records are void.

@@ -57,6 +57,8 @@ pub struct Inbox {
     with_full: BTreeSet<NodeId>,
     /// Senders whose messages were read since they got the status.
     read: BTreeSet<NodeId>,
+    /// The frozen and denied senders, and their messages on disk, which no reader sees.
+    held: BTreeMap<NodeId, Vec<(MailId, Mail)>>,
 }
 
 #[derive(Debug, Default)]
@@ -260,7 +262,69 @@ impl Inbox {
         let all = self.unread.iter();
         let old = all.take_while(|(_, received)| received.mail.time < oldest);
         let places = old.map(|(place, _)| *place).collect();
-        self.delete(places)
+        let mut on_disk = self.delete(places);
+        on_disk.extend(self.delete_held(|_, mail| mail.time < oldest));
+        on_disk
+    }
+
+    /// Hides the messages of `from` from readers, also those that are stored later.
+    pub(crate) fn hold(&mut self, from: &NodeId) {
+        let of_sender = self.unread.iter().filter(|(_, received)| received.sender == *from);
+        let places: Vec<MailId> = of_sender.map(|(place, _)| *place).collect();
+        let taken = places.into_iter().filter_map(|place| Some((place, self.unlist(&place)?.mail)));
+        let taken: Vec<_> = taken.collect();
+        self.held.entry(*from).or_default().extend(taken);
+    }
+
+    /// Ends [`Inbox::hold`]. The messages get new places from `next`, and are being written as
+    /// after [`Inbox::take`]. Returns what changes on disk.
+    pub(crate) fn release(
+        &mut self,
+        from: &NodeId,
+        mut next: impl FnMut() -> MailId,
+    ) -> Vec<OnDisk> {
+        let held = self.held.remove(from).filter(|held| !held.is_empty());
+        let (Some(held), Some(sender)) = (held, self.senders.get_mut(from)) else {
+            return Vec::new();
+        };
+        let mut on_disk = Vec::new();
+        for (old, mail) in held {
+            let place = next();
+            on_disk.push(deleted(key_of(RECEIVED, old)));
+            let received = Received { sender: *from, mail: mail.clone() };
+            on_disk.push(Entry::Received(place, received).encode());
+            sender.writing.push((place, mail));
+        }
+        sender.next_marks.get_or_insert_with(|| sender.marks.clone());
+        on_disk
+    }
+
+    /// Deletes the held messages that `goes` selects. Returns what changes on disk.
+    pub(crate) fn delete_held(&mut self, goes: impl Fn(&NodeId, &Mail) -> bool) -> Vec<OnDisk> {
+        let mut on_disk = Vec::new();
+        for (from, held) in &mut self.held {
+            for (place, mail) in held.extract_if(.., |(_, mail)| goes(from, mail)) {
+                self.size -= mail.size();
+                if let Some(sender) = self.senders.get_mut(from) {
+                    sender.uncount(&mail);
+                    sender.unread.remove(&mail.id);
+                }
+                on_disk.push(deleted(key_of(RECEIVED, place)));
+            }
+        }
+        on_disk
+    }
+
+    /// Takes the message at `place` from those that readers see.
+    fn unlist(&mut self, place: &MailId) -> Option<Received> {
+        let received = self.unread.remove(place)?;
+        if let Some(places) = self.places.get_mut(&received.mail.to_agent)
+            && places.remove(place)
+            && places.is_empty()
+        {
+            self.places.remove(&received.mail.to_agent);
+        }
+        Some(received)
     }
 
     /// Reports that the changes from [`Inbox::take`] are on disk.
@@ -273,6 +337,10 @@ impl Inbox {
         for (place, mail) in sender.writing.drain(..) {
             sender.unread.insert(mail.id);
             self.newest = self.newest.max(place);
+            if let Some(held) = self.held.get_mut(from) {
+                held.push((place, mail));
+                continue;
+            }
             self.places.entry(mail.to_agent.clone()).or_default().insert(place);
             self.unread.insert(place, Received { sender: *from, mail });
         }
@@ -391,14 +459,8 @@ impl Inbox {
 
     pub(crate) fn delete(&mut self, places: Vec<MailId>) -> Vec<OnDisk> {
         for place in &places {
-            let Some(Received { sender: from, mail }) = self.unread.remove(place) else { continue };
+            let Some(Received { sender: from, mail }) = self.unlist(place) else { continue };
             self.size -= mail.size();
-            if let Some(places) = self.places.get_mut(&mail.to_agent)
-                && places.remove(place)
-                && places.is_empty()
-            {
-                self.places.remove(&mail.to_agent);
-            }
             if let Some(sender) = self.senders.get_mut(&from) {
                 sender.uncount(&mail);
                 sender.unread.remove(&mail.id);

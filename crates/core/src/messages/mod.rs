@@ -63,7 +63,7 @@ pub enum Message {
     ProbeRequest(NodeId),
     /// The answer to a probe request, only sent if the member is reachable.
     Reachable(NodeId),
-    /// A denial by the operator. It carries its own signature, so any node can forward it.
+    /// A denial or a freeze. It carries its own signature, so any node can forward it.
     Denial(Denial),
     /// Proofs that the authors of the following records were admitted.
     Proofs(Vec<Proof>),
@@ -159,7 +159,7 @@ impl Message {
             Message::RollCall => drop(w.u8(ROLL_CALL)),
             Message::ProbeRequest(node) => drop(w.u8(PROBE_REQUEST).bytes(&node.0)),
             Message::Reachable(node) => drop(w.u8(REACHABLE).bytes(&node.0)),
-            Message::Denial(denial) => drop(w.u8(Denial::TAG).bytes(&denial.encode())),
+            Message::Denial(denial) => drop(w.u8(denial.tag()).bytes(&denial.encode())),
             Message::Proofs(proofs) => {
                 w.u8(PROOFS);
                 proofs.iter().for_each(|proof| proof.write(&mut w));
@@ -224,9 +224,9 @@ impl Message {
             ROLL_CALL => Message::RollCall,
             PROBE_REQUEST => Message::ProbeRequest(NodeId(r.array()?)),
             REACHABLE => Message::Reachable(NodeId(r.array()?)),
-            Denial::TAG => {
-                let statement = r.take(r.remaining())?;
-                Message::Denial(Denial::decode(statement).map_err(|_| Refused::Malformed)?)
+            tag @ (Denial::TAG | Denial::FREEZE_TAG) => {
+                let denial = Denial::decode(r.rest()).ok().filter(|denial| denial.tag() == tag);
+                Message::Denial(denial.ok_or(Refused::Malformed)?)
             }
             PROOFS => {
                 let mut proofs = Vec::new();

@@ -81,6 +81,7 @@ impl Node {
         let authors: BTreeSet<&NodeId> =
             replicas.iter().flat_map(|replica| replica.store.authors()).collect();
         admitted.retain(|node| authors.contains(node));
+        replicas.iter_mut().for_each(|replica| replica.store.forget_unused_access());
     }
 
     /// What the next start needs besides the records of others: the proofs of authors without a

@@ -8,11 +8,15 @@
 //!   by itself             links close; nobody can go on with the key of a node that left
 //! ```
 //!
-//! The operator's denial of an admin revokes that admin's denials. The nodes that they excluded
-//! are members again after a restart, and bring back the records on their disks.
+//! The operator's denial of an admin revokes that admin's denials and freezes. The nodes that it
+//! denied are members again after a restart. Their records come back from the archive
+//! ([`super::archive`]), or from their own disks.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::freezing::disk_key;
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::{Denial, Pass, Proof};
 use crate::config::Admission;
@@ -65,13 +69,14 @@ impl Node {
             && self.presence(node).is_some_and(|presence| presence != Presence::Gone)
     }
 
-    /// Whether the state has denials or passes by admins, or passes with a list of rights. Only
-    /// protocol version 3 accepts these.
+    /// Whether the state has freezes, denials or passes by admins, or passes with a list of rights.
+    /// Only protocol version 3 accepts these.
     #[must_use]
     pub fn holds_acts_of_admins(&self) -> bool {
         let store = self.store(Scope::Mesh);
         let mut passes = store.authors().filter_map(|author| self.pass_of(author));
         store.denials().any(|denial| denial.admin().is_some())
+            || store.freezes().next().is_some()
             || passes.any(|pass| pass.needs_version_3())
     }
 
@@ -86,8 +91,9 @@ impl Node {
             return;
         }
         // Only the latest departures are kept, so one dated in the future would displace others.
+        // A freeze with such a date could not be taken back.
         let latest = self.mesh_time(now).0.saturating_add(MAX_AHEAD.as_millis() as u64);
-        if denial.is_of_itself() && denial.at.0 > latest {
+        if (denial.is_of_itself() || denial.freezes().is_some()) && denial.at.0 > latest {
             self.on_refused(now, via, Refused::Future, sink);
             return;
         }
@@ -108,6 +114,22 @@ impl Node {
         via: Option<PeerIx>,
         sink: &mut impl Sink,
     ) {
+        if denial.freezes().is_some() {
+            if self.apply_freeze(now, denial, sink) {
+                let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+                gossip.push(&mut context, &Message::Denial(denial.clone()), via);
+            }
+            return;
+        }
+        if !self.store(Scope::Mesh).is_news(denial) {
+            return;
+        }
+        if denial.admin().is_some() && denial.node != self.id() {
+            self.archive_author(now, &denial.node);
+        }
+        let freezes = self.store(Scope::Mesh).freezes_revoked_by(denial);
+        let were_frozen: BTreeMap<NodeId, bool> =
+            freezes.iter().map(|freeze| (freeze.node, self.is_frozen(&freeze.node))).collect();
         let void_before = self.store(Scope::Mesh).voids(&denial.node, denial.up_to);
         let was_final =
             self.store(Scope::Mesh).denial_of(&denial.node).is_some_and(|it| it.is_final());
@@ -119,7 +141,7 @@ impl Node {
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.note_changes(&mut context, &[entry]);
         gossip.push(&mut context, &Message::Denial(denial.clone()), via);
-        self.store_denial(denial, &revoked, sink);
+        self.store_denial(denial, &revoked, &freezes, sink);
         let excludes = denial.is_for_ever() && !denial.is_of_itself();
         if !void_before {
             self.make_void(denial, sink);
@@ -139,6 +161,18 @@ impl Node {
         for node in self.invited_by(&revoked) {
             self.retirements_changed(now, &node, sink);
             self.member_changed(now, &node, sink);
+        }
+        for node in [denial.node].iter().chain(&revoked).filter(|_| !denial.is_of_itself()) {
+            self.restore_archived(now, node, sink);
+            self.update_access(now, node, sink);
+            if *node != self.id() {
+                self.update_held_mail(node, sink);
+            }
+        }
+        for (node, was_frozen) in were_frozen {
+            if was_frozen != self.is_frozen(&node) {
+                self.freeze_changed(now, &node, sink);
+            }
         }
     }
 
@@ -171,8 +205,14 @@ impl Node {
         }
     }
 
-    /// Stores `denial`, and deletes the stored denials of the `revoked` nodes.
-    fn store_denial(&mut self, denial: &Denial, revoked: &[NodeId], sink: &mut impl Sink) {
+    /// Stores `denial`, and deletes the stored denials of the `revoked` nodes and these `freezes`.
+    fn store_denial(
+        &mut self,
+        denial: &Denial,
+        revoked: &[NodeId],
+        freezes: &[Denial],
+        sink: &mut impl Sink,
+    ) {
         if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
             // A denied node has no link over which it could hear of a revocation. So it asks its
             // peers again after each start.
@@ -184,7 +224,8 @@ impl Node {
             // Departures accumulate, so store them with the records of others, which are compacted.
             return sink.keep(&bytes);
         }
-        let deleted = revoked.iter().map(|node| Stored { key: key(node), bytes: Bytes::new() });
+        let deleted = revoked.iter().map(key).chain(freezes.iter().map(disk_key));
+        let deleted = deleted.map(|key| Stored { key, bytes: Bytes::new() });
         let records = deleted.chain([Stored { key: key(&denial.node), bytes }]).collect();
         self.persist(Vec::new(), records, sink);
     }

@@ -1,7 +1,10 @@
 //! Erases the hidden values of authors that are gone, to free their memory. The node whose record
 //! hides such a value writes an erasure, and each replica drops the value for as long as it
-//! considers the author gone. An erasure does not affect a live member, except that the member then
-//! deletes the values itself (ADR 0072).
+//! considers the author gone (ADR 0072). It archives the value first, in case the erasure is that of
+//! a liar. The erased values of a live member are only hidden, and it gives them up like others.
+//!
+//! Live members keep hidden values for seven days, and a deletion keeps its slot that long. So a
+//! node that is short of slots erases these too, which frees up to 64 slots for one.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,9 +44,14 @@ impl Node {
         *author != self.id() && self.presence(author) == Some(Presence::Gone)
     }
 
-    fn apply_erasure(&mut self, scope: Scope, erasure: EntryIx, on: OnErased<'_>) {
+    fn apply_erasure(&mut self, now: Now, scope: Scope, erasure: EntryIx, on: OnErased<'_>) {
         let store = &mut self.replicas[scope as usize].store;
+        let Some(eraser) = store.live_record(erasure).map(|live| live.author) else { return };
         for entry in store.voided_by(erasure).map(|(_, void)| void).unwrap_or_default() {
+            // One message for each record, so that the archive recognizes a repetition.
+            for message in store.export(&[entry], usize::MAX).messages {
+                self.archive.add(now.mono, eraser, &message);
+            }
             store.erase(entry, &mut |kind, key| on(scope, kind, key));
         }
     }
@@ -51,6 +59,7 @@ impl Node {
     /// Drops the records among `changed` that were erased before they arrived.
     pub(super) fn drop_erased(
         &mut self,
+        now: Now,
         scope: Scope,
         author: &NodeId,
         changed: &mut Vec<EntryIx>,
@@ -63,7 +72,7 @@ impl Node {
         let near = slots.flat_map(|(slot, _)| store.erasures_near(author, slot));
         for erasure in near.collect::<BTreeSet<_>>() {
             // The merge has reported these keys already.
-            self.apply_erasure(scope, erasure, &mut |_, _, _| ());
+            self.apply_erasure(now, scope, erasure, &mut |_, _, _| ());
         }
         changed.retain(|entry| self.store(scope).frame_ref(*entry).is_some());
     }
@@ -85,7 +94,9 @@ impl Node {
                     self.replicas[scope as usize].writer.search_soon(now);
                 }
                 Some((author, _)) if self.is_gone(&author) => {
-                    self.apply_erasure(scope, entry, &mut |at, of, key| sink.changed(at, of, key));
+                    self.apply_erasure(now, scope, entry, &mut |at, of, key| {
+                        sink.changed(at, of, key)
+                    });
                 }
                 _ => {}
             }
@@ -109,7 +120,7 @@ impl Node {
         for author in gone.difference(&self.swept.authors).copied().collect::<Vec<_>>() {
             for scope in Scope::ALL {
                 for erasure in self.store(scope).erasures_of(&author).collect::<Vec<_>>() {
-                    self.apply_erasure(scope, erasure, on);
+                    self.apply_erasure(now, scope, erasure, on);
                 }
             }
         }
@@ -117,7 +128,11 @@ impl Node {
     }
 
     /// Deletes this node's records that were erased while the other nodes considered this one gone.
+    /// Only replicas of protocol version 2 need that at once, because they show such records.
     pub(super) fn obey_erasures(&mut self, now: Now, scope: Scope) {
+        if self.mesh_version() >= 3 {
+            return;
+        }
         let (writer, ctx) = self.writer_and_context(now, scope);
         let void =
             ctx.store.erasures_of(&ctx.me).filter_map(|erasure| ctx.store.voided_by(erasure));
@@ -135,14 +150,17 @@ impl Node {
         }
     }
 
-    /// Erases the records of authors that are gone, where own records hide them.
+    /// Erases the records of authors that are gone, where own records hide them. If slots are
+    /// scarce, also erases those of other members that own deletions hide.
     pub(super) fn erase_hidden(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
         if !self.all_read_version_2() {
             return;
         }
         // Sign first: erasures still waiting for their frame would be replaced instead of extended.
         self.sign_all(now, sink);
-        let mut hidden = self.hidden_of_gone(now, scope).into_iter();
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        let is_short = writer.slots.are_scarce(ctx) && self.mesh_version() >= 3;
+        let mut hidden = self.erasable(now, scope, is_short).into_iter();
         let hlc = self.writer.clock.stamp(self.mesh_time(now), Hlc::default());
         let (writer, ctx) = self.writer_and_context(now, scope);
         for ((author, _), ages) in hidden.by_ref().take(MAX_WRITTEN) {
@@ -168,13 +186,13 @@ impl Node {
         self.sign_all(now, sink);
     }
 
-    fn hidden_of_gone(&self, now: Now, scope: Scope) -> Hidden {
+    fn erasable(&self, now: Now, scope: Scope, is_short: bool) -> Hidden {
         let (store, me, wall) = (self.store(scope), self.id(), self.mesh_time(now));
         let mut is_gone = BTreeMap::new();
         let (mut hidden, mut reads) = (Hidden::new(), 0);
-        for own in
-            contested(store, &me, now).into_iter().filter_map(|entry| store.live_record(entry))
-        {
+        let counting = contested(store, &me, now).into_iter().filter(|entry| store.counts(*entry));
+        for own in counting.filter_map(|entry| store.live_record(entry)) {
+            let frees_slot = is_short && !own.shows(wall);
             let all: Vec<_> = rivals(store, &own).collect();
             reads += all.len();
             let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
@@ -182,7 +200,8 @@ impl Node {
                 let author = theirs.author;
                 if theirs.record.head.hlc >= own.record.head.hlc
                     || slot.number().0 < Slot::FIRST_SPARE.start
-                    || !*is_gone.entry(author).or_insert_with(|| self.is_gone(&author))
+                    || !((frees_slot && author != me)
+                        || *is_gone.entry(author).or_insert_with(|| self.is_gone(&author)))
                 {
                     continue;
                 }

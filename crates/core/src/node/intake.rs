@@ -205,6 +205,7 @@ impl Node {
     ) {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
+        self.prepare_access(now, scope, &fields.author, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
@@ -223,7 +224,7 @@ impl Node {
             self.on_own_record(now, via, lane, scope, message, sink);
             self.rescue(now, scope, displaced);
         }
-        self.drop_erased(scope, &author, &mut changed);
+        self.drop_erased(now, scope, &author, &mut changed);
         if changed.is_empty() {
             self.on_duplicate_delta(now, via, lane, scope, &author, sink);
             return;
@@ -286,6 +287,9 @@ impl Node {
             let is_new = |slot| store.entry_at(author, slot).is_some_and(|e| changed.contains(&e));
             let member = is_new(Slot::MEMBER);
             let retired = is_new(Slot::RETIRED);
+            // A floor or a conviction may have removed the member record.
+            let access = self.restricts_authors()
+                && (member || store.entry_at(author, Slot::MEMBER).is_none());
             if Slot::GROUPS.into_iter().any(is_new) && self.may_lead(author) {
                 sink.group_announced();
             }
@@ -300,6 +304,9 @@ impl Node {
                 self.membership.refuted(author);
                 self.version_announced(now, author, sink);
                 self.note_limits(author);
+            }
+            if access {
+                self.update_access(now, author, sink);
             }
         }
         self.apply_erasures(now, scope, changed, sink);

@@ -49,7 +49,7 @@ impl Node {
         let is_seed = dialled && !asked_for;
         let Some(peer) = self.add_peer(now, node, sink) else { return };
         let convicted = self.replicas.iter().any(|replica| replica.store.is_convicted(&node));
-        if convicted || self.is_denied(&node) {
+        if convicted || self.is_denied(&node) || self.is_frozen(&node) {
             sink.disconnect(peer, Close::Denied);
             return;
         }
@@ -168,7 +168,7 @@ impl Node {
             (Some(member), Some(live)) => self.admits(node, member, live.record.head.hlc.wall()),
             _ => self.registry.is_failed(node),
         };
-        if !is_member {
+        if !is_member || self.is_frozen(node) {
             return None;
         }
         let incarnation = live.map_or(Incarnation(1), |live| live.incarnation);

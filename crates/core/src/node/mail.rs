@@ -97,11 +97,11 @@ impl Node {
         while !matches!(self.phase, Phase::Recovering | Phase::Starting)
             && let Some((id, draft)) = self.mail.waiting.pop_front()
         {
-            let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
+            let excluded = self.own_exclusion();
             let queued = self
                 .shown_phase()
                 .refuses_writes()
-                .or(retired)
+                .or(excluded)
                 .map_or_else(|| self.queue(now, draft), Err);
             match queued {
                 Ok((receipt, on_disk)) => {
@@ -274,6 +274,18 @@ impl Node {
             }
             Taken::Answer => self.send_status(now, &sender, sink),
             Taken::Wait => {}
+        }
+    }
+
+    /// Gives the messages of `sender` that were held back to their readers. They get new places,
+    /// because readers may have passed the old ones.
+    pub(super) fn release_mail(&mut self, sender: &NodeId, sink: &mut impl Sink) {
+        let incarnation = self.writer_incarnation();
+        let Mailbox { inbox, last_id, .. } = &mut self.mail;
+        let on_disk = inbox.release(sender, reading::places(last_id, incarnation));
+        if !on_disk.is_empty() {
+            let id = self.persist(Vec::new(), to_store(on_disk), sink);
+            self.mail.writing.push_back((id, *sender));
         }
     }
 

@@ -16,13 +16,16 @@
 //! A node holds two replicas, one for the scope of the mesh and one for that of its region, and one
 //! table of links.
 
+mod access;
 mod accessors;
 mod admitted;
 mod announce;
+mod archive;
 mod denials;
 mod editing;
 mod erasing;
 mod frames;
+mod freezing;
 mod handover;
 mod intake;
 mod joined;
@@ -74,6 +77,7 @@ use crate::telemetry::Counters;
 use crate::time::{Now, Time, WallMs};
 use crate::topics::Topics;
 use crate::topology::Topology;
+pub use archive::RETENTION;
 pub use frames::Mark;
 use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
@@ -150,6 +154,7 @@ pub struct Node {
     retirements: Retirements,
     limited: slot_limits::Limited,
     swept: erasing::Swept,
+    archive: archive::Archive,
 }
 
 /// Everything that a node has for one scope: the records and topic messages, their gossip, and its
@@ -210,6 +215,7 @@ impl Node {
         node.restore_others(now, restored.others.into_iter().chain(others));
         node.restore_version();
         node.restore_presence();
+        node.restore_held_mail();
         node.sweep_erased(now, &mut |_, _, _| ());
         node
     }
@@ -276,6 +282,7 @@ impl Node {
             retirements: Retirements::default(),
             limited: slot_limits::Limited::default(),
             swept: erasing::Swept::default(),
+            archive: archive::Archive::default(),
             settings,
             signer,
             registry,
@@ -457,6 +464,7 @@ impl Node {
         self.mail_timeout(now, sink);
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
+        self.archive.expire(now.mono);
         self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
         for scope in Scope::ALL {
             self.tidy_timeout(now, scope, sink);

@@ -4,6 +4,7 @@
 //!                           listed                  counts
 //!   runs, or has crashed    yes, until it fails     yes, until an hour after that
 //!   said that it stops      while it has a link     no
+//!   frozen                  no                      no
 //!   ephemeral               while it has a link,    no
 //!                           or its record is new
 //!   left, or was retired    no                      no
@@ -100,7 +101,10 @@ impl Node {
             |pass: Pass| (pass.is_ephemeral() && has_lapsed) || self.is_of_denied(&pass);
         Some(if member.left || self.pass_of(node).is_some_and(has_ended) {
             Presence::Gone
-        } else if announced.conduct.stopped || (announced.conduct.returning && !is_known) {
+        } else if announced.conduct.stopped
+            || (announced.conduct.returning && !is_known)
+            || self.is_frozen(node)
+        {
             Presence::Stopped
         } else {
             Presence::Running
@@ -183,7 +187,8 @@ impl Node {
             return false;
         };
         let has_lapsed = self.has_lapsed(now, node);
-        let has_stopped = announced.conduct.is_out() && !member.left && !has_lapsed;
+        let is_out = announced.conduct.is_out() || self.is_frozen(node);
+        let has_stopped = is_out && !member.left && !has_lapsed;
         if has_stopped && (self.registry.is_known(node) || self.admits(node, &member, at)) {
             self.presences.stopped.insert(*node, at);
         } else if !has_stopped {
@@ -304,7 +309,7 @@ impl Node {
         let is_gone = self.presence(&node).is_none_or(|presence| presence == Presence::Gone);
         if is_gone || self.has_lapsed(now, &node) {
             self.presences.stopped.remove(&node);
-        } else if !self.registry.is_known(&node) {
+        } else if !self.registry.is_known(&node) && !self.is_frozen(&node) {
             let (membership, mut context) = self.membership_context(now, sink);
             membership.dial_urgently(&mut context, node);
         }

@@ -58,9 +58,9 @@ impl Node {
             let bytes = &bytes;
             match Message::decode(bytes) {
                 Ok(Message::Proofs(proofs)) => {
-                    let Node { settings, admitted, .. } = self;
                     for proof in &proofs {
-                        admitted.admit(settings, proof);
+                        self.admitted.admit(&self.settings, proof);
+                        self.archive_if_revocable(now, &proof.node, bytes);
                     }
                     continue;
                 }
@@ -73,10 +73,13 @@ impl Node {
             let message = Unverified::read(bytes);
             let Ok(message) = message else { continue };
             let header = Arc::clone(message.header());
-            let Ok(scope) = self.scope_for(&header.fields) else { continue };
             if header.fields.author == self.id() {
                 continue;
             }
+            let Ok(scope) = self.scope_for(&header.fields) else {
+                self.archive_if_revocable(now, &header.fields.author, bytes);
+                continue;
+            };
             let job = Job::new(message, self.settings.mesh).with_known_header(&header);
             let Ok(verified) = verify(job) else { continue };
             let replica = &mut self.replicas[scope as usize];
@@ -87,6 +90,7 @@ impl Node {
             }
         }
         self.admit_restored();
+        self.restore_access();
         let authors = self.authors(Scope::Mesh);
         for author in &authors {
             self.read_retirements(author);
@@ -121,6 +125,7 @@ impl Node {
                 }
             }
         }
+        self.archive = super::archive::Archive::default();
         sink.drop_kept();
         self.besides_records().iter().for_each(|message| sink.keep(message));
     }

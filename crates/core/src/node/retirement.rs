@@ -144,7 +144,8 @@ impl Node {
     }
 
     fn list_of(&self, author: &NodeId) -> Option<List> {
-        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED)?;
+        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED);
+        let live = live.filter(|_| !self.is_frozen(author))?;
         let (nodes, signature) = decode(live.record.payload).ok()?;
         let key = self.settings.genesis.admission_key.as_ref()?;
         let is_signed = signature.is_some_and(|signature| {

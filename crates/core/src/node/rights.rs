@@ -78,11 +78,11 @@ impl Node {
         require_send(self.own_rights(), agent, &name)
     }
 
-    /// The encoded index of the agents of `node`. That of a reader does not count.
+    /// The encoded index of the agents of `node`. That of a reader or a frozen node does not count.
     #[must_use]
     pub fn agent_index(&self, node: &NodeId) -> Option<&[u8]> {
         let live = self.store(Scope::Mesh).record(node, Slot::AGENTS)?;
-        (!self.is_reader(node)).then_some(live.record.payload)
+        (!self.is_reader(node) && !self.is_frozen(node)).then_some(live.record.payload)
     }
 
     /// The frames of messages that were delivered and are kept, for a subscriber that asks later.

@@ -139,6 +139,9 @@ impl Node {
             return counted;
         }
         writer.search(ctx);
+        if writer.slots.are_scarce(ctx) {
+            writer.search_soon(now);
+        }
         count(writer)
     }
 

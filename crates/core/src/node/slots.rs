@@ -5,6 +5,7 @@
 //!   1. one whose record has ended, if every member is known to have seen that
 //!   2. one that was never used
 //!   3. the one whose record ended first; that record moves to a smaller or a spare slot
+//!   4. the one whose value other nodes have hidden for the longest time
 //! ```
 //!
 //! The next record in a slot is newer than the old one, so the old one can never come back. But
@@ -20,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::writer::ScopeWriter;
 use super::{NodeId, Now};
 use crate::crdt::op::MAX_VALUE;
+use crate::crdt::store::EntryIx;
 use crate::crdt::view::is_needed;
 use crate::crdt::{LiveRecord, Store};
 use crate::error::WriteError;
@@ -35,6 +37,10 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const HIDING: WallMs = WallMs(u64::MAX);
 /// The end time of a record that is itself hidden: its slot can be reused at once.
 pub(super) const HIDDEN: WallMs = WallMs(0);
+/// The end times of values that other nodes hide, which are retained in case those are frozen or
+/// denied. The offset from the start is the monotonic time at which this node noticed that, in
+/// milliseconds: the timestamps of the others prove nothing.
+const RETAINED: Range<u64> = 1 << 62..1 << 63;
 
 /// How many slots of one size class are in use: [`Node::slots_in_use`](super::Node::slots_in_use).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -190,10 +196,35 @@ impl Slots {
         }
     }
 
+    /// Marks the value in `slot` as retained, unless it is already. Returns for how long it has
+    /// been.
+    pub(super) fn retain(&mut self, slot: SlotId, now: Time) -> Duration {
+        let now = RETAINED.start + now.since(Time::ZERO).as_millis() as u64;
+        let since = self.ends.get(&slot).map(|end| end.0).filter(|end| RETAINED.contains(end));
+        self.set_end(slot, Some(WallMs(since.unwrap_or(now))));
+        Duration::from_millis(now.saturating_sub(since.unwrap_or(now)))
+    }
+
+    fn retained_in(&self, pool: Pool) -> impl Iterator<Item = (WallMs, SlotId)> {
+        self.ending(pool, WallMs(RETAINED.start), WallMs(RETAINED.end))
+    }
+
+    /// The slots with retained values.
+    pub(super) fn retained(&self) -> BTreeSet<SlotId> {
+        Pool::ALL.into_iter().flat_map(|pool| self.retained_in(pool)).map(|it| it.1).collect()
+    }
+
+    /// Whether three quarters of the small slots are in use.
+    pub(super) fn are_scarce(&self, ctx: SlotContext<'_>) -> bool {
+        let SlotUse { used, slots } = self.in_use(Pool::SMALL, ctx);
+        4 * used >= 3 * slots
+    }
+
     pub(super) fn in_use(&self, pools: &[Pool], ctx: SlotContext<'_>) -> SlotUse {
         let mut all = SlotUse { used: 0, slots: 0 };
         for pool in ctx.usable(pools) {
-            let ended = self.ending(pool, HIDDEN, ctx.now.wall).count();
+            let ended = self.ending(pool, HIDDEN, ctx.now.wall).chain(self.retained_in(pool));
+            let ended = ended.count();
             all.used += (self.held[pool as usize] as usize).saturating_sub(ended);
             all.slots += pool.ids().len();
         }
@@ -210,7 +241,8 @@ impl Slots {
             let Some(pool) = Pool::of(slot) else { continue };
             self.held[pool as usize] += 1;
             let end = end_of(&own.record.head, ctx.now.wall);
-            self.set_end(slot, end.map(|end| known.get(&slot).copied().unwrap_or(end)));
+            let known = known.get(&slot).filter(|it| end.is_some() || RETAINED.contains(&it.0));
+            self.set_end(slot, known.copied().or(end));
         }
     }
 }
@@ -246,8 +278,11 @@ impl ScopeWriter {
         let mut found = self.free_slot(ctx, pools);
         if found.is_none() && self.slots.searched.is_none_or(is_due) {
             self.search(ctx);
+            // An erasure may free the slots of deletions.
+            self.search_soon(ctx.now);
         }
         found = found.or_else(|| self.any_slot(ctx, pools));
+        found = found.or_else(|| self.retained_slot(ctx, pools));
         found = found.or_else(|| may_spare.then(|| self.any_slot(ctx, Pool::SPARE)).flatten());
         found.ok_or_else(|| {
             let in_an_hour = WallMs(ctx.now.wall.0.saturating_add(3_600_000));
@@ -288,6 +323,22 @@ impl ScopeWriter {
             }
             Some(slot)
         })
+    }
+
+    /// Gives up the value that has been retained for the longest time.
+    fn retained_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
+        loop {
+            let first = |pool| self.slots.retained_in(pool).next();
+            let (_, slot) = ctx.usable(pools).filter_map(first).min()?;
+            // The node that hid it may have been frozen since.
+            let is_back = |own: &LiveRecord<'_>| !is_erased(ctx, slot, own) && self.needs(ctx, own);
+            let back = self.own_record(ctx, slot).filter(is_back);
+            let end = back.map(|own| end_of(&own.record.head, ctx.now.wall));
+            self.slots.set_end(slot, end.flatten());
+            if end.is_none() {
+                return Some(slot);
+            }
+        }
     }
 
     /// Moves the ended record in `slot` to a small or spare slot, without its value. So a deletion
@@ -343,10 +394,26 @@ impl ScopeWriter {
         reads: &mut usize,
     ) -> bool {
         let Some(subject) = own.subject() else { return own.shows(ctx.now.wall) };
+        let (store, wall) = (ctx.store, ctx.now.wall);
         let (_, records) = self.records_about(ctx, &[subject]);
         *reads += records.len();
-        is_needed(own, &records, ctx.now.wall)
+        if own.shows(wall) {
+            return is_needed(own, &records, wall);
+        }
+        // A freeze or an unfreeze may leave a deletion as the only record that hides a value.
+        let stored = store.stored_about(subject).inspect(|_| *reads += 1);
+        let mut others = stored
+            .filter(|entry| store.counts_when_unfrozen(*entry))
+            .filter_map(|entry| store.live_record(entry))
+            .filter(|live| live.author != ctx.me && live.shows(wall));
+        others.any(|other| is_needed(own, &[other], wall)) || is_needed(own, &records, wall)
     }
+}
+
+/// Whether `own`, the newest record of this node in `slot`, is named by an erasure.
+pub(super) fn is_erased(ctx: SlotContext<'_>, slot: SlotId, own: &LiveRecord<'_>) -> bool {
+    let is_stored = |entry: &EntryIx| ctx.store.live_record(*entry).is_some_and(|it| it.is(own));
+    ctx.store.entry_in(&ctx.me, slot).filter(is_stored).is_some_and(|it| ctx.store.is_erased(it))
 }
 
 #[cfg(test)]

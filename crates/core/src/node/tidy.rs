@@ -1,6 +1,6 @@
 //! Garbage collection. It drops the node's own values that other records hide, and erases the
 //! values of gone authors that its own records hide. After that, the slots of the deletions can be
-//! reused.
+//! reused. A value that only other nodes hide is retained for seven days first (ADR 0095).
 //!
 //! A search for such values runs once an hour, when slots are scarce, and soon after a write that
 //! hides some. Own values that have expired are replaced by deletions, which frees their space on
@@ -8,10 +8,12 @@
 
 use core::time::Duration;
 
-use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of};
+use super::archive::RETENTION;
+use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of, is_erased};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
 use crate::crdt::store::EntryIx;
+use crate::crdt::view::is_needed;
 use crate::crdt::{LiveRecord, Store};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
@@ -44,6 +46,17 @@ pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
     let first = mix(now.mono.0) as usize % entries.len().max(1);
     entries.rotate_left(first);
     entries
+}
+
+/// What an own value still matters for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// Readers see it.
+    Shown,
+    /// Readers would see it if other nodes were frozen or denied.
+    HiddenByOthers,
+    /// The node's own records hide it.
+    None,
 }
 
 /// The timers and the pending work of garbage collection in one scope.
@@ -80,24 +93,58 @@ impl ScopeWriter {
         self.slots.release_hiding(now.wall);
         self.tidy.hidden.clear();
         let mut reads = 0;
-        for entry in contested(store, &me, now) {
+        let mut shown_again = self.slots.retained();
+        let erased = store.erasures_of(&me).filter_map(|erasure| store.voided_by(erasure));
+        let erased = erased.flat_map(|(_, void)| void).take(MAX_READS);
+        for entry in contested(store, &me, now).into_iter().chain(erased) {
             let slot = store.slot_and_record(entry).map(|(slot, _)| slot);
             let Some((slot, own)) = slot.and_then(|slot| Some((slot, self.own_record(ctx, slot)?)))
             else {
                 continue;
             };
             if reads > MAX_READS {
-                break;
+                return;
             }
-            match (own.shows(now.wall), self.needs_counting(ctx, &own, &mut reads)) {
-                (false, true) => self.slots.set_end(slot, Some(HIDING)),
-                (true, false) => {
+            if !own.shows(now.wall) {
+                if self.needs_counting(ctx, &own, &mut reads) {
+                    self.slots.set_end(slot, Some(HIDING));
+                }
+                continue;
+            }
+            match self.use_of(ctx, slot, &own, &mut reads) {
+                Use::Shown => continue,
+                Use::HiddenByOthers if self.slots.retain(slot, now.mono) < RETENTION => {}
+                Use::HiddenByOthers => self.tidy.hidden.push(slot),
+                Use::None => {
                     self.slots.set_end(slot, Some(HIDDEN));
                     self.tidy.hidden.push(slot);
                 }
-                _ => {}
             }
+            shown_again.remove(&slot);
         }
+        for slot in shown_again {
+            let Some(own) = self.own_record(ctx, slot) else { continue };
+            // A value that has expired meanwhile may hide others. Its slot is checked before reuse.
+            let end = end_of(&own.record.head, now.wall);
+            self.slots.set_end(slot, end);
+        }
+    }
+
+    fn use_of(
+        &self,
+        ctx: SlotContext<'_>,
+        slot: SlotId,
+        own: &LiveRecord<'_>,
+        reads: &mut usize,
+    ) -> Use {
+        let is_erased = is_erased(ctx, slot, own);
+        let (_, mut records) = self.records_about(ctx, own.subject().as_slice());
+        *reads += records.len();
+        if !is_erased && is_needed(own, &records, ctx.now.wall) {
+            return Use::Shown;
+        }
+        records.retain(|live| live.author == ctx.me);
+        if is_needed(own, &records, ctx.now.wall) { Use::HiddenByOthers } else { Use::None }
     }
 
     /// Replaces the record in `slot` with one that has no value.
@@ -146,7 +193,12 @@ impl ScopeWriter {
             };
             // The slot may have another record by now.
             let own = self.own_record(ctx, slot).filter(|own| own.shows(ctx.now.wall));
-            if own.is_some_and(|own| !self.needs_counting(ctx, &own, &mut reads)) {
+            let is_over = match own.map(|own| self.use_of(ctx, slot, &own, &mut reads)) {
+                Some(Use::None) => true,
+                Some(Use::HiddenByOthers) => self.slots.retain(slot, ctx.now.mono) >= RETENTION,
+                Some(Use::Shown) | None => false,
+            };
+            if is_over {
                 self.drop_value(ctx, slot);
             }
         }
@@ -155,17 +207,18 @@ impl ScopeWriter {
 
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
-        let is_retired = self.is_retired(&self.id());
+        let is_excluded = self.own_exclusion().is_some();
         if self.may_drop_expired(now, scope) {
             let mesh_time = self.mesh_time(now);
             self.replicas[scope as usize].writer.collect_expired(mesh_time);
         }
         let tidy = &mut self.replicas[scope as usize].writer.tidy;
-        // A retired node writes nothing: nobody could free those slots again.
-        if is_retired {
+        // A retired node writes nothing: nobody could free those slots again. A frozen one does not
+        // see its own records.
+        if is_excluded {
             *tidy = Tidy::default();
         }
-        if self.phase != Phase::Ready || is_retired {
+        if self.phase != Phase::Ready || is_excluded {
             return;
         }
         // The first search is at a random time within the first interval.

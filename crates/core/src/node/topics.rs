@@ -55,7 +55,8 @@ impl Node {
     fn accepts_messages(&self, scope: Scope, fields: &Header) -> Result<(), Refused> {
         let (author, incarnation) = (&fields.author, fields.incarnation);
         self.check_not_void(author, incarnation)?;
-        if !self.is_admitted(author) || self.has_left(author) || self.lacks(author, Verb::Pub) {
+        let is_out = self.has_left(author) || self.is_frozen(author);
+        if !self.is_admitted(author) || is_out || self.lacks(author, Verb::Pub) {
             return Err(Refused::NotAdmitted);
         }
         self.store(scope).refuses(author, incarnation).map_or(Ok(()), Err)

@@ -201,6 +201,10 @@ impl From<WriteError> for Error {
                 "stop the node, move its data folder away, and join with a new invitation: \
                  `knhk-mesh join`",
             ),
+            WriteError::Frozen => refused(
+                Code::Denied,
+                "on an admin, or with the operator's key: `knhk-mesh unfreeze NODE`",
+            ),
             WriteError::KeyInUse => refused(
                 Code::KeyInUse,
                 "write at the process that started later. To use both, give one of them an empty \

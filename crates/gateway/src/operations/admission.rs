@@ -251,8 +251,8 @@ operation! {
 }
 
 async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
-    let denial =
-        Denial::decode(&signed).map_err(|_| Error::usage("the body is not a signed denial"))?;
+    let denial = Denial::decode(&signed).ok().filter(|denial| denial.freezes().is_none());
+    let denial = denial.ok_or_else(|| Error::usage("the body is not a signed denial"))?;
     apply(denial, &call).await
 }
 
@@ -331,7 +331,7 @@ async fn list_denials(wanted: ListDenials, call: Call) -> Result<Vec<Excluded>, 
     call.answer.page(all.iter().map(one).collect(), page, |one| Vec::from(&*one.node))
 }
 
-fn failed(error: &AdmissionError) -> Error {
+pub(super) fn failed(error: &AdmissionError) -> Error {
     let failed = |code, help| Error::with_code(code, error, help);
     match error {
         AdmissionError::NoKey => failed(

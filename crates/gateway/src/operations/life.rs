@@ -225,7 +225,7 @@ pub(super) async fn find(node: &Mesh, text: &str) -> Result<NodeId, Error> {
     }
 }
 
-async fn author(node: &Mesh, text: &str) -> Result<(NodeId, Author), Error> {
+pub(super) async fn author(node: &Mesh, text: &str) -> Result<(NodeId, Author), Error> {
     let id = find(node, text).await?;
     let name = node.names().await?.remove(&id).unwrap_or_default();
     Ok((id, Author { name, node: id.to_string(), records: node.records_of(id).await? }))

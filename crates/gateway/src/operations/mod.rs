@@ -10,6 +10,7 @@ pub mod claims;
 pub mod contacts;
 mod faults;
 pub mod files;
+pub mod freezes;
 pub mod health;
 pub mod inbox;
 pub mod keys;
@@ -69,6 +70,7 @@ table! {
     backup: BackUp;
     tokens: CreateToken, ListTokens, RevokeToken, GetRights;
     admission: Invite, ListDenials, Deny, DenyNode;
+    freezes: Freeze;
     life: GetAuthor, Leave, Retire;
     picture: GetPage, GetPicture, GetPictureClaims;
     faults: GetFaults, MakeFault, Heal;

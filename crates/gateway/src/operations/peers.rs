@@ -55,6 +55,9 @@ pub struct PeerRow {
     /// Whether it is an admin, which may do what needs the operator's key.
     #[serde(default)]
     pub admin: bool,
+    /// Whether it is frozen: it has no links, and all nodes ignore what it wrote.
+    #[serde(default)]
+    pub frozen: bool,
     /// Its only rights, such as `write:ci/*`; null if it has all rights, or is not a member.
     #[serde(default)]
     pub rights: Option<Vec<String>>,
@@ -68,7 +71,7 @@ impl PeerRow {
         peer: Peer,
         versions: &Versions,
         paths: &BTreeMap<NodeId, Path>,
-        admins: &[NodeId],
+        (admins, frozen): (&[NodeId], &[NodeId]),
         limited: &BTreeMap<NodeId, Rights>,
     ) -> Self {
         let id: Option<NodeId> = peer.node.parse().ok();
@@ -79,6 +82,7 @@ impl PeerRow {
             protocol: member.map(|member| member.protocol),
             mesh_version: Some(versions.mesh),
             admin: id.is_some_and(|id| admins.contains(&id)),
+            frozen: id.is_some_and(|id| frozen.contains(&id)),
             rights: id.and_then(|id| limited.get(&id)?.texts()),
             path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
         }
@@ -174,9 +178,9 @@ async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error
     let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
-    let admins = call.node.admins().await?;
+    let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
     let limited = call.node.limited_members().await?;
-    let row = |peer| PeerRow::new(peer, &versions, &paths, &admins, &limited);
+    let row = |peer| PeerRow::new(peer, &versions, &paths, (&admins, &frozen), &limited);
     Ok(peers.into_iter().map(row).collect())
 }
 
@@ -215,9 +219,9 @@ async fn get_node(
     let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
-    let admins = call.node.admins().await?;
+    let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
     let limited = call.node.limited_members().await?;
-    let row = |peer| PeerRow::new(peer, &versions, &paths, &admins, &limited);
+    let row = |peer| PeerRow::new(peer, &versions, &paths, (&admins, &frozen), &limited);
     listed.or(gone).map(row).ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)

@@ -29,7 +29,7 @@ pub struct Status {
     /// The region of the node.
     pub region: String,
     /// `starting` or `recovering` (writes wait), `ready`, `refused` (it is not a member),
-    /// `convicted`, `denied`, `key_in_use` or `left`.
+    /// `convicted`, `denied`, `frozen`, `key_in_use` or `left`.
     pub state: String,
     /// What is wrong.
     pub problems: Vec<Problem>,
@@ -104,6 +104,9 @@ pub struct WholeStatus {
     /// The names of all admins, sorted.
     #[serde(default)]
     pub admins: Vec<String>,
+    /// The names of the frozen nodes, sorted.
+    #[serde(default)]
+    pub frozen: Vec<String>,
     /// The only rights of the node, such as `write:ci/*`; null if it has all rights.
     #[serde(default)]
     pub rights: Option<Vec<String>>,
@@ -204,6 +207,9 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let admin = admins.contains(&call.node.node_id());
     let mut admins: Vec<_> = admins.iter().filter_map(|id| names.get(id).cloned()).collect();
     admins.sort_unstable();
+    let name = |id| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
+    let mut frozen: Vec<_> = call.node.frozen().await?.into_iter().map(name).collect();
+    frozen.sort_unstable();
     let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
     let health = Some((&health).into());
     let rights = call.node.rights().texts();
@@ -214,6 +220,7 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
         ephemeral,
         admin,
         admins,
+        frozen,
         rights,
         paths,
         reach,
@@ -233,6 +240,7 @@ async fn state_of(
     let members = call.node.member_states().await?;
     let (own, other_members): (Vec<_>, Vec<_>) = members.iter().partition(|one| one.is_self);
     let state = match status.phase {
+        Phase::Ready if health.problems.contains(&knhk_mesh::Problem::Frozen) => "frozen",
         Phase::Recovering | Phase::Starting | Phase::Ready if !health.is_member => "refused",
         Phase::Recovering => "recovering",
         Phase::Starting => "starting",

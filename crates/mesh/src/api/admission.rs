@@ -186,7 +186,11 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
-        if denial.admin().is_some() {
+        if denial.freezes() == Some(true) {
+            self.query(|view| require_version_of_all(view.node, 3))
+                .await
+                .map_err(|_| AdmissionError::Stopped)??;
+        } else if denial.admin().is_some() {
             self.check_admins_are_accepted(denial.node).await?;
         }
         self.handle().deny(denial).await

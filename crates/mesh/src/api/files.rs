@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Mesh;
 use super::tasks::Purpose;
+use super::tasks::payloads::{hash_in_name, require_sha256};
 use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
 use crate::blobs::replicate::COPIES;
@@ -198,14 +199,18 @@ impl Mesh {
     /// Opens the file `name`, to read it piece by piece or from an offset.
     ///
     /// # Errors
-    /// Fails if this node knows no such file.
+    /// Fails if this node knows no such file, or if it is that of a task and was replaced.
     pub async fn open_file(&self, name: &str) -> Result<FileReader, FileError> {
         let info = match FileInfo::of_task(name) {
             Some(info) => info,
             None => self.file_at(name, catalogue::key_of(name)?).await?,
         };
+        let open = |info| FileReader { mesh: self.clone(), info, offset: 0, download: None };
+        if let Some(half) = hash_in_name(name).filter(|half| !info.hash.starts_with(half)) {
+            Box::pin(require_sha256(open(info.clone()), half)).await?;
+        }
         self.inner.monitor.counters.add(Deed::FileRead, 1);
-        Ok(FileReader { mesh: self.clone(), info, offset: 0, download: None })
+        Ok(open(info))
     }
 
     /// The files whose names begin with `prefix`, sorted. Under a prefix that begins with `tasks/`,
@@ -232,9 +237,13 @@ impl Mesh {
         let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
         let blobs = Arc::clone(&self.inner.blobs);
         self.query(move |view| {
-            let describe = |named: Named| FileInfo {
-                copied: blobs.progress(&named.content),
-                ..FileInfo::new(view, named)
+            let describe = |named: Named| match FileInfo::of_task(&named.name) {
+                // Such a name stands for its hash, whatever was put under it.
+                Some(stored) if stored.hash != named.content.hash => stored,
+                _ => FileInfo {
+                    copied: blobs.progress(&named.content),
+                    ..FileInfo::new(view, named)
+                },
             };
             let named = catalogue::list(view, scope, (&prefix, &after), limit).into_iter();
             let mut all: Vec<FileInfo> = named.map(describe).chain(of_tasks).collect();
@@ -391,7 +400,7 @@ impl FileWriter {
     }
 
     /// Reserves `size` bytes. If that fails, first frees the space of deleted or replaced files and
-    /// of cleared tasks.
+    /// of cleared tasks, and then that of files which other nodes have hidden.
     async fn reserve_space(
         &self,
         mut intake: BlobWriter,
@@ -405,7 +414,15 @@ impl FileWriter {
         let inner = &self.mesh.inner;
         inner.blobs.sweep().await?;
         Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders.context)).await;
-        blocking(move || intake.reserve(size).map(|()| intake)).await
+        loop {
+            let reserved;
+            (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
+            let Err(error) = reserved else { return Ok(intake) };
+            let more = size.saturating_sub(intake.size);
+            if !Box::pin(inner.blobs.evict_hidden(more, &error)).await {
+                return Err(error);
+            }
+        }
     }
 
     async fn flush(&mut self, intake: BlobWriter) -> Result<BlobWriter, FileError> {

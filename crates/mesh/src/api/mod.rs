@@ -17,6 +17,7 @@ mod backup_files;
 mod claims;
 pub(crate) mod condition;
 pub(crate) mod files;
+pub(crate) mod freezing;
 pub(crate) mod health;
 pub(crate) mod inbox;
 mod leaders;

@@ -7,11 +7,14 @@
 //!   CATALOGUE 'h' content node   ─► nothing
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_core::crdt::value::{Body, Payload};
 use knhk_mesh_core::crdt::{Entry, Key, Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::frame::Record;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
@@ -65,6 +68,37 @@ fn keys(view: &NodeView<'_>, scope: Scope, prefix: &[&[u8]]) -> impl Iterator<It
 
 fn name_in(key: &Key) -> &[u8] {
     &key.as_bytes()[CATALOGUE.len() + NAMES.len()..]
+}
+
+/// The name of the file, if `key` is that of one.
+pub(crate) fn file_name(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(CATALOGUE)?.strip_prefix(NAMES)
+}
+
+/// The contents that any stored or archived record names, also one that other nodes hide or that
+/// the view ignores, each with the time of its latest such record. A freeze, an unfreeze or a
+/// denial can bring these names back. A node's own deletion replaces its record, and leaves none.
+pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
+    let (mut all, now) = (BTreeMap::new(), view.mesh_time());
+    let mut note = |record: Record<'_>| {
+        if let Some(payload) = Payload::decode(record.head.kind, record.payload)
+            && let (Some(_), Body::Lww(value)) = (file_name(payload.key), payload.body)
+            && let Some((content, _)) = Content::decode(value).filter(|_| !record.expired(now))
+        {
+            let at = all.entry(content).or_insert(WallMs(0));
+            *at = record.head.hlc.wall().max(*at);
+        }
+    };
+    let prefix = [CATALOGUE, NAMES].concat();
+    for store in Scope::ALL.map(|scope| view.node.store(scope)) {
+        for (key, kind) in store.stored_keys_after(&prefix, &[]) {
+            store.stored_records(kind, key.as_bytes()).into_iter().for_each(|it| note(it.record));
+        }
+    }
+    for message in view.node.archived_catalogue() {
+        message.records().for_each(|(_, record)| note(record));
+    }
+    all
 }
 
 pub(crate) fn named(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Named> {

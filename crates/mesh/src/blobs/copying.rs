@@ -91,6 +91,11 @@ impl Blobs {
             sleep(REMOVAL_DELAY).await;
             begun = begin().await;
         }
+        while let Err(error) = &begun
+            && Box::pin(self.evict_hidden(content.size, error)).await
+        {
+            begun = begin().await;
+        }
         let Some(mut part) = begun? else { return Ok(()) };
         let (mut missing, mut done) = (Vec::new(), 0);
         for first in (0..content.ranges()).step_by(RANGES_PER_CHECK as usize) {

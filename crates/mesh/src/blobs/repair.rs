@@ -1,6 +1,9 @@
 //! The repair task, which reconciles the blob store with the catalogue. Each round removes contents
 //! that have no name, announces the ones that are here, completes partial copies, and replicates
 //! contents with too few copies. A node without files runs a round only when the catalogue changes.
+//!
+//! A content whose name another node has hidden stays as long as the hidden record, or until its
+//! space is needed (ADR 0095).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::node_task::NodeView;
 use crate::protocol::files::Content;
-use crate::storage::blob_store::{BlobStore, Item};
+use crate::storage::blob_store::{BlobStore, FileError, Item};
 
 /// The normal and the minimum time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,6 +43,8 @@ const UNNAMED_GRACE: Duration = Duration::from_secs(600);
 /// Limits on concurrent replications, and on the announcements written in one round.
 const MAX_REPLICATIONS: usize = 4;
 const MAX_ANNOUNCEMENTS: usize = 256;
+/// How many hidden contents are removed at once if the store has too many items.
+const EVICTED_AT_ONCE: usize = 64;
 
 /// What a round needs from the node, besides the names.
 struct Snapshot {
@@ -111,12 +116,49 @@ pub(super) async fn run(blobs: Arc<Blobs>) -> Option<()> {
 }
 
 impl Blobs {
-    /// Removes the contents that have lost their names. Returns the others, with a name of each.
+    /// Removes the contents whose names are gone for good. Returns those with a name, and one name
+    /// of each.
     pub(crate) async fn sweep(&self) -> Result<Vec<(Content, Item, String)>, Stopped> {
-        let Some(store) = self.store.clone() else { return Ok(Vec::new()) };
+        Ok(self.sweep_and_list_hidden().await?.0)
+    }
+
+    /// Removes hidden contents, the oldest first, because `size` more bytes were refused with
+    /// `error`. Returns whether that has freed any space.
+    pub(crate) async fn evict_hidden(&self, size: u64, error: &FileError) -> bool {
+        let Some(store) = self.store.clone() else { return false };
+        let (used, (_, epoch)) = (store.used(), store.items());
+        let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
+        // Copies for others may take nine tenths of the quota.
+        let over = |used: u64| used.saturating_add(size).saturating_sub(store.quota / 10 * 9);
+        let all: u64 = hidden.iter().map(|content| content.size).sum();
+        let (mut bytes, count) = match error {
+            // If it cannot fit anyway, nothing is given up for it.
+            _ if store.used().saturating_sub(all).saturating_add(size) > store.quota => (0, 0),
+            FileError::Quota { .. } => (over(store.used()), 0),
+            FileError::DiskFull(_) => (size, 0),
+            FileError::TooMany(_) => (0, EVICTED_AT_ONCE),
+            _ => (0, 0),
+        };
+        blocking(move || {
+            for (index, content) in hidden.iter().enumerate() {
+                if bytes > 0 || index < count {
+                    store.remove(content, epoch);
+                    bytes = bytes.saturating_sub(content.size);
+                }
+            }
+            store.used() < used
+        })
+        .await
+    }
+
+    /// Like [`Blobs::sweep`], and also returns the hidden contents, the oldest first.
+    async fn sweep_and_list_hidden(
+        &self,
+    ) -> Result<(Vec<(Content, Item, String)>, Vec<Content>), Stopped> {
+        let Some(store) = self.store.clone() else { return Ok(Default::default()) };
         let (items, epoch) = store.items();
         if items.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Default::default());
         }
         // A node that has not caught up may lack names, for example after a restore.
         let is_caught_up = self.handle.read(|view| {
@@ -129,14 +171,29 @@ impl Blobs {
             if let Some(name) = names.remove(&content) {
                 store.note_name(&content);
                 named.push((content, item, name));
-            } else if item.was_named || (is_caught_up && item.since.elapsed() >= UNNAMED_GRACE) {
-                unnamed.push(content);
+            } else {
+                let is_over = is_caught_up && item.since.elapsed() >= UNNAMED_GRACE;
+                unnamed.push((content, item.was_named || is_over));
             }
         }
-        if !unnamed.is_empty() {
-            blocking(move || unnamed.iter().for_each(|content| store.remove(content, epoch))).await;
+        if unnamed.is_empty() {
+            return Ok((named, Vec::new()));
         }
-        Ok(named)
+        let restorable = self.handle.read(catalogue::restorable).await.ok_or(Stopped)?;
+        let (mut hidden, mut gone) = (Vec::new(), Vec::new());
+        for (content, may_go) in unnamed {
+            if restorable.contains_key(&content) {
+                store.note_name(&content);
+                hidden.push(content);
+            } else if may_go {
+                gone.push(content);
+            }
+        }
+        hidden.sort_by_key(|content| restorable.get(content));
+        if !gone.is_empty() {
+            blocking(move || gone.iter().for_each(|content| store.remove(content, epoch))).await;
+        }
+        Ok((named, hidden))
     }
 }
 

@@ -365,6 +365,12 @@ pub enum Problem {
         /// The bytes that it has fetched so far.
         bytes: u64,
     },
+    /// The operator or an admin froze this node.
+    #[error(
+        "this node is frozen: the others refuse it and ignore what it wrote. `knhk-mesh unfreeze` \
+         on an admin, or with the operator's key, takes that back"
+    )]
+    Frozen,
 }
 
 fn how_to_read(address: &str) -> String {
@@ -423,6 +429,7 @@ impl Problem {
             Problem::OneCopy { .. } => "one_copy",
             Problem::Unmerged { .. } => "unmerged",
             Problem::Retired => "retired",
+            Problem::Frozen => "frozen",
             Problem::NotCounted(_) => "not_counted",
         }
     }
@@ -447,6 +454,7 @@ impl Problem {
             self,
             Problem::Removed
                 | Problem::Retired
+                | Problem::Frozen
                 | Problem::NotCounted(_)
                 | Problem::Convicted
                 | Problem::KeyInUse

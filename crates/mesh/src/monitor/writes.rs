@@ -31,6 +31,7 @@ pub(super) fn problems(
     let mut problems = Vec::from_iter(match status.phase {
         _ if view.node.is_retired(&status.node) => Some(Problem::Retired),
         Phase::Denied => Some(Problem::Removed),
+        _ if view.node.is_frozen(&status.node) => Some(Problem::Frozen),
         Phase::Convicted => Some(Problem::Convicted),
         Phase::KeyInUse => Some(Problem::KeyInUse),
         Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,

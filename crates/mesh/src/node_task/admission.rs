@@ -45,6 +45,19 @@ impl NodeTask {
         self.effects.reply_when_stored(reply, is_new);
     }
 
+    /// Tells the transport that `node` was denied, frozen or unfrozen.
+    pub(super) fn exclusion_changed(&mut self, node: NodeId) {
+        let store = self.node.store(Scope::Mesh);
+        self.trust.set_freeze(node, store.freeze_of(&node));
+        store.denial_of(&node).into_iter().for_each(|denial| self.trust.deny(denial));
+        if self.node.is_denied(&self.node.id()) {
+            self.effects.dialler.stop();
+        }
+        if node != self.node.id() && self.node.is_excluded(&node) {
+            self.context().lose_questions(node);
+        }
+    }
+
     /// Handles a change of `Trust`: a new proof of admission, or a denial of this node from a peer.
     pub(super) fn admission_updated(&mut self) {
         if let Some(denial) = self.trust.take_own_denial() {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use knhk_mesh_core::crdt::store::EntryIx;
 use knhk_mesh_core::identity::Scope;
 use tokio::time::Instant;
@@ -19,6 +20,8 @@ const MEASURE_EVERY: Duration = Duration::from_secs(10);
 pub(super) struct Compaction {
     /// While the file is rewritten: the live records that it still lacks.
     unwritten: Vec<(Scope, EntryIx)>,
+    /// The same for the messages of the node's archive.
+    unarchived: Vec<Bytes>,
     /// When the records were last measured, and the numbers of merged and held ones at that time.
     measured: Option<(Instant, (u64, usize))>,
 }
@@ -34,7 +37,7 @@ impl NodeTask {
         if self.compaction.unwritten.is_empty() && self.compaction.measured.is_none_or(is_due) {
             self.compaction.measured = Some((Instant::now(), state));
             let [mesh, region] = stores.map(|store| store.size_of_others(&self.node.id()));
-            others.note_live(mesh.0 + region.0, mesh.1 + region.1);
+            others.note_live(mesh.0 + region.0, mesh.1 + region.1 + self.node.archived_bytes());
         }
     }
 
@@ -45,6 +48,8 @@ impl NodeTask {
             let of = |scope| self.node.store(scope).entries_of_others(&me).into_iter();
             let all = Scope::ALL.into_iter().flat_map(|scope| of(scope).map(move |e| (scope, e)));
             self.compaction.unwritten = all.collect();
+            self.compaction.unarchived = self.node.archived().collect();
+            self.compaction.unarchived.reverse();
             if let Some(others) = &self.effects.others {
                 self.node.besides_records().iter().for_each(|message| others.keep(message));
             }
@@ -55,8 +60,10 @@ impl NodeTask {
             let entries: Vec<EntryIx> = part.iter().map(|(_, entry)| *entry).collect();
             self.node.store(part[0].0).export(&entries, usize::MAX).messages
         });
+        let archived = std::iter::from_fn(|| self.compaction.unarchived.pop());
+        let archived: Vec<_> = archived.take(RECORDS_PER_TURN - part.len()).collect();
         if let Some(others) = &self.effects.others {
-            others.answer(messages.collect());
+            others.answer(messages.chain(archived).collect());
         }
     }
 }

@@ -362,7 +362,11 @@ impl Sink for Effects {
     fn emit(&mut self, event: Event) {
         self.observe(|observer| observer.event(event));
         // The transport learns of denials from these events, so that it refuses denied nodes.
-        if let Event::Denied(node) | Event::Forgotten(node, _) = event {
+        if let Event::Denied(node)
+        | Event::Forgotten(node, _)
+        | Event::Frozen(node)
+        | Event::Unfrozen(node) = event
+        {
             self.denied.push(node);
         }
     }

@@ -156,7 +156,7 @@ impl NodeTask {
 
     async fn handle_inputs(&mut self) -> End {
         let denied: Vec<NodeId> = self.node.store(Scope::Mesh).denials().map(|d| d.node).collect();
-        self.effects.denied.extend(denied);
+        self.effects.denied.extend(denied.into_iter().chain(self.node.frozen()));
         self.input(Input::Proof(self.trust.own_proof()));
         self.trust.begin_to_admit();
         let trust = Arc::clone(&self.trust);
@@ -486,11 +486,7 @@ impl NodeTask {
             self.node.handle(self.clock.now(), Input::Congested(peer, lane), &mut self.effects);
         }
         for node in take(&mut self.effects.denied) {
-            let denial = self.node.store(Scope::Mesh).denial_of(&node);
-            denial.into_iter().for_each(|denial| self.trust.deny(denial));
-            if self.node.is_denied(&self.node.id()) {
-                self.effects.dialler.stop();
-            }
+            self.exclusion_changed(node);
         }
         for (node, urgent) in take(&mut self.effects.wanted) {
             self.dial(node, urgent);

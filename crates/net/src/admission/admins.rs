@@ -1,4 +1,6 @@
-//! Whether an admin may still sign in place of the operator's key (ADR 0091).
+//! Whether an admin may still sign in place of the operator's key (ADR 0091), and who is excluded.
+
+use knhk_mesh_core::identity::NodeId;
 
 use super::{Denial, Pass, Trust};
 
@@ -8,11 +10,28 @@ impl Trust {
         self.pass().filter(|pass| pass.is_admin() && !self.excludes(pass))
     }
 
-    /// Whether the holder of `pass` or one of its inviters was denied by somebody else.
+    /// Whether the holder of `pass` is excluded, or one of its inviters was denied.
     pub fn excludes(&self, pass: &Pass) -> bool {
+        self.is_excluded(&pass.terms().node) || self.lock().has_denied_inviter(pass)
+    }
+
+    /// Whether `node` is frozen, or was denied by somebody else. [`Trust::changes`] tells when that
+    /// may have changed.
+    pub fn is_excluded(&self, node: &NodeId) -> bool {
         let state = self.lock();
         let excludes = |denial: &Denial| denial.is_for_ever() && !denial.is_of_itself();
-        state.denials.get(&pass.terms().node).is_some_and(excludes)
-            || state.has_denied_inviter(pass)
+        state.denials.get(node).is_some_and(excludes) || state.frozen.contains_key(node)
+    }
+
+    /// Sets the freeze or unfreeze of `node` that is in force in the node's state.
+    pub fn set_freeze(&self, node: NodeId, freeze: Option<&Denial>) {
+        let freeze = freeze.filter(|freeze| freeze.freezes() == Some(true));
+        let before = match freeze {
+            Some(freeze) => self.lock().frozen.insert(node, freeze.clone()),
+            None => self.lock().frozen.remove(&node),
+        };
+        if before.is_some() != freeze.is_some() {
+            self.changes.send_modify(|count| *count += 1);
+        }
     }
 }

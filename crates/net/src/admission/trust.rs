@@ -61,7 +61,7 @@ pub struct Trust {
     doubts: Mutex<Doubts>,
     anchors: RwLock<Arc<Anchors>>,
     /// Incremented whenever every live link has to be checked again.
-    changes: watch::Sender<u64>,
+    pub(super) changes: watch::Sender<u64>,
     /// Notifies the node task of a new own proof or a denial of this node.
     pub update: Notify,
     saving: Mutex<()>,
@@ -76,6 +76,8 @@ pub struct Trust {
 pub struct State {
     /// The denials in the node's state.
     pub(super) denials: HashMap<NodeId, Denial>,
+    /// The freezes that are in force.
+    pub(super) frozen: HashMap<NodeId, Denial>,
     /// A denial of this node that a peer sent when it closed a connection.
     own_denial: Option<Denial>,
     /// This node's open invitations.
@@ -213,8 +215,9 @@ impl Trust {
         if self.gate.refuses(node) {
             return Err(NotAdmitted::OtherNode);
         }
-        let denied = self.lock().denials.get(node).is_some_and(Denial::is_for_ever);
-        if denied { Err(NotAdmitted::Denied) } else { Ok(()) }
+        let state = self.lock();
+        let denied = state.denials.get(node).is_some_and(Denial::is_for_ever);
+        if denied || state.frozen.contains_key(node) { Err(NotAdmitted::Denied) } else { Ok(()) }
     }
 
     /// Whether a node that proved its key is admitted now, and until when.
@@ -444,11 +447,12 @@ impl Trust {
         self.knows_denials.load(Ordering::Acquire)
     }
 
-    /// The encoded denial of the node with these certificates; empty if it is not denied.
+    /// The encoded denial or freeze of the node with these certificates; empty if there is none.
     pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
         let denial = node.and_then(|node| self.lock().denials.get(&node).cloned());
         let denial = denial.filter(Denial::is_for_ever);
+        let denial = denial.or_else(|| self.lock().frozen.get(&node?).cloned());
         denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
     }
 

@@ -67,9 +67,11 @@ pub(super) fn write(why: &WriteError) -> WriteRefusal {
         WriteError::QuotaExceeded { .. }
         | WriteError::Busy { .. }
         | WriteError::OutboxFull { .. } => WriteRefusal::Full,
-        WriteError::Left | WriteError::Convicted | WriteError::Denied | WriteError::KeyInUse => {
-            WriteRefusal::NotAMember
-        }
+        WriteError::Left
+        | WriteError::Convicted
+        | WriteError::Denied
+        | WriteError::Frozen
+        | WriteError::KeyInUse => WriteRefusal::NotAMember,
         _ => WriteRefusal::Invalid,
     }
 }

@@ -115,6 +115,9 @@ fn status(whole: &WholeStatus) -> String {
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
     }
+    if !whole.frozen.is_empty() {
+        let _ = writeln!(out, "frozen: {}", whole.frozen.join(", "));
+    }
     out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
         let why = "because it is the only leader";

@@ -22,6 +22,9 @@ impl Store {
         if denial.admins().filter_map(|admin| self.denial_of(&admin)).any(|it| it.revokes(denial)) {
             return false;
         }
+        if denial.freezes().is_some() {
+            return self.is_newer_freeze(denial);
+        }
         match self.denial_of(&denial.node) {
             Some(held) => denial.supersedes(&held),
             None => !denial.is_of_itself() || is_late(),
@@ -40,11 +43,15 @@ impl Store {
     }
 
     /// Stores a denial whose signature is valid, and drops the records that it makes void and the
-    /// denials that it revokes. Returns the new entry, or `None` if nothing changed.
+    /// denials and freezes that it revokes. Returns the new entry, or `None` if nothing changed.
     pub fn deny(&mut self, denial: &Denial, on: OnChange<'_>) -> Option<EntryIx> {
         if !self.is_news(denial) {
             return None;
         }
+        if denial.freezes().is_some() {
+            return Some(self.put_freeze(denial));
+        }
+        self.freezes_revoked_by(denial).iter().for_each(|freeze| self.remove_freeze(freeze));
         self.remove_denial(&denial.node, on);
         for node in self.revoked_by(denial) {
             self.remove_denial(&node, on);
@@ -100,6 +107,11 @@ impl Store {
     pub fn denial_of(&self, node: &NodeId) -> Option<Denial> {
         let (_, entry) = self.denials.get(node)?;
         Denial::decode(self.entries.get(*entry as usize)?.bytes()).ok()
+    }
+
+    /// The nodes that have a denial of any kind.
+    pub(crate) fn denied_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.denials.keys().copied()
     }
 
     /// All denials, sorted by node.

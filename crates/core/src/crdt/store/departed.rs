@@ -27,6 +27,12 @@ impl Store {
         oldest.filter(|_| self.departed >= self.max_departed).map(Hlc::wall)
     }
 
+    /// Whether so many authors have left that some goodbyes may have been dropped. The number can
+    /// fall below the limit again, when a departed author returns or is denied.
+    pub(crate) const fn may_have_forgotten(&self) -> bool {
+        2 * self.departed >= self.max_departed
+    }
+
     /// After a merge, updates whether the author has left, and drops the oldest goodbyes beyond the
     /// limit.
     pub(super) fn update_departures(&mut self, author: u32, v: &Verified, on: OnChange<'_>) {

@@ -1,6 +1,7 @@
 //! Erasures: records that list the records of an author that is gone, so that replicas can drop
 //! them. Such an author can no longer delete its own values. An erasure is kept, which stops old
 //! copies from coming back. Whether the author is gone is decided by the node, not here (ADR 0072).
+//! The view ignores an erased record in any case, if the erasure's author may write its key.
 //!
 //! ```text
 //!   [u8; 32] author, u32 group: the id of a slot divided by 64
@@ -115,18 +116,45 @@ impl Store {
     /// If the entry is an erasure, returns the erased author and the entries that it makes void.
     /// Like a deletion, an erasure does not affect later writes.
     pub(crate) fn voided_by(&self, erasure: EntryIx) -> Option<(NodeId, Vec<EntryIx>)> {
-        let (erasure, written) = erasure_in(self.entries.get(erasure as usize)?)?;
+        let (author, mut named) = self.named_by(erasure)?;
+        named.retain(|&ix| self.may_erase(erasure, ix));
+        Some((author, named))
+    }
+
+    /// Like [`Store::voided_by`], whatever the author of the erasure may write.
+    pub(super) fn named_by(&self, entry: EntryIx) -> Option<(NodeId, Vec<EntryIx>)> {
+        let (erasure, written) = erasure_in(self.entries.get(entry as usize)?)?;
         let author = self.find_author(&erasure.author)?;
-        let void = erasure.ages.iter().filter_map(|(slot, age)| {
-            let ix = self.find_slot(author, *slot)?;
-            let live = self.live_record(ix)?;
-            // If erasures could erase each other, the result would depend on their order.
-            let is_void = (live.incarnation, live.seq) <= *age
-                && live.record.head.hlc < written
-                && live.record.head.kind != Kind::ERASURE;
-            is_void.then_some(ix)
-        });
-        Some((erasure.author, void.collect()))
+        let stored = erasure.ages.keys().filter_map(|slot| self.find_slot(author, *slot));
+        // An erasure may name its own slot, and has no frame while it is being removed.
+        let named = stored.filter(|&ix| ix != entry && self.names(&erasure, written, ix));
+        Some((erasure.author, named.collect()))
+    }
+
+    fn names(&self, erasure: &Erasure, written: Hlc, ix: EntryIx) -> bool {
+        let Some((slot, live)) = self.slot_and_record(ix) else { return false };
+        // If erasures could erase each other, the result would depend on their order.
+        erasure.ages.get(&slot).is_some_and(|age| (live.incarnation, live.seq) <= *age)
+            && live.record.head.hlc < written
+            && live.record.head.kind != Kind::ERASURE
+    }
+
+    fn may_erase(&self, erasure: EntryIx, ix: EntryIx) -> bool {
+        let key = self.entries[ix as usize].key().map(|(_, key)| key);
+        self.allows(self.entries[erasure as usize].author, key)
+    }
+
+    /// Whether an erasure makes the record of this entry void.
+    pub(crate) fn is_erased(&self, ix: EntryIx) -> bool {
+        if self.erasures.is_empty() {
+            return false;
+        }
+        let entry = &self.entries[ix as usize];
+        let Some(author) = self.authors.get(entry.author as usize) else { return false };
+        let near = self.erasures_near(author.id(), entry.slot_id());
+        let allowed = near.filter(|&erasure| self.may_erase(erasure, ix));
+        let mut decoded = allowed.filter_map(|erasure| erasure_in(&self.entries[erasure as usize]));
+        decoded.any(|(erasure, written)| self.names(&erasure, written, ix))
     }
 
     /// Drops a record that [`Store::voided_by`] has just returned.

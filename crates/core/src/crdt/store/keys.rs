@@ -69,6 +69,11 @@ impl Store {
     /// The entries that matter for `subject`. For a member of a set, these are its records and the
     /// deletions of the whole set.
     pub(crate) fn entries_about(&self, subject: Subject<'_>) -> impl Iterator<Item = EntryIx> {
+        self.stored_about(subject).filter(|&ix| self.counts(ix))
+    }
+
+    /// Like [`Store::entries_about`], but includes the records that the view ignores.
+    pub(crate) fn stored_about(&self, subject: Subject<'_>) -> impl Iterator<Item = EntryIx> {
         let (key, member) = hashes(subject, self.hash_seed);
         let members = if member == WHOLE { WHOLE + 1..=u32::MAX } else { member..=member };
         let of_members = (subject.kind == ValueKind::Set).then_some(members);
@@ -87,7 +92,8 @@ impl Store {
     pub(super) fn affects_view(&self, ix: EntryIx) -> bool {
         let entry = &self.entries[ix as usize];
         let Some(subject) = entry.subject() else { return false };
-        !is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix)
+        self.allows(entry.author, Some(subject.key))
+            && (!is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix))
     }
 
     /// The entries of `author` that share their subject with another record, and so may hide it or
@@ -107,9 +113,19 @@ impl Store {
         contested
     }
 
-    /// The keys that begin with `prefix`, follow `after` and have records, in order and with their
-    /// types.
+    /// The keys that begin with `prefix`, follow `after` and have records that the view reads, in
+    /// order and with their types.
     pub fn keys_after<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        after: &'a [u8],
+    ) -> impl Iterator<Item = (Key, ValueKind)> {
+        let stored = self.stored_keys_after(prefix, after);
+        stored.filter(|(key, kind)| self.has_counting_record(*kind, key.as_bytes()))
+    }
+
+    /// Like [`Store::keys_after`], but includes the keys that have only ignored records.
+    pub fn stored_keys_after<'a>(
         &'a self,
         prefix: &'a [u8],
         after: &'a [u8],

@@ -19,7 +19,10 @@
 mod author;
 mod denials;
 mod departed;
+mod entry;
 pub(crate) mod erasures;
+mod freezes;
+mod ignored;
 mod index;
 mod keys;
 mod read;
@@ -30,18 +33,20 @@ use std::sync::Arc;
 
 use slab::Slab;
 
+use crate::admission::Denial;
 use crate::config::Settings;
 use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
 use crate::digest::{Position, Root};
 use crate::error::Refused;
-use crate::frame::record::RECORD_HEAD_LEN;
 use crate::frame::{
     Hash, Kind, Leaf, Record, SignedHeader, Slot, SlotId, Tag, Unverified, Verified,
 };
 use crate::identity::{Incarnation, NodeId, ScopeId, Seq};
 use crate::time::WallMs;
 use author::{Author, FrameState, HeaderPosition, NEWEST};
+use entry::{Content, Entry, is_deletion, subject_in};
+pub(crate) use ignored::Access;
 use index::Index;
 pub use read::{Exported, Item};
 
@@ -68,6 +73,10 @@ pub struct Store {
     left: BTreeSet<(WallMs, NodeId)>,
     /// The erasures, as (erased author, slot group, entry).
     erasures: BTreeSet<(NodeId, u32, EntryIx)>,
+    /// The latest freeze or unfreeze and its entry, by node and admin.
+    freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
+    /// The authors of which the view may ignore records (see [`ignored`]).
+    restricted: BTreeMap<NodeId, Access>,
     root: Option<Root>,
 }
 
@@ -101,88 +110,6 @@ pub type OnChange<'a> = &'a mut dyn FnMut(ValueKind, &[u8]);
 pub type EntryIx = u32;
 
 const NONE: EntryIx = u32::MAX;
-
-/// A replicated record, header, conviction or denial. The incarnation and sequence number of a
-/// record follow from its frame ([`Store::age`]).
-struct Entry {
-    /// The author; [`NONE`] for denials.
-    author: u32,
-    frame: u32,
-    slot: Slot,
-    part: u8,
-    index: u16,
-    /// Whether the digests do not contain the last change yet.
-    dirty: bool,
-    id: Hash,
-    content: Content,
-    /// The Merkle path of the record, if the frame does not keep its tree.
-    path: Option<Box<[Hash]>>,
-}
-
-enum Content {
-    Record(Box<[u8]>),
-    /// The newest header of an author. The header itself is stored in `frame`.
-    Head,
-    /// A conviction, identified by its position in the digest tree. The proof is stored in its
-    /// author.
-    Conviction(Position),
-    /// An encoded [`Denial`](crate::admission::Denial).
-    Denial(Box<[u8]>),
-}
-
-impl Entry {
-    fn position(&self, authors: &[Author]) -> Position {
-        match &self.content {
-            Content::Conviction(at) => *at,
-            Content::Denial(statement) => denials::position(statement),
-            _ => Position::on_page(authors[self.author as usize].salt, self.slot_id().on_page()),
-        }
-    }
-
-    const fn slot_id(&self) -> SlotId {
-        SlotId::new(self.slot, self.part)
-    }
-
-    const fn is_marker(&self) -> bool {
-        matches!(self.content, Content::Conviction(_) | Content::Denial(_))
-    }
-
-    /// The record or the denial; empty for headers and convictions.
-    fn bytes(&self) -> &[u8] {
-        match &self.content {
-            Content::Record(bytes) | Content::Denial(bytes) => bytes,
-            Content::Head | Content::Conviction(_) => &[],
-        }
-    }
-
-    /// The kind and key of the view that shows this record.
-    fn key(&self) -> Option<(ValueKind, &[u8])> {
-        self.subject().map(|subject| (subject.kind, subject.key))
-    }
-
-    fn subject(&self) -> Option<Subject<'_>> {
-        match &self.content {
-            Content::Record(bytes) => subject_in(bytes),
-            _ => None,
-        }
-    }
-}
-
-/// The subject of the encoded record. Fast path: without trace context and agent, the payload
-/// directly follows the fixed fields, so the record need not be decoded.
-fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
-    let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
-    if head[3] & 4 != 0 || head[4] != 0 {
-        let record = Record::stored(bytes)?;
-        return Subject::of(record.head.kind, record.payload);
-    }
-    Subject::of(Kind(head[2]), payload)
-}
-
-/// Whether the record `bytes` deletes a register or a member of a set.
-fn is_deletion(bytes: &[u8]) -> bool {
-    bytes[3] & 1 != 0 || Kind(bytes[2]) == Kind::SET_REMOVE
-}
 
 /// The incarnation and sequence number of a record. The greatest age in a slot wins, and between
 /// equal ages, which only a fork can produce, the greatest id.
@@ -227,6 +154,8 @@ impl Store {
             denials: BTreeMap::new(),
             left: BTreeSet::new(),
             erasures: BTreeSet::new(),
+            freezes: BTreeMap::new(),
+            restricted: BTreeMap::new(),
             root: None,
         }
     }
@@ -432,8 +361,10 @@ impl Store {
             }
         };
         self.root = None;
-        if let Some(Subject { kind, key, .. }) = subject_in(put.bytes) {
-            on(kind, key);
+        match subject_in(put.bytes) {
+            Some(Subject { kind, key, .. }) if self.allows(put.author, Some(key)) => on(kind, key),
+            Some(_) => {}
+            None => self.report_erased(entry, on),
         }
         Some(entry)
     }
@@ -453,16 +384,18 @@ impl Store {
     }
 
     fn supersede(&mut self, entry: EntryIx, put: &Put<'_>, same_key: bool, on: OnChange<'_>) {
-        self.release(entry);
         if !same_key {
+            // Before the release, which may drop the frame that has the age of the old record.
             if let Some((kind, key)) = self.entries[entry as usize].key()
                 && self.affects_view(entry)
             {
                 on(kind, key);
             }
+            self.report_erased(entry, on);
             self.unlink_key(entry);
             self.unlink_erasure(entry);
         }
+        self.release(entry);
         self.overwrite(entry, put);
         if !same_key {
             self.link_key(entry);
@@ -556,8 +489,11 @@ impl Store {
     /// Removes an entry. The caller removes it from the list of its frame.
     fn remove_entry(&mut self, entry: EntryIx, on: OnChange<'_>) {
         self.root = None;
-        if let Some((kind, key)) = self.entries[entry as usize].key() {
-            on(kind, key);
+        let removed = &self.entries[entry as usize];
+        match removed.key() {
+            Some((kind, key)) if self.allows(removed.author, Some(key)) => on(kind, key),
+            Some(_) => {}
+            None => self.report_erased(entry, on),
         }
         self.index_remove(entry);
         self.unlink_erasure(entry);

@@ -127,7 +127,7 @@ impl Store {
         entry.position(&self.authors)
     }
 
-    /// The live records of one key, in no particular order.
+    /// The live records of one key that the view does not ignore, in no particular order.
     #[must_use]
     pub fn live_records(&self, kind: ValueKind, key: &[u8]) -> Vec<LiveRecord<'_>> {
         let entries = self.entries_of(kind, key);
@@ -153,7 +153,11 @@ impl Store {
     /// The record in any slot, also in one that protocol version 2 adds.
     #[must_use]
     pub fn record_in(&self, author: &NodeId, slot: SlotId) -> Option<LiveRecord<'_>> {
-        self.live_record(self.find_slot(self.find_author(author)?, slot)?)
+        self.live_record(self.entry_in(author, slot)?)
+    }
+
+    pub(crate) fn entry_in(&self, author: &NodeId, slot: SlotId) -> Option<EntryIx> {
+        self.find_slot(self.find_author(author)?, slot)
     }
 
     /// The slot and the record of an entry.
@@ -263,7 +267,8 @@ impl Exported {
 }
 
 fn denial_message(statement: &[u8]) -> Bytes {
-    [&[Denial::TAG], statement].concat().into()
+    let tag = Denial::decode(statement).map_or(Denial::TAG, |denial| denial.tag());
+    [&[tag], statement].concat().into()
 }
 
 impl Store {

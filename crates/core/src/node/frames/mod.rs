@@ -186,8 +186,8 @@ impl Node {
         let (waiting, limit) = self.waiting_writes();
         let busy = (waiting >= limit).then_some(WriteError::Busy { waiting });
         let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
-        let retired = self.is_retired(&self.id()).then_some(WriteError::Denied);
-        if let Some(why) = self.shown_phase().refuses_writes().or(retired).or(busy).or(bad_name) {
+        let excluded = self.own_exclusion();
+        if let Some(why) = self.shown_phase().refuses_writes().or(excluded).or(busy).or(bad_name) {
             sink.done(by.0, Err(why));
             return;
         }

@@ -1,0 +1,95 @@
+//! The entries of a store, and what can be read from their bytes.
+
+use super::author::Author;
+use super::denials;
+use crate::crdt::ValueKind;
+use crate::crdt::value::Subject;
+use crate::digest::Position;
+use crate::frame::record::RECORD_HEAD_LEN;
+use crate::frame::{Hash, Kind, Record, Slot, SlotId};
+
+/// A replicated record, header, conviction or denial. The incarnation and sequence number of a
+/// record follow from its frame ([`Store::age`](super::Store::age)).
+pub(super) struct Entry {
+    /// The author; [`NONE`](super::NONE) for denials.
+    pub(super) author: u32,
+    pub(super) frame: u32,
+    pub(super) slot: Slot,
+    pub(super) part: u8,
+    pub(super) index: u16,
+    /// Whether the digests do not contain the last change yet.
+    pub(super) dirty: bool,
+    pub(super) id: Hash,
+    pub(super) content: Content,
+    /// The Merkle path of the record, if the frame does not keep its tree.
+    pub(super) path: Option<Box<[Hash]>>,
+}
+
+pub(super) enum Content {
+    Record(Box<[u8]>),
+    /// The newest header of an author. The header itself is stored in `frame`.
+    Head,
+    /// A conviction, identified by its position in the digest tree. The proof is stored in its
+    /// author.
+    Conviction(Position),
+    /// An encoded [`Denial`](crate::admission::Denial).
+    Denial(Box<[u8]>),
+    /// An encoded freeze or unfreeze, and its position in the digest tree.
+    Freeze(Box<(Position, Vec<u8>)>),
+}
+
+impl Entry {
+    pub(super) fn position(&self, authors: &[Author]) -> Position {
+        match &self.content {
+            Content::Conviction(at) => *at,
+            Content::Denial(statement) => denials::position(statement),
+            Content::Freeze(freeze) => freeze.0,
+            _ => Position::on_page(authors[self.author as usize].salt, self.slot_id().on_page()),
+        }
+    }
+
+    pub(super) const fn slot_id(&self) -> SlotId {
+        SlotId::new(self.slot, self.part)
+    }
+
+    pub(super) const fn is_marker(&self) -> bool {
+        matches!(self.content, Content::Conviction(_) | Content::Denial(_) | Content::Freeze(_))
+    }
+
+    /// The record or the denial; empty for headers and convictions.
+    pub(super) fn bytes(&self) -> &[u8] {
+        match &self.content {
+            Content::Record(bytes) | Content::Denial(bytes) => bytes,
+            Content::Freeze(freeze) => &freeze.1,
+            Content::Head | Content::Conviction(_) => &[],
+        }
+    }
+
+    /// The kind and key of the view that shows this record.
+    pub(super) fn key(&self) -> Option<(ValueKind, &[u8])> {
+        self.subject().map(|subject| (subject.kind, subject.key))
+    }
+
+    pub(super) fn subject(&self) -> Option<Subject<'_>> {
+        match &self.content {
+            Content::Record(bytes) => subject_in(bytes),
+            _ => None,
+        }
+    }
+}
+
+/// The subject of the encoded record. Fast path: without trace context and agent, the payload
+/// directly follows the fixed fields, so the record need not be decoded.
+pub(super) fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
+    let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
+    if head[3] & 4 != 0 || head[4] != 0 {
+        let record = Record::stored(bytes)?;
+        return Subject::of(record.head.kind, record.payload);
+    }
+    Subject::of(Kind(head[2]), payload)
+}
+
+/// Whether the record `bytes` deletes a register or a member of a set.
+pub(super) fn is_deletion(bytes: &[u8]) -> bool {
+    bytes[3] & 1 != 0 || Kind(bytes[2]) == Kind::SET_REMOVE
+}

@@ -1,0 +1,52 @@
+//! Stored freezes and unfreezes (ADR 0095). They are entries of the mesh scope like denials. A
+//! replica keeps the latest of each signer for each node, so that revoking an admin brings back
+//! exactly the statement that the admin had overruled.
+
+use sha2::{Digest as _, Sha256};
+
+use super::{Content, EntryIx, NONE, NodeId, Slot, Store};
+use crate::admission::Denial;
+use crate::digest::{Position, author_salt};
+use crate::rng::mix;
+
+impl Store {
+    pub(super) fn is_newer_freeze(&self, freeze: &Denial) -> bool {
+        let held = self.freezes.get(&(freeze.node, freeze.signer()));
+        held.is_none_or(|(held, _)| held.freeze_rank() < freeze.freeze_rank())
+    }
+
+    pub(super) fn put_freeze(&mut self, freeze: &Denial) -> EntryIx {
+        self.remove_freeze(freeze);
+        let signer = freeze.signer().map_or(1, |admin| author_salt(&admin.0));
+        let at = Position::of(author_salt(&freeze.node.0) ^ mix(signer), Slot::DENIAL.0);
+        let bytes = freeze.encode();
+        let id = Sha256::digest(&bytes).into();
+        let content = Content::Freeze(Box::new((at, bytes)));
+        let entry = self.add_marker(NONE, NONE, Slot::DENIAL, id, content);
+        self.freezes.insert((freeze.node, freeze.signer()), (freeze.clone(), entry));
+        entry
+    }
+
+    pub(super) fn remove_freeze(&mut self, freeze: &Denial) {
+        if let Some((_, entry)) = self.freezes.remove(&(freeze.node, freeze.signer())) {
+            self.remove_entry(entry, &mut |_, _| ());
+        }
+    }
+
+    /// The freezes and unfreezes that `denial` revokes.
+    pub(crate) fn freezes_revoked_by(&self, denial: &Denial) -> Vec<Denial> {
+        self.freezes().filter(|held| denial.revokes(held)).cloned().collect()
+    }
+
+    /// All freezes and unfreezes, sorted by node. Some may be overruled.
+    pub fn freezes(&self) -> impl Iterator<Item = &Denial> {
+        self.freezes.values().map(|(freeze, _)| freeze)
+    }
+
+    /// The freeze or unfreeze of `node` that is in force.
+    #[must_use]
+    pub fn freeze_of(&self, node: &NodeId) -> Option<&Denial> {
+        let later = self.freezes.range((*node, None)..).map(|(_, (freeze, _))| freeze);
+        later.take_while(|freeze| freeze.node == *node).max_by_key(|freeze| freeze.freeze_rank())
+    }
+}

@@ -1,0 +1,153 @@
+//! The archive: signed records that this replica has dropped on the word of another node, and that
+//! come back if that word is taken back (ADR 0095). These are the records that an erasure names,
+//! and those of a node that an admin has denied.
+//!
+//! The archive is local and in no digest. So each replica counts the seven days by its own clock,
+//! which a backdated erasure cannot shorten, and replicas still agree at once. One replica with a
+//! record is enough, because repair spreads it again.
+
+use core::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+
+use super::{Node, NodeId, Now, Scope};
+use crate::admission::CATALOGUE;
+use crate::frame::{Hash, Job, Unverified, verify};
+use crate::messages::{Message, Sink};
+use crate::time::Time;
+
+/// How long a node keeps what another one has hidden, unless the room is needed.
+pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The most bytes in the archive. The oldest messages go first.
+const CAPACITY: usize = 64 << 20;
+/// The memory that a message takes in addition to its bytes.
+const OVERHEAD: usize = 256;
+
+/// The node whose erasure or denial removed a message, and the hash of the message.
+type Id = (NodeId, Hash);
+
+#[derive(Default)]
+pub(super) struct Archive {
+    /// Each message, and whether it may name a file.
+    messages: BTreeMap<Id, (Bytes, bool)>,
+    by_age: VecDeque<(Time, Id)>,
+    size: usize,
+}
+
+impl Archive {
+    /// Keeps `message` until [`Node::restore_archived`] is called for `cause`.
+    pub(super) fn add(&mut self, now: Time, cause: NodeId, message: &[u8]) {
+        let id = (cause, Sha256::digest(message).into());
+        if self.messages.contains_key(&id) {
+            return;
+        }
+        let names_file = message.windows(CATALOGUE.len()).any(|part| part == CATALOGUE);
+        self.messages.insert(id, (Bytes::copy_from_slice(message), names_file));
+        self.by_age.push_back((now, id));
+        self.size += message.len() + OVERHEAD;
+        self.expire(now);
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        while let Some((since, id)) = self.by_age.front()
+            && (self.size > CAPACITY || now.since(*since) >= RETENTION)
+        {
+            self.size -= self.messages.remove(id).map_or(0, |(bytes, _)| bytes.len() + OVERHEAD);
+            self.by_age.pop_front();
+        }
+    }
+
+    fn take(&mut self, cause: &NodeId) -> Vec<Bytes> {
+        if self.messages.range((*cause, [0; 32])..=(*cause, [0xff; 32])).next().is_none() {
+            return Vec::new();
+        }
+        let ids = self.by_age.iter().map(|(_, id)| id).filter(|id| id.0 == *cause);
+        let taken: Vec<_> = ids.filter_map(|id| Some(self.messages.remove(id)?.0)).collect();
+        self.by_age.retain(|(_, id)| id.0 != *cause);
+        self.size -= taken.iter().map(|bytes| bytes.len() + OVERHEAD).sum::<usize>();
+        taken
+    }
+}
+
+impl Node {
+    /// The messages in the archive, the oldest first. The next start takes them with the records of
+    /// others.
+    pub fn archived(&self) -> impl Iterator<Item = Bytes> {
+        let Archive { messages, by_age, .. } = &self.archive;
+        by_age.iter().filter_map(|(_, id)| Some(messages.get(id)?.0.clone()))
+    }
+
+    /// The size of the archive in bytes.
+    #[must_use]
+    pub const fn archived_bytes(&self) -> usize {
+        self.archive.size
+    }
+
+    /// The archived messages that may have records of the file catalogue. Their files have to stay.
+    pub fn archived_catalogue(&self) -> impl Iterator<Item = Unverified> {
+        let named = self.archive.messages.values().filter(|(_, names_file)| *names_file);
+        named.filter_map(|(bytes, _)| Unverified::read(bytes).ok())
+    }
+
+    /// Archives all records of `node`, which an admin's denial is about to drop.
+    pub(super) fn archive_author(&mut self, now: Now, node: &NodeId) {
+        let records = Scope::ALL.into_iter().flat_map(|scope| {
+            let store = self.store(scope);
+            store.export(&store.entries_by(node), usize::MAX).messages
+        });
+        // The proof comes last, so that it is the last to go when room is needed.
+        for message in records.chain(self.proof_of(node)).collect::<Vec<_>>() {
+            self.archive.add(now.mono, *node, &message);
+        }
+    }
+
+    /// Archives a message of `author` that is void, if the operator's key can revoke the denial.
+    pub(super) fn archive_if_revocable(&mut self, now: Now, author: &NodeId, message: &[u8]) {
+        if self.store(Scope::Mesh).denial_of(author).is_some_and(|it| it.admin().is_some()) {
+            self.archive.add(now.mono, *author, message);
+        }
+    }
+
+    /// Merges again what was archived because of `cause`. What is still void returns to the
+    /// archive.
+    pub(super) fn restore_archived(&mut self, now: Now, cause: &NodeId, sink: &mut impl Sink) {
+        let messages = self.archive.take(cause);
+        let (signed, proofs): (Vec<_>, Vec<_>) =
+            messages.iter().partition(|bytes| crate::frame::Tag::of(bytes).is_some());
+        for bytes in proofs {
+            let Ok(Message::Proofs(proofs)) = Message::decode(bytes) else { continue };
+            for proof in &proofs {
+                self.admitted.admit(&self.settings, proof);
+                self.archive_if_revocable(now, &proof.node, bytes);
+            }
+        }
+        for bytes in signed {
+            self.merge_archived(now, bytes, sink);
+        }
+    }
+
+    fn merge_archived(&mut self, now: Now, bytes: &Bytes, sink: &mut impl Sink) {
+        let Ok(message) = Unverified::read(bytes) else { return };
+        let header = Arc::clone(message.header());
+        let author = header.fields.author;
+        let Ok(scope) = self.scope_for(&header.fields) else {
+            return self.archive_if_revocable(now, &author, bytes);
+        };
+        let job = Job::new(message, self.settings.mesh).with_known_header(&header);
+        let Some(verified) = verify(job).ok().filter(|it| self.admits_author(it)) else { return };
+        self.prepare_access(now, scope, &author, sink);
+        let (store, mut changed) = (&mut self.replicas[scope as usize].store, Vec::new());
+        let on_change = &mut |kind, key: &[u8]| sink.changed(scope, kind, key);
+        if store.merge(&verified, &mut changed, on_change).is_err() {
+            return;
+        }
+        self.drop_erased(now, scope, &author, &mut changed);
+        if !changed.is_empty() {
+            sink.keep(bytes);
+            self.after_merge(now, scope, &author, &changed, header.fields.hlc_max, sink);
+        }
+    }
+}
