@@ -78,3 +78,17 @@ def test_mail_to_an_unknown_agent_is_sent_with_a_warning(ada, caplog):
         mesh.send("reveiwer@ada", "two")
         assert "did you mean reviewer@ada?" in caplog.text
     assert "two" in ada.run("inbox", "--as", "reveiwer", "--wait").stdout
+
+
+def test_an_invitation_gives_only_the_rights_that_it_names(ada, machines):
+    with environment(ada), connect() as mesh:
+        lines = [mesh.invite(allow=["pub:ci/*"], role="worker:lint", uses=1), mesh.invite(allow=[])]
+        with pytest.raises(MeshError, match="is not a right"):
+            mesh.invite(allow=["read:all"])
+    for line, rights in zip(lines, [["pub:ci/*", "work:lint"], []], strict=True):
+        member = machines()
+        member.run("join", line, "--detach", "--bind", "127.0.0.1:0")
+        with environment(member), connect() as mesh:
+            assert mesh.status().rights == rights
+            with pytest.raises(MeshError, match="write:plan"):
+                mesh.set("plan", "x")

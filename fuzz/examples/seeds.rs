@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use knhk_mesh_core::admission::{Denial, Invitation, NEVER, Pass, Proof, Terms};
+use knhk_mesh_core::admission::{Denial, Invitation, NEVER, Pass, Proof, Rights, Terms};
 use knhk_mesh_core::codec::Writer;
 use knhk_mesh_core::crdt::value::{Body, Payload};
 use knhk_mesh_core::digest::{Position, Prefix, Root, Summary};
@@ -223,11 +223,14 @@ fn admissions() -> Seeds {
         for_many,
         addresses,
     };
+    let rights = Rights::parse(&["write:ci/*".into()], &["worker:lint".into()]).expect("rights");
+    let limited = member.clone().with_rights(rights, keypair(1), &mesh);
     let of_kind = |kind, bytes: &[u8]| [&[kind], bytes].concat();
     named([
         ("invitation", of_kind(0, invitation.to_string().as_bytes())),
         ("pass_by_operator", of_kind(1, &inviter.encode())),
         ("pass_by_inviter", of_kind(1, &member.encode())),
+        ("pass_with_rights", of_kind(1, &limited.encode())),
         ("denial", of_kind(2, &denial().encode())),
         ("denial_by_itself", of_kind(2, &left)),
     ])

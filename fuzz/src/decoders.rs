@@ -2,7 +2,7 @@
 //! encode to the same bytes. Each function returns whether its input was valid.
 
 use bytes::Bytes;
-use knhk_mesh_core::admission::{Denial, Invitation, Pass};
+use knhk_mesh_core::admission::{Denial, Invitation, Pass, Right, Rights};
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::crdt::value::{Body, Payload};
 use knhk_mesh_core::crdt::{ValueKind, key_of};
@@ -178,6 +178,14 @@ pub fn admission(input: &[u8]) -> bool {
     let Some((kind, bytes)) = input.split_first() else { return false };
     let key = keypair(0).node_id();
     let mesh = Genesis::default().mesh_id();
+    // Any input also goes to both decoders of rights.
+    if let Ok(rights) = Rights::decode(bytes) {
+        assert!(bytes.len() <= Rights::MAX_LEN && rights.covers(&rights));
+        assert_eq!(rights.encode(), bytes);
+    }
+    if let Ok(Ok(right)) = str::from_utf8(bytes).map(str::parse::<Right>) {
+        assert_eq!(right.to_string().as_bytes(), bytes);
+    }
     match kind % 3 {
         0 => {
             let Ok(text) = std::str::from_utf8(bytes) else { return false };

@@ -33,6 +33,7 @@ mod life;
 mod mail;
 mod matrix;
 mod mcp;
+mod member_rights;
 mod namespaces;
 mod once;
 #[cfg(feature = "telemetry")]

@@ -32,6 +32,7 @@ mod questions;
 mod regions;
 mod relays;
 mod restart;
+mod rights;
 mod room;
 mod shared_state;
 mod slow_lines;

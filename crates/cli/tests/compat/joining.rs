@@ -115,3 +115,28 @@ fn an_old_node_works_beside_admins_until_one_has_acted_and_is_refused_then() {
     let refused = text(&late.arg(folder.path("late")).finish().stderr);
     assert!(refused.contains("use the same version on both machines"), "{refused}");
 }
+
+#[test]
+#[ignore = "make compat"]
+fn a_member_with_limited_rights_joins_only_while_no_old_node_is_a_member() {
+    let folder = Folder::new();
+    let (ada, greeting) = start(&folder, "ada", &["up"], command);
+    let invite = ["invite", "--role", "reader"];
+    let early = ada.tell(&invite);
+    let refusal = |line: &str, binary: Binary, name| {
+        let mut join = binary();
+        join.args(["join", line.trim(), "--bind", "127.0.0.1:0", "--data-dir"]);
+        text(&join.arg(folder.path(name)).finish().stderr)
+    };
+    assert!(refusal(&early, last_release, "first").contains("use the same version"));
+    let _old =
+        start(&folder, "old", &["join", greeting["invitation"].as_str().unwrap()], last_release);
+    ada.await_members(2);
+    assert!(text(&ada.ask(&invite).stderr).contains("needs an upgrade of knhk-mesh on old"));
+    assert!(refusal(&early, command, "second").contains("a member runs an older release"));
+
+    ada.tell(&["deny", "old"]);
+    let _reader = start(&folder, "reader", &["join", early.trim()], command);
+    ada.await_members(2);
+    assert!(refusal(&ada.tell(&["invite"]), last_release, "late").contains("use the same version"));
+}

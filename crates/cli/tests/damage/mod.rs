@@ -264,7 +264,7 @@ fn a_newer_file_is_called_newer_and_no_file_of_its_folder_is_changed() {
                 fs::write(path, [older[file].clone(), entry].concat()).unwrap();
             }
             "membership" | "invitations" | "others.size" => {
-                let framed = b"knhk-mesh format\x03\0\0\0anything";
+                let framed = b"knhk-mesh format\x04\0\0\0anything";
                 fs::write(path, [&framed[..], &Sha256::digest(framed)[..]].concat()).unwrap();
             }
             _ => fs::write(path, "# knhk-mesh format 2\nanything: new\n").unwrap(),

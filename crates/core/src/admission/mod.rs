@@ -72,4 +72,6 @@ fn check_signature(
 }
 
 #[cfg(test)]
+mod rights_tests;
+#[cfg(test)]
 mod tests;
