@@ -14,7 +14,7 @@ use super::replicate::copy_deadline;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::protocol::files::{Content, Declined, Reply};
-use crate::storage::blob_store::{BlobStore, FileError, Part};
+use crate::storage::blob_store::{BlobStore, FileError, Part, Share};
 
 /// Limits on concurrent copies: in total when a peer asks, and for each asker (including this
 /// node).
@@ -42,6 +42,16 @@ impl Blobs {
         content: Content,
         asker: Option<NodeId>,
     ) -> Option<watch::Receiver<Reply>> {
+        self.begin_copy_for(content, asker, None)
+    }
+
+    /// Does the same as [`Blobs::begin_copy`] for a copy that counts against `share`.
+    pub(super) fn begin_copy_for(
+        self: &Arc<Self>,
+        content: Content,
+        asker: Option<NodeId>,
+        share: Option<Share>,
+    ) -> Option<watch::Receiver<Reply>> {
         let (store, all) = (self.store.clone()?, &mut self.lock().copying);
         if let Some(copying) = all.get(&content) {
             return Some(copying.state.clone());
@@ -56,12 +66,14 @@ impl Blobs {
         all.insert(content, Copying { asker, state: state.clone() });
         let blobs = Arc::clone(self);
         tokio::spawn(boxed(async move {
-            match blobs.copy(&store, (content, asker), &progress).await {
+            match blobs.copy(&store, (content, asker, share), &progress).await {
                 Ok(()) => drop(progress.send_replace(Reply::Kept)),
                 Err(error) => {
                     let why = declined(&error);
                     if why == Declined::Disk {
                         blocking(move || remove_part(&store, &content)).await;
+                    } else {
+                        blocking(move || store.release_reservation(&content)).await;
                     }
                     Err::<(), _>(error).or_debug("a file was not copied");
                     progress.send_replace(Reply::Declined(why));
@@ -79,12 +91,12 @@ impl Blobs {
     async fn copy(
         self: &Arc<Self>,
         store: &Arc<BlobStore>,
-        (content, asker): (Content, Option<NodeId>),
+        (content, asker, share): (Content, Option<NodeId>, Option<Share>),
         progress: &watch::Sender<Reply>,
     ) -> Result<(), FileError> {
         let begin = || {
             let store = Arc::clone(store);
-            blocking(move || Part::begin(&store, content))
+            blocking(move || Part::begin(&store, content, share))
         };
         let mut begun = begin().await;
         if begun.is_err() {

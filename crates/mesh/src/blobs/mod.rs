@@ -17,6 +17,7 @@ mod peers;
 mod repair;
 pub(crate) mod replicate;
 mod serving;
+mod shares;
 mod task_contents;
 
 use std::collections::HashMap;
@@ -65,6 +66,9 @@ struct State {
     /// have too few.
     held: (usize, usize),
     tasks: task_contents::Tracker,
+    read_rates: shares::ReadRates,
+    /// When the stored files were last counted against the shares of their authors.
+    shares_noted: Option<Instant>,
 }
 
 impl Blobs {

@@ -7,9 +7,10 @@ use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::peers::is_in;
+use super::shares::share_of;
 use super::{Blobs, catalogue};
 use crate::fs::blocking;
 use crate::protocol::files::{Ask, Content, Declined, Reply, possession_proof};
@@ -57,6 +58,11 @@ impl Blobs {
         };
         let store = self.store.clone()?;
         let was_whole = store.item(&content)?.is_whole;
+        let now = Instant::now();
+        let ready_at = self.lock().read_rates.charge(peer, store.quota, now);
+        if ready_at > now {
+            sleep_until(ready_at).await;
+        }
         let _reader = readers.acquire().await.ok()?;
         let ask = asked.ask.clone();
         let (reply, is_whole) = blocking(move || {
@@ -96,21 +102,24 @@ impl Blobs {
         let key = if content.of_task { None } else { Some(catalogue::key_of(name).ok()?) };
         let lookup = self.handle.read(move |view| {
             let is_leaving = view.is_leaving() || view.node.is_ephemeral(&view.node.id());
-            let named = |key| Some(catalogue::named(view, content.scope, &key)?.content);
-            (is_leaving, key.map_or(Some(content), named))
+            // A file counts against the share of its author, whichever holder asks for the copy.
+            let author = |key| {
+                let named = catalogue::named(view, content.scope, &key)?;
+                (named.content == content).then_some(named.entry.author)
+            };
+            (is_leaving, key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner)))
         });
         let (is_leaving, named) = lookup.await?;
         if is_leaving {
             return Some(Reply::Declined(Declined::Leaving));
         }
-        if named != Some(content) {
-            return Some(Reply::Later);
-        }
+        let Some(share) = named else { return Some(Reply::Later) };
         self.note_copy_request(content, asker);
         if store.keep(&content) {
             return Some(Reply::Kept);
         }
-        let Some(mut state) = self.begin_copy(content, Some(asker)) else {
+        self.note_shares(store).await?;
+        let Some(mut state) = self.begin_copy_for(content, Some(asker), share) else {
             return Some(Reply::Later);
         };
         let has_ended = |state: &Reply| !matches!(state, Reply::Copying(_));

@@ -13,6 +13,7 @@
 
 mod error;
 pub mod ranges;
+mod shares;
 mod writing;
 
 use std::collections::BTreeMap;
@@ -22,14 +23,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use data_encoding::HEXLOWER;
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::Instant;
 
 use crate::dropped::Dropped;
 use crate::protocol::files::Content;
 use ranges::{BlobFiles, Range};
+use shares::Usage;
 
 pub use error::FileError;
+pub use shares::Share;
 pub use writing::{BlobWriter, Part};
 
 /// The default number of bytes that files may take in the data folder of a node: 10 GiB.
@@ -61,8 +64,10 @@ struct State {
     items: BTreeMap<Content, Item>,
     /// How many of them belong to tasks.
     task_items: usize,
-    /// The total size of all blobs, plus the reservations for new ones.
+    /// The bytes that all blobs are charged, plus the reservations for new ones.
     used: u64,
+    /// What the blobs of each other member take.
+    usage: BTreeMap<NodeId, Usage>,
     /// Incremented whenever a pin is dropped. See [`BlobStore::remove`].
     epoch: u64,
     /// The number of [`RemovalPause`]s.
@@ -84,6 +89,10 @@ pub struct Item {
     pub since: Instant,
     /// The epoch at which its last pin was dropped.
     unpinned: u64,
+    /// The bytes that count against the quota: its size, unless it is an abandoned partial copy.
+    charged: u64,
+    /// The share against which it counts; `None` for this node's own blobs, or if unknown.
+    share: Option<Share>,
 }
 
 impl State {
@@ -98,6 +107,8 @@ impl State {
                 was_named: false,
                 since: Instant::now(),
                 unpinned: 0,
+                charged: content.size,
+                share: None,
             }
         })
     }
@@ -158,6 +169,11 @@ impl BlobStore {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 scanned => drop(scanned.or_warn("the folder of files cannot be read")),
             }
+        }
+        let partial = |(content, item): (&Content, &Item)| (!item.is_whole).then_some(*content);
+        let partial: Vec<_> = store.lock().items.iter().filter_map(partial).collect();
+        for content in &partial {
+            store.release_reservation(content);
         }
         store
     }
@@ -268,6 +284,7 @@ impl BlobStore {
 
     fn pin(self: &Arc<Self>, content: Content, is_whole: bool) -> Pin {
         let mut state = self.lock();
+        state.charge(content, content.size, None);
         let item = state.item(content);
         item.pins += 1;
         item.is_whole |= is_whole;
@@ -283,8 +300,8 @@ impl BlobStore {
         if state.items.get(content).is_none_or(is_kept) {
             return;
         }
+        state.uncharge(content);
         state.items.remove(content);
-        state.used -= content.size;
         state.task_items -= usize::from(content.of_task);
         drop(state);
         for suffix in [WHOLE, PART, TREE] {

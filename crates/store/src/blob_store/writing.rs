@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::ranges::{self, BlobFiles, Range};
 use super::{
-    Area, BlobStore, FileError, MAX_FILE_ITEMS, MAX_TASK_ITEMS, PART, Pin, State, TREE, WHOLE,
-    remove_if_there,
+    Area, BlobStore, FileError, MAX_FILE_ITEMS, MAX_TASK_ITEMS, PART, Pin, Share, State, TREE,
+    WHOLE, remove_if_there,
 };
 use crate::create_folder;
 use crate::fs::new_file::{NewFile, sync_folder_of};
@@ -22,10 +22,20 @@ const FLUSH_BYTES: u64 = 16 << 20;
 #[cfg(unix)]
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
+impl State {
+    /// The number of task blobs or of file blobs, and its limit.
+    pub(super) fn count(&self, of_task: bool) -> (usize, usize) {
+        match of_task {
+            true => (self.task_items, MAX_TASK_ITEMS),
+            false => (self.items.len() - self.task_items, MAX_FILE_ITEMS),
+        }
+    }
+}
+
 impl BlobStore {
     /// Checks that `needed` bytes fit into `tenths` tenths of the quota. `own` bytes of them are
     /// reserved already.
-    fn fits(
+    pub(super) fn fits(
         &self,
         state: &State,
         (needed, of_task): (u64, bool),
@@ -37,10 +47,7 @@ impl BlobStore {
         if needed > MAX_FILE_SIZE || u128::from(used) + u128::from(needed) > capacity {
             return Err(FileError::Quota { needed, used, quota });
         }
-        let (count, max) = match of_task {
-            true => (state.task_items, MAX_TASK_ITEMS),
-            false => (state.items.len() - state.task_items, MAX_FILE_ITEMS),
-        };
+        let (count, max) = state.count(of_task);
         if count >= max / 10 * tenths as usize {
             return Err(FileError::TooMany(count));
         }
@@ -159,9 +166,13 @@ pub struct Part {
 }
 
 impl Part {
-    /// Opens or creates the partial file; `None` if the blob is complete. Replicas may use nine
-    /// tenths of the quota, which leaves the rest for the node's own files.
-    pub fn begin(store: &Arc<BlobStore>, content: Content) -> Result<Option<Self>, FileError> {
+    /// Opens or creates the partial file; `None` if the blob is complete. A new replica counts
+    /// against `share`.
+    pub fn begin(
+        store: &Arc<BlobStore>,
+        content: Content,
+        share: Option<Share>,
+    ) -> Result<Option<Self>, FileError> {
         let failed = |error| store.failed(error);
         store.create_folder_of((content.scope, content.of_task)).map_err(failed)?;
         let _renaming = store.renaming();
@@ -170,11 +181,7 @@ impl Part {
         }
         let existing = fs::metadata(store.path(&content, PART)).map_or(0, |part| part.len());
         store.check_disk(content.size.saturating_sub(existing))?;
-        if store.item(&content).is_none() {
-            let mut state = store.lock();
-            store.fits(&state, (content.size, content.of_task), 0, 9)?;
-            state.item(content);
-        }
+        store.reserve(content, share)?;
         let pin = store.pin(content, false);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
