@@ -12,7 +12,9 @@
 //! ```
 //!
 //! Only proved addresses have a per-address limit. Otherwise a sender could spoof the address of a
-//! victim and lock it out. Loopback has no per-address limit.
+//! victim and lock it out. Loopback has no per-address limit. A quarter of the permits and half of
+//! the burst are reserved for addresses that are not using any, so a few addresses cannot take all.
+//! Behind a relay, each sender has a small part of the limit of that relay.
 //!
 //! Three limits apply to the peer of a link. [`ReadRate`] limits what is read; further messages
 //! wait unread. `security::Accounts` in core limits the messages that are handled and refuses the
@@ -23,6 +25,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
@@ -30,6 +33,8 @@ use tokio::time::Instant;
 const MAX_SOURCES: usize = 4_096;
 /// The burst size for handshakes, as a time at the full rate.
 const HANDSHAKE_BURST: Duration = Duration::from_secs(2);
+/// The limits of one sender behind a relay: handshakes under way, and handshakes a second.
+const RELAYED_SENDER: (usize, u32) = (1, 2);
 /// The burst size for messages, as a time at the full rate.
 const READ_BURST: Duration = Duration::from_secs(1);
 
@@ -83,6 +88,24 @@ pub(crate) enum HandshakeRefused {
     Busy,
 }
 
+/// The sender of a handshake that arrives through a relay, as that relay names it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Relayed {
+    pub(crate) relay: NodeId,
+    pub(crate) sender: NodeId,
+    /// Whether the sender is no member, but is joining.
+    pub(crate) is_guest: bool,
+}
+
+/// What a limit applies to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Key {
+    Address(IpAddr),
+    /// All guests of one relay. Under its address, a stranger could lock members out.
+    GuestsOf(NodeId),
+    Sender(Relayed),
+}
+
 /// The limiter for inbound handshakes.
 pub(crate) struct Handshakes {
     limits: HandshakeLimits,
@@ -94,10 +117,10 @@ struct State {
     under_way: usize,
     /// The token buckets for all unproved and for all proved addresses.
     rates: [Bucket; 2],
-    sources: HashMap<IpAddr, Source>,
+    sources: HashMap<Key, Source>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Source {
     under_way: usize,
     rate: Bucket,
@@ -112,6 +135,17 @@ impl Handshakes {
     pub(crate) fn begin(
         self: &Arc<Self>,
         ip: IpAddr,
+        proved: bool,
+        now: Instant,
+    ) -> Result<HalfOpen, HandshakeRefused> {
+        self.begin_from((ip, None), proved, now)
+    }
+
+    /// Does the same as [`Handshakes::begin`] for a handshake that may come through the relay at
+    /// `ip`.
+    pub(crate) fn begin_from(
+        self: &Arc<Self>,
+        (ip, relayed): (IpAddr, Option<Relayed>),
         proved: bool,
         now: Instant,
     ) -> Result<HalfOpen, HandshakeRefused> {
@@ -130,35 +164,52 @@ impl Handshakes {
         if rate.take(1, per_second, HANDSHAKE_BURST, now) > now {
             return Err(otherwise);
         }
-        let source = source(ip).filter(|_| proved);
-        if let Some(source) = source {
-            self.count(&mut state, source, now)?;
-        }
-        state.rates[usize::from(proved)] = rate;
-        state.under_way += 1;
-        Ok(HalfOpen { handshakes: Arc::clone(self), source })
-    }
-
-    fn count(
-        &self,
-        state: &mut State,
-        source: IpAddr,
-        now: Instant,
-    ) -> Result<(), HandshakeRefused> {
-        if state.sources.len() >= MAX_SOURCES && !state.sources.contains_key(&source) {
-            state.sources.retain(|_, known| known.under_way > 0);
-            if state.sources.len() >= MAX_SOURCES {
+        let guests = relayed.filter(|it| it.is_guest).map(|it| Key::GuestsOf(it.relay));
+        let keys = [guests.or_else(|| source(ip).map(Key::Address)), relayed.map(Key::Sender)];
+        let keys = keys.map(|key| key.filter(|_| proved));
+        if let Some(known) = keys[0].and_then(|key| state.sources.get(&key)) {
+            let HandshakeLimits { under_way, .. } = self.limits;
+            let takes_reserved_permit =
+                known.under_way > 0 && state.under_way >= under_way - under_way / 4;
+            let takes_reserved_token =
+                !known.rate.is_full(now) && !rate.is_full(now + HANDSHAKE_BURST / 2);
+            if takes_reserved_permit || takes_reserved_token {
                 return Err(HandshakeRefused::Busy);
             }
         }
-        let known = state.sources.entry(source).or_default();
-        let mut rate = known.rate;
-        let too_fast = rate.take(1, self.limits.per_second, HANDSHAKE_BURST, now) > now;
-        if too_fast || known.under_way >= self.limits.per_address {
-            return Err(HandshakeRefused::Busy);
+        self.count(&mut state, keys, now)?;
+        state.rates[usize::from(proved)] = rate;
+        state.under_way += 1;
+        Ok(HalfOpen { handshakes: Arc::clone(self), keys })
+    }
+
+    /// Counts a handshake for each of `keys`, or for none if one is at its limit.
+    fn count(
+        &self,
+        state: &mut State,
+        keys: [Option<Key>; 2],
+        now: Instant,
+    ) -> Result<(), HandshakeRefused> {
+        let new = keys.iter().flatten().filter(|key| !state.sources.contains_key(*key)).count();
+        if state.sources.len() + new > MAX_SOURCES {
+            state.sources.retain(|_, known| known.under_way > 0);
+            if state.sources.len() + new > MAX_SOURCES {
+                return Err(HandshakeRefused::Busy);
+            }
         }
-        known.rate = rate;
-        known.under_way += 1;
+        let limits = [(self.limits.per_address, self.limits.per_second), RELAYED_SENDER];
+        let mut counted = [None; 2];
+        for (at, (under_way, per_second)) in limits.into_iter().enumerate() {
+            let Some(key) = keys[at] else { continue };
+            let mut known = state.sources.get(&key).copied().unwrap_or_default();
+            known.under_way += 1;
+            let too_fast = known.rate.take(1, per_second, HANDSHAKE_BURST, now) > now;
+            if too_fast || known.under_way > under_way {
+                return Err(HandshakeRefused::Busy);
+            }
+            counted[at] = Some((key, known));
+        }
+        state.sources.extend(counted.into_iter().flatten());
         Ok(())
     }
 
@@ -185,15 +236,17 @@ fn source(ip: IpAddr) -> Option<IpAddr> {
 /// The permit of an inbound handshake, which is released on drop.
 pub(crate) struct HalfOpen {
     handshakes: Arc<Handshakes>,
-    source: Option<IpAddr>,
+    keys: [Option<Key>; 2],
 }
 
 impl Drop for HalfOpen {
     fn drop(&mut self) {
         let mut state = self.handshakes.lock();
         state.under_way -= 1;
-        if let Some(source) = self.source.and_then(|source| state.sources.get_mut(&source)) {
-            source.under_way -= 1;
+        for key in self.keys.iter().flatten() {
+            if let Some(source) = state.sources.get_mut(key) {
+                source.under_way -= 1;
+            }
         }
     }
 }
@@ -225,6 +278,10 @@ impl ReadRate {
 struct Bucket(Option<TokenBucket<Instant>>);
 
 impl Bucket {
+    fn is_full(self, at: Instant) -> bool {
+        self.0.is_none_or(|bucket| bucket.is_full(at))
+    }
+
     /// Takes `tokens`. Each second adds `per_second` of them, and unused ones are kept for `burst`.
     /// Returns when the tokens are available.
     fn take(&mut self, tokens: usize, per_second: u32, burst: Duration, now: Instant) -> Instant {
@@ -318,6 +375,37 @@ mod tests {
         assert_eq!(begin(true, now), Err(HandshakeRefused::Busy));
         let later = now + Duration::from_secs(1);
         assert_eq!((passed(false, later), passed(true, later)), (4, 6));
+    }
+
+    #[test]
+    fn a_few_addresses_take_neither_all_permits_nor_the_whole_rate() {
+        let (handshakes, start) = (Handshakes::new(HandshakeLimits::default()), Instant::now());
+        let begin = |n: u8, now| handshakes.begin(IpAddr::from([10, 0, 0, n]), true, now).ok();
+        let hold = |n| Vec::from_iter((0..64).filter_map(|_| begin(n, start)));
+        let held = [0, 1, 2, 3, 4, 5].map(hold);
+        assert_eq!(held.each_ref().map(Vec::len), [16, 16, 16, 1, 1, 1]);
+        assert!(begin(99, start).is_some());
+        drop(held);
+        for ms in 0..10_000 {
+            let now = start + Duration::from_millis(ms);
+            (0..10).for_each(|n| drop(begin(n, now)));
+            assert!(ms % 500 != 499 || begin(99, now).is_some(), "after {ms} ms");
+        }
+    }
+
+    #[test]
+    fn one_sender_behind_a_relay_starves_no_other_and_each_relay_has_its_own_guests() {
+        let (handshakes, now) = (Handshakes::new(HandshakeLimits::default()), Instant::now());
+        let begin = |relay: u8, sender, is_guest| {
+            let from =
+                Relayed { relay: NodeId([relay; 32]), sender: NodeId([sender; 32]), is_guest };
+            handshakes.begin_from((IpAddr::from([10, 0, 0, relay]), Some(from)), true, now).ok()
+        };
+        let of_one = Vec::from_iter((0..64).filter_map(|_| begin(1, 1, false)));
+        assert_eq!((0..64).filter(|_| begin(1, 2, false).is_some()).count(), 4, "its burst");
+        let invented = Vec::from_iter((0..64).filter_map(|guest| begin(1, guest, true)));
+        assert_eq!((of_one.len(), invented.len()), (1, 16));
+        assert!(begin(1, 3, false).is_some() && begin(2, 3, true).is_some());
     }
 
     #[test]

@@ -163,7 +163,7 @@ async fn dial(
         sleep(local.settings.handshake_timeout).await;
         return Err(DialError::TimedOut);
     };
-    let half_open = peer.begin_handshake(from.ip(), true, Instant::now());
+    let half_open = peer.begin_handshake((from.ip(), None), true, Instant::now());
     let half_open = half_open.map_err(|_| DialError::Busy)?;
     check(local, &peer, target).inspect_err(|why| peer.count_failure(why))?;
     dial.set_node(peer.own)?;

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::counters::{Counters, Refusal};
 use super::exchange::Exchange;
-use super::limits::{HalfOpen, HandshakeRefused, Handshakes};
+use super::limits::{HalfOpen, HandshakeRefused, Handshakes, Relayed};
 use super::{DialError, Down, Event, HelloDigest, Link, LinkId, Path, Profile, Settings, Target};
 use crate::admission::Trust;
 use crate::protocol::batch::BatchError;
@@ -83,14 +83,14 @@ impl TransportState {
         }
     }
 
-    /// Begins a handshake with a peer that dialled from `ip`.
+    /// Begins a handshake with a peer that dialled from an address, or through the relay there.
     pub(crate) fn begin_handshake(
         &self,
-        ip: IpAddr,
+        from: (IpAddr, Option<Relayed>),
         proved: bool,
         now: Instant,
     ) -> Result<HalfOpen, HandshakeRefused> {
-        let begun = self.handshakes.begin(ip, proved, now);
+        let begun = self.handshakes.begin_from(from, proved, now);
         if matches!(begun, Err(HandshakeRefused::Busy)) {
             self.counters.count(Refusal::Busy);
         }

@@ -134,7 +134,7 @@ async fn accept_loop(local: Arc<TransportState>, listener: TcpListener) {
             continue;
         };
         // To refuse a connection, the stream is dropped.
-        if let Ok(half_open) = local.begin_handshake(addr.ip(), true, Instant::now()) {
+        if let Ok(half_open) = local.begin_handshake((addr.ip(), None), true, Instant::now()) {
             tokio::spawn(boxed(accept(local.clone(), half_open, stream, addr)));
         }
     }

@@ -24,6 +24,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::transport::Path;
+use crate::transport::limits::Relayed;
 
 /// The first octet of every mapped address.
 const PREFIX: u8 = 239;
@@ -43,6 +44,11 @@ pub(crate) trait Carrier: Send + Sync {
 
     /// The real source address of its packets, for the handshake rate limits.
     fn origin(&self) -> SocketAddr;
+
+    /// The relay and the sender of its packets, for the same limits.
+    fn relayed(&self) -> Option<Relayed> {
+        None
+    }
 }
 
 /// A carrier and its mapped address, which is valid until this value is dropped. A link keeps a

@@ -70,7 +70,9 @@ pub(super) async fn accept_loop(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         let ip = shared.carriers.origin(incoming.remote_address()).ip();
         let proved = incoming.remote_address_validated();
-        match shared.local.begin_handshake(ip, proved, Instant::now()) {
+        let mapped = shared.carriers.find(incoming.remote_address());
+        let relayed = mapped.and_then(|mapped| mapped.carrier().relayed());
+        match shared.local.begin_handshake((ip, relayed), proved, Instant::now()) {
             Ok(half_open) => {
                 tokio::spawn(boxed(accept(shared.clone(), half_open, incoming)));
             }

@@ -20,12 +20,19 @@ use super::super::carrier::{Carrier, Carriers, MappedAddr};
 use super::Relays;
 use super::hop::Hop;
 use super::wire::{Datagram, MAX_PACKET, Reassembler};
-use crate::transport::Path;
+use crate::transport::limits::HalfOpen;
+use crate::transport::{HandshakeLimits, Path};
 
 /// The packet limit of one guest. A handshake and a request take about ten.
 const MAX_PACKETS: usize = 32;
 /// Bytes a second for all guests together. Each packet counts as a full one.
 const BUDGET: u64 = 1 << 20;
+
+/// The limits of visits. The inviter sees no addresses, and gives all guests of this relay the
+/// limit of one address. So one address may have only a few guests here.
+pub(super) fn limits() -> HandshakeLimits {
+    HandshakeLimits { per_address: 4, per_second: 2, ..HandshakeLimits::default() }
+}
 
 /// A node that joins through this one.
 pub(super) struct Guest {
@@ -39,6 +46,7 @@ pub(in super::super) struct Visit<'a> {
     connection: &'a Connection,
     hop: Arc<Hop>,
     inviter: NodeId,
+    _permit: HalfOpen,
 }
 
 impl Relays {
@@ -56,9 +64,10 @@ impl Relays {
         if is_relayed || state.settings.budget().is_none() || !state.hops.contains_key(&inviter) {
             return None;
         }
+        let _permit = self.visits.begin(origin.ip(), true, Instant::now()).ok()?;
         let earlier = state.guests.insert(node, Guest { hop: Arc::clone(&hop), inviter });
         drop((state, earlier));
-        Some(Visit { relays: self, connection, hop, inviter })
+        Some(Visit { relays: self, connection, hop, inviter, _permit })
     }
 }
 

@@ -35,6 +35,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::Shared;
 use super::carrier::Carriers;
 use crate::host::is_private;
+use crate::transport::limits::Handshakes;
 use crate::transport::tls::WITH_RELAYS;
 use crate::transport::{Down, Link, Path, RelaySettings, Relaying};
 use guest::Guest;
@@ -59,6 +60,7 @@ pub struct Relays {
     carriers: Arc<Carriers>,
     state: Mutex<State>,
     counters: Counters,
+    visits: Arc<Handshakes>,
     punches: Semaphore,
     first_punches: Semaphore,
     #[cfg(test)]
@@ -72,6 +74,8 @@ struct State {
     /// Bounded by the limit on handshakes.
     guests: BTreeMap<NodeId, Guest>,
     guest_budget: Budget,
+    /// The rate limit for all members together.
+    total: Budget,
     /// By relay and peer.
     routes: BTreeMap<(NodeId, NodeId), Route>,
     sought: BTreeMap<NodeId, Sought>,
@@ -105,6 +109,7 @@ impl Relays {
             hops: BTreeMap::new(),
             guests: BTreeMap::new(),
             guest_budget: Budget::new(u64::MAX),
+            total: Budget::new(u64::MAX),
             routes: BTreeMap::new(),
             sought: BTreeMap::new(),
             searches: 0,
@@ -113,6 +118,7 @@ impl Relays {
             carriers,
             state: Mutex::new(state),
             counters: Counters::default(),
+            visits: Handshakes::new(guest::limits()),
             punches: Semaphore::new(MAX_PUNCHES),
             first_punches: Semaphore::new(MAX_PUNCHES),
             #[cfg(test)]

@@ -12,6 +12,7 @@ use super::super::carrier::{Carrier, MappedAddr};
 use super::Relays;
 use super::hop::Hop;
 use super::wire::MAX_PACKET;
+use crate::transport::limits::Relayed;
 use crate::transport::{Link, Path};
 
 /// The maximum number of unused routes per relay. A relay can invent any number of senders, but
@@ -19,8 +20,7 @@ use crate::transport::{Link, Path};
 const MAX_UNUSED: usize = 128;
 /// The smallest and the largest id, for range queries.
 const ID_BOUNDS: [NodeId; 2] = [NodeId([0; 32]), NodeId([255; 32])];
-/// The handshakes of guests are rate limited under this reserved address. Under that of their
-/// relay, a stranger could lock members out.
+/// The origin of all guests, whose addresses only their relay knows. It is a reserved address.
 const GUEST_ORIGIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)), 0);
 
 pub(super) struct Route {
@@ -60,6 +60,10 @@ impl Carrier for RelayCarrier {
 
     fn origin(&self) -> SocketAddr {
         self.origin
+    }
+
+    fn relayed(&self) -> Option<Relayed> {
+        Some(Relayed { relay: self.relay, sender: self.to, is_guest: self.origin == GUEST_ORIGIN })
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! It sends only on its own links, and to nodes that join through it, so it is no open proxy.
 //! Packets above the sender's rate limit are dropped, which an honest sender treats as congestion.
+//! All members together have a rate limit too. Each is guaranteed an equal share of it, and may use
+//! what the others leave, as in a hierarchical token bucket.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +22,8 @@ use crate::transport::Path;
 const MIN_PACKET_COST: usize = 256;
 /// The burst size, as a time at the full rate.
 const BURST: Duration = Duration::from_millis(250);
+/// The rate limit for all members together, as a multiple of that for one.
+const TOTAL_BUDGETS: u64 = 4;
 /// The initial tokens of a new link. A full burst would reward a member that redials.
 const FIRST_BYTES: u64 = 8 << 10;
 /// The rate limit for a member's seek queries, per second.
@@ -39,9 +43,7 @@ impl Budget {
 
     /// Takes `price` tokens if they are available.
     pub(super) fn pays(&mut self, price: usize, per_second: u64, now: Instant) -> bool {
-        let cost = |tokens: u64| {
-            Duration::from_nanos(tokens.saturating_mul(1_000_000_000) / per_second.max(1))
-        };
+        let cost = |tokens| time_for(tokens, per_second);
         if let Some(initial) = self.initial.take() {
             self.bucket.charge(self.bucket.full_at(), BURST.saturating_sub(cost(initial)));
         }
@@ -49,28 +51,57 @@ impl Budget {
     }
 }
 
+fn time_for(tokens: u64, per_second: u64) -> Duration {
+    Duration::from_nanos(tokens.saturating_mul(1_000_000_000) / per_second.max(1))
+}
+
 /// The rate limits of one member.
 pub(super) struct Account {
     bytes: Budget,
+    /// Its guaranteed share of the total.
+    share: Budget,
     seeks: Budget,
 }
 
 impl Account {
     pub(super) fn new() -> Self {
-        Account { bytes: Budget::new(FIRST_BYTES), seeks: Budget::new(SEEKS_PER_SECOND) }
+        let (bytes, share) = (Budget::new(FIRST_BYTES), Budget::new(FIRST_BYTES));
+        Account { bytes, share, seeks: Budget::new(SEEKS_PER_SECOND) }
+    }
+
+    /// Charges a packet to this member and to the `total` of all `members`, each of which has
+    /// `budget` bytes a second at most. Returns whether it may pass.
+    fn pays(
+        &mut self,
+        price: usize,
+        total: &mut Budget,
+        (budget, members): (u64, usize),
+        now: Instant,
+    ) -> bool {
+        let all = budget.saturating_mul(TOTAL_BUDGETS);
+        if !self.bytes.pays(price, budget, now) {
+            return false;
+        }
+        let is_guaranteed = self.share.pays(price, all / members.max(1) as u64, now);
+        if is_guaranteed {
+            total.bucket.charge(now, time_for(price as u64, all));
+        }
+        is_guaranteed || total.pays(price, all, now)
     }
 }
 
 impl Relays {
     /// Passes a packet of a member on to another one, or to a node that it has invited.
     pub(super) fn forward(&self, from: &Hop, account: &mut Account, to: NodeId, packet: &[u8]) {
-        let state = self.lock();
+        let mut state = self.lock();
         let Some(budget) = state.settings.budget() else { return };
         let guest = state.guests.get(&to).filter(|guest| guest.inviter == from.node);
         let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
         let next = next.filter(|_| to != from.node).cloned();
+        let (price, limits) = (packet.len().max(MIN_PACKET_COST), (budget, state.hops.len()));
+        let is_paid = account.pays(price, &mut state.total, limits, Instant::now());
         drop(state);
-        if account.bytes.pays(packet.len().max(MIN_PACKET_COST), budget, Instant::now()) {
+        if is_paid {
             self.pass_on(from, next, packet);
         } else {
             self.counters.over_budget.fetch_add(1, Ordering::Relaxed);
@@ -118,5 +149,28 @@ mod tests {
         let mut pays = |micros| budget.pays(100, 10_000, start + Duration::from_micros(micros));
         assert_eq!((0..=1_000_000).step_by(10).filter(|at| pays(*at)).count(), 100);
         assert_eq!((0..100).filter(|_| pays(60_000_000)).count(), 25);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_members_together_have_a_limit_in_which_each_keeps_its_share() {
+        const BUDGET: u64 = 100_000;
+        // The kilobytes of each of 20 members in 10 s. The last sends 10 KB a second.
+        let passed = |flooders: usize| {
+            let (mut total, start) = (Budget::new(u64::MAX), Instant::now());
+            let mut members = [(); 20].map(|()| (Account::new(), 0));
+            for ms in 0..10_000 {
+                let now = start + Duration::from_millis(ms);
+                for (n, (account, passed)) in members.iter_mut().enumerate() {
+                    let sends = n < flooders || (n == 19 && ms % 100 == 0);
+                    *passed +=
+                        u64::from(sends && account.pays(1_000, &mut total, (BUDGET, 20), now));
+                }
+            }
+            members.map(|(_, passed)| passed)
+        };
+        assert!(passed(1)[0] >= 1_000, "a lone member has its whole budget");
+        let flooded = passed(19);
+        assert!((3_900..=4_250).contains(&flooded.iter().sum::<u64>()), "{flooded:?}");
+        assert!(flooded[19] == 100 && flooded[..19].iter().all(|kb| *kb >= 190), "{flooded:?}");
     }
 }
