@@ -36,6 +36,9 @@ pub enum InvalidRight {
          at the end. `*` alone stands for all names"
     )]
     Name(String),
+    /// The name of a right to send is an address, which no receiver would match.
+    #[error("{0:?} is not a right: write `send:AGENT`, which holds at every node, or `send:NODE`")]
+    Address(String),
     /// The role is unknown.
     #[error("{0:?} is not a role: use `reader` or `worker:QUEUE`")]
     Role(String),
@@ -60,11 +63,14 @@ impl Right {
     /// The right to do `verb` with `name`.
     ///
     /// # Errors
-    /// Returns [`InvalidRight::Name`] if no right can have this name.
+    /// Fails if no right can have this name.
     pub fn new(verb: Verb, name: &str) -> Result<Self, InvalidRight> {
         let stem = name.strip_suffix('*').unwrap_or(name);
         if !(1..=255).contains(&name.len()) || stem.contains(|c: char| c == '*' || c.is_control()) {
             return Err(InvalidRight::Name(format!("{verb}:{name}")));
+        }
+        if verb == Verb::Send && name.contains('@') {
+            return Err(InvalidRight::Address(format!("{verb}:{name}")));
         }
         Ok(Right { verb, name: name.into() })
     }

@@ -35,6 +35,7 @@ fn wrong_texts_are_refused_and_roles_add_up() {
     {
         assert!(text.parse::<Right>().is_err(), "{text:?}");
     }
+    assert_eq!("send:a@b".parse::<Right>(), Err(InvalidRight::Address("send:a@b".into())));
     for role in ["", "worker", "worker:", "reader:x", "admin"] {
         assert_eq!(Rights::role(role), Err(InvalidRight::Role(role.into())));
     }
