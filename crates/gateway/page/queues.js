@@ -33,12 +33,14 @@ function section({ queue, in_region, tasks }) {
     badge(state, `${number(queue[state])} ${state}`));
   const size = html("span", { class: "quiet" }, count(total, "task"), in_region ? ", region" : "");
   const head = html("div", { class: "head" }, html("h3", {}, queue.name), size, counts);
-  const row = (task) =>
-    [task.id, badge(task.state), task.holder ?? "", text(task.body, task.body_file), outcome(task)];
+  const row = (task) => [
+    task.id, badge(task.state), task.author ?? (task.rejected === "task" ? "(rejected)" : "(unsigned)"),
+    task.holder ?? "", text(task.body, task.body_file), outcome(task),
+  ];
   const ifEmpty = queue.waiting
     ? `Nobody works on it. \`knhk-mesh work ${queue.name} -- COMMAND\` does.`
     : "All its tasks were cancelled.";
-  const list = table(["Task", "State", "Worker", "Body", "Result or error"], tasks.map(row), ifEmpty);
+  const list = table(["Task", "State", "Author", "Worker", "Body", "Result or error"], tasks.map(row), ifEmpty);
   return html("div", { class: "queue" }, head, bar(queue, total), list);
 }
 

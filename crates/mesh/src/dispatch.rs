@@ -116,7 +116,10 @@ impl Dispatcher {
                 .read_now(move |view| discovery::seen::of_peer(view, &asker))
                 .await?
                 .map(Answer::SeenAt),
-            Request::Leader(region, query) => leaders.on_query(from, &region, query).await,
+            Request::Leader(region, query) => {
+                let answer = leaders.on_query(from, &region, query).await?;
+                Some(leaders.context.verifier.tampered(answer))
+            }
             Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id).into())),
             Request::HasLeader(region) => {
                 leaders.context.has_leader(&region).await.then_some(Answer::Yes)
@@ -136,8 +139,8 @@ impl Dispatcher {
             Request::CopyPart(region, copy, offset) => {
                 leaders.on_copy_part(asker.0, &region, (copy, offset)).await
             }
-            Request::Join(group) => leaders.on_join(group).await,
-            Request::Voter(id, rpc) => leaders.on_rpc(id, *rpc).await,
+            Request::Join(group) => leaders.on_join(asker.0, group).await,
+            Request::Voter(id, rpc) => leaders.on_rpc(asker.0, id, *rpc).await,
             Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,
         }
     }

@@ -8,13 +8,14 @@ import asyncio
 import math
 import time
 import traceback
+from collections.abc import Sequence
 from contextlib import suppress
 
 from pydantic_core import to_json
 
 from . import _faults, _payloads
 from ._claim import FINAL, Claim
-from ._client import PASSING, RETRY, STOPPING, TIMEOUT, Client, Json, escape, logger, ms
+from ._client import NEWER, PASSING, RETRY, STOPPING, TIMEOUT, Client, Json, escape, logger, ms
 from ._errors import Empty, Lost, MeshError
 from ._logs import LogWriter, Output
 from ._session import Session
@@ -44,6 +45,8 @@ class Attempt(Claim):
     body: Data
     number: int
     """1 for the first attempt."""
+    author: str | None
+    """Who has signed the task: the name of a node, or `agent@node`. None if it is unsigned."""
     traceparent: str | None
     """If the task belongs to a trace: the parent for the work on it."""
     result: Data
@@ -51,8 +54,20 @@ class Attempt(Claim):
 
     _promises_exclusion = False
 
-    def __init__(self, session: Session, queue: str, ttl: float, until_empty: bool) -> None:
+    def __init__(
+        self,
+        session: Session,
+        queue: str,
+        ttl: float,
+        until_empty: bool,
+        authors: Sequence[str] | None = None,
+    ) -> None:
+        if isinstance(authors, str):
+            raise TypeError(f"authors is a list, such as [{authors!r}]")
+        if authors is not None and not (authors and all(authors)):
+            raise MeshError("usage", "the list of authors is empty", "pass None to take any task")
         super().__init__(session, queue, ttl)
+        self._authors = None if authors is None else ",".join(authors)
         self.result = ""
         self._result: dict[str, object] | None = None
         self._queue = queue
@@ -115,10 +130,13 @@ class Attempt(Claim):
         if not client.lacks_protocol_3:
             try:
                 body = to_json({**request, "worker": self._session.process.worker})
-                return await client.ask("POST", path, body, waiting=max(wait, 1))
+                waiting = max(wait, 1)
+                return await client.ask("POST", path, body, waiting=waiting, authors=self._authors)
             except MeshError as error:
                 if error.code != "usage" or client.is_closed or await client.has_protocol_3():
                     raise
+        if self._authors is not None:
+            raise MeshError("usage", "this node cannot check the authors of tasks", NEWER)
         return await client.ask("POST", path, to_json(request), waiting=max(wait, 1))
 
     async def _wait_for_task(self, wait: float) -> Json:
@@ -135,6 +153,9 @@ class Attempt(Claim):
                 continue
             if paused := taken.get("paused"):
                 self._warn_of_pause(paused["failures"], paused["left_ms"] / 1000)
+            if rejected := taken.get("rejected"):
+                what = (rejected["id"], self._queue, rejected["reason"])
+                logger.warning("the task %s of %s is not run: %s", *what)
             is_over = (taken["empty"] and self._until_empty) or time.monotonic() >= end
             if taken["task"] or self._task or is_over:
                 return taken
@@ -190,7 +211,7 @@ class Attempt(Claim):
     def _adopt(self, task: Json) -> None:
         if self._task and self.fence >= task["fence"]:
             return
-        self.traceparent = task.get("traceparent")
+        self.traceparent, self.author = task.get("traceparent"), task.get("author")
         self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
         self._renewed = (time.monotonic(), time.time())
         self._ends = self._renewed[0] + task["limit_ms"] / 1000

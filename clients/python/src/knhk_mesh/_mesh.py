@@ -414,7 +414,13 @@ class Mesh:
         return await _queues.add_many(self._client, queue, named, is_lazy)
 
     def take(
-        self, queue: str, *, wait: Duration = math.inf, until_empty: bool = False, ttl: Duration = 30
+        self,
+        queue: str,
+        *,
+        wait: Duration = math.inf,
+        until_empty: bool = False,
+        ttl: Duration = 30,
+        authors: Sequence[str] | None = None,
     ) -> AbstractAsyncContextManager[Attempt]:
         """Holds the next task during a block, and finishes it with `Attempt.result` at its end.
 
@@ -424,8 +430,11 @@ class Mesh:
 
         If the program dies, the task is free after `ttl` seconds. The block raises `Lost` as in
         `claim`, but only if the task is cancelled, over its limit, or taken by another worker.
+
+        With `authors`, the ids or names of nodes, it takes only tasks that one of them has signed.
         """
-        return Attempt(self._session, queue, seconds(ttl), until_empty)._hold(seconds(wait), False)
+        attempt = Attempt(self._session, queue, seconds(ttl), until_empty, authors)
+        return attempt._hold(seconds(wait), False)
 
     async def task(self, queue: str, id: str) -> Task:
         """Returns one task with its history, also with a long body or result."""

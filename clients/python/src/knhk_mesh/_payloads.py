@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import io
+import re
 import time
 from base64 import b64decode, b64encode
 from contextlib import suppress
@@ -11,12 +12,17 @@ from pydantic_core import from_json
 
 from . import _files
 from ._client import RETRY, TIMEOUT, Client, Json, as_text, escape
+from ._errors import MeshError
 from .models import Data
 
 # A longer body or result is uploaded before its request.
 MAX_INLINE = 32 << 10
 # With a node of release 0.1.1, such an upload is an ordinary file, kept for so many days.
 DAYS = {"body": 30, "result": 8}
+# The names that have the BLAKE3 or SHA-256 hash of their bytes, or its first half.
+HASH_IN_NAME = re.compile("tasks/[^/]*/(?:body|result)-([0-9a-f]{32}|[0-9a-f]{64})(-.*)?")
+# For so many seconds, a file with another hash than the signed one may still be an earlier one.
+HASH_TIMEOUT = 3
 
 
 def to_bytes(value: object) -> bytes:
@@ -74,9 +80,22 @@ async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT)
     if name is None:
         return decode(data)
     # The file's record travels by gossip and the task through the leaders, so it may come later.
-    end = time.monotonic() + timeout
-    while await _files.find(client, name) is None and time.monotonic() < end:
+    began, signed = time.monotonic(), task.get(f"{field}_hash")
+    while (file := await _files.find(client, name)) is None or signed not in (None, file.hash):
+        if time.monotonic() - began >= (min(timeout, HASH_TIMEOUT) if file else timeout):
+            break
         await asyncio.sleep(RETRY)
     target = io.BytesIO()
-    await _files.get(client, name, target)
+    actual = (await _files.get(client, name, target)).hash
+    if signed not in (None, actual) or not _fits_name(name, actual, target.getvalue()):
+        message = f"the file {name!r} has been replaced since its task got it"
+        raise MeshError("conflict", message, "add the task again with a new id")
     return to_data(target.getvalue())
+
+
+def _fits_name(name: str, blake3: str, raw: bytes) -> bool:
+    """A node of release 0.1.1 does not compare a file with the hash in its name."""
+    found = HASH_IN_NAME.fullmatch(name)
+    if found is None or blake3.startswith(found[1]):
+        return True
+    return hashlib.sha256(raw).hexdigest().startswith(found[1])

@@ -200,7 +200,7 @@ async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], 
             try:
                 task.result = await _payloads.load(client, it, "result", end - time.monotonic())
             except MeshError as error:
-                if error.code not in ("not_found", "unavailable"):
+                if error.code not in ("not_found", "unavailable", "conflict"):
                     raise
                 unreadable[task.id] = error.message
 

@@ -154,6 +154,14 @@ class Task(BaseModel):
     added_ms: int | None = None
     history: list[PastAttempt] = []
     """Its attempts, the oldest first. Only `Mesh.task` returns them."""
+    signed_by: str | None = None
+    """The id of the node of `author`. Both are None if the task is unsigned."""
+    result_signed_by: str | None = None
+    body_hash: str | None = None
+    """If `body_file` is an ordinary file: the hash that it had when the task was signed."""
+    result_hash: str | None = None
+    rejected: str | None = None
+    """`task` or `result`, if that is not genuine. It is left out then, and `error` says why."""
 
     @property
     def body_bytes(self) -> bytes | None:

@@ -8,6 +8,8 @@ use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
+use knhk_mesh_gateway::tasks::Task;
+use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -25,6 +27,8 @@ const MAX_INLINE: usize = 32 << 10;
 const MAX_SHOWN: u64 = 32_000;
 /// A task reaches a node by Raft and its file's name by gossip, which may take this much longer.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a file with another hash than the signed one may still be an earlier one.
+const HASH_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn too_large() -> Failure {
     let message = "a body or a result has up to 64 MiB";
@@ -69,29 +73,80 @@ async fn upload<O: Unary>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answ
     Ok(link.per_request().client().await?.upload(put, Some(size), pieces).await?.parse()?)
 }
 
-/// The bytes of a body or a result.
-pub(crate) async fn load(
-    link: &Link,
-    data: Option<&Data>,
-    file: Option<&str>,
-) -> Result<Vec<u8>, Failure> {
-    match file {
-        Some(name) => read(link, &find(link, name).await?, MAX_PAYLOAD as u64).await,
-        None => Ok(data.and_then(Data::bytes).unwrap_or_default()),
+/// Where the body or the result of a task is.
+pub(crate) struct Payload {
+    data: Option<Data>,
+    file: Option<String>,
+    /// The hash of the file when it was signed.
+    hash: Option<String>,
+}
+
+impl Payload {
+    pub(crate) fn of(task: &Task, purpose: Purpose) -> Self {
+        let (data, file, hash) = match purpose {
+            Purpose::Body => (&task.body, &task.body_file, &task.body_hash),
+            _ => (&task.result, &task.result_file, &task.result_hash),
+        };
+        Payload { data: data.clone(), file: file.clone(), hash: hash.clone() }
+    }
+
+    /// Its bytes. Fails if they are in a file that has been replaced.
+    pub(crate) async fn load(&self, link: &Link) -> Result<Vec<u8>, Failure> {
+        self.load_up_to(link, MAX_PAYLOAD as u64).await
+    }
+
+    /// The text of its file, if that is short enough for the answer of a tool and can be read now.
+    /// Fails only if the file has been replaced.
+    pub(crate) async fn short_text(&self, link: &Link) -> Result<Option<String>, Failure> {
+        if self.file.is_none() {
+            return Ok(None);
+        }
+        match tokio::time::timeout(NAME_TIMEOUT, self.load_up_to(link, MAX_SHOWN)).await {
+            Ok(Ok(bytes)) => Ok(String::from_utf8(bytes).ok()),
+            Ok(Err(why)) if why.is(Code::Conflict) => Err(why),
+            _ => Ok(None),
+        }
+    }
+
+    async fn load_up_to(&self, link: &Link, max_size: u64) -> Result<Vec<u8>, Failure> {
+        let Some(name) = &self.file else {
+            return Ok(self.data.as_ref().and_then(Data::bytes).unwrap_or_default());
+        };
+        let file = find(link, name, self.hash.as_deref()).await?;
+        let bytes = read(link, &file, max_size).await?;
+        if fits_name(name, &bytes) { Ok(bytes) } else { Err(replaced(name)) }
     }
 }
 
-/// The text of a file, if it is short enough for the answer of a tool.
-pub(crate) async fn short_text(link: &Link, name: &str) -> Option<String> {
-    let reading = async { read(link, &find(link, name).await?, MAX_SHOWN).await };
-    String::from_utf8(tokio::time::timeout(NAME_TIMEOUT, reading).await.ok()?.ok()?).ok()
+fn replaced(name: &str) -> Failure {
+    let message = format!("the file {name:?} has been replaced since its task got it");
+    let help = "`knhk-mesh file list` shows who put it; add the task again with a new id";
+    Failure::new(Code::Conflict, &message, help)
 }
 
-async fn find(link: &Link, name: &str) -> Result<File, Failure> {
+/// Whether `bytes` have the hash in the name `tasks/QUEUE/PURPOSE-HASH`, which a node of an older
+/// release does not check. Its Python client uses SHA-256. Other names fit all bytes.
+fn fits_name(name: &str, bytes: &[u8]) -> bool {
+    let in_name = || {
+        let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
+        let rest = rest.strip_prefix("body-").or_else(|| rest.strip_prefix("result-"))?;
+        let hash = data_encoding::HEXLOWER.decode(rest.split('-').next()?.as_bytes()).ok()?;
+        Some(hash).filter(|hash| [16, 32].contains(&hash.len()))
+    };
+    in_name().is_none_or(|hash| {
+        blake3::hash(bytes).as_bytes().starts_with(&hash)
+            || Sha256::digest(bytes).starts_with(&hash)
+    })
+}
+
+async fn find(link: &Link, name: &str, hash: Option<&str>) -> Result<File, Failure> {
+    let old_until = Instant::now() + HASH_TIMEOUT;
     let (end, mut retry) = (Instant::now() + NAME_TIMEOUT, Retry::forever());
     loop {
         match transfer::find(link, name).await? {
-            Some(file) => return Ok(file),
+            Some(file) if hash.is_none_or(|hash| hash == file.hash) => return Ok(file),
+            Some(_) if Instant::now() < old_until => retry.wait().await,
+            Some(_) => return Err(replaced(name)),
             None if Instant::now() < end => retry.wait().await,
             None => return Err(transfer::unknown(name)),
         }

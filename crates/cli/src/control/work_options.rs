@@ -38,18 +38,22 @@ pub(crate) struct WorkOptions {
     /// Work as this agent, which is attached meanwhile [default: the node itself]
     #[arg(long = "as", value_name = "AGENT")]
     pub(crate) as_agent: Option<String>,
+    /// Take only tasks that this node has signed: its id or its name; can be repeated
+    #[arg(long = "author", value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) authors: Vec<String>,
 }
 
 impl WorkOptions {
     /// The arguments that give these options to `work`.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let WorkOptions { jobs, replace, ok_exit, drain, ttl, as_agent } = self;
+        let WorkOptions { jobs, replace, ok_exit, drain, ttl, as_agent, authors } = self;
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
         all.push(format!("--ttl={}ms", millis(*ttl)));
         all.extend(replace.iter().map(|text| format!("--replace={text}")));
         all.extend(drain.map(|time| format!("--drain={}ms", millis(time))));
         all.extend(as_agent.iter().map(|name| format!("--as={name}")));
+        all.extend(authors.iter().map(|node| format!("--author={node}")));
         all
     }
 

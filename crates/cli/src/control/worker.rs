@@ -5,10 +5,13 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use knhk_mesh::clock::WallClock;
+use knhk_mesh::identity::NodeId;
 use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
-use knhk_mesh_gateway::operations::{ActOnTask, AddTasks, GiveBackTask, ListTasks, TakeTask};
+use knhk_mesh_gateway::operations::{
+    ActOnTask, AddTasks, GetAuthor, GiveBackTask, ListTasks, TakeTask,
+};
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
 
@@ -124,6 +127,25 @@ fn is_unknown_field(why: &Failure, field: &str) -> bool {
     why.is(Code::Usage) && why.message.contains(&format!("unknown field `{field}`"))
 }
 
+/// The ids of the nodes that `authors` name, for [`Worker::authors`]. A worker looks them up once,
+/// because another node can take a name later.
+pub(crate) async fn ids_of_authors(
+    link: &Link,
+    authors: &[String],
+) -> Result<Option<String>, Failure> {
+    if authors.is_empty() {
+        return Ok(None);
+    }
+    let mut ids = Vec::new();
+    for author in authors {
+        ids.push(match author.parse::<NodeId>() {
+            Ok(_) => author.clone(),
+            Err(_) => link.call(GetAuthor::new(author)).await?.node,
+        });
+    }
+    Ok(Some(ids.join(",")))
+}
+
 /// One take of a task from `queue`, and then the attempt at that task. The nonce identifies it.
 #[derive(Clone)]
 pub(crate) struct Worker {
@@ -131,11 +153,19 @@ pub(crate) struct Worker {
     pub(crate) queue: String,
     pub(crate) nonce: u64,
     pub(crate) ttl: Duration,
+    /// From [`ids_of_authors`]: it takes only tasks that one of these has signed.
+    pub(crate) authors: Option<String>,
 }
 
 impl Worker {
     pub(crate) fn new(link: &Link, queue: &str, ttl: Duration) -> Self {
-        Worker { link: link.clone(), queue: queue.into(), nonce: random_nonce(), ttl }
+        Worker {
+            link: link.clone(),
+            queue: queue.into(),
+            nonce: random_nonce(),
+            ttl,
+            authors: None,
+        }
     }
 
     /// Long-polls up to `wait` for a task.
@@ -146,7 +176,11 @@ impl Worker {
         let link = self.link.with_extra_timeout(wait);
         let mut with_id = taking;
         with_id.worker = *WORKER_ID;
-        match link.call(TakeTask::new(&self.queue, with_id)).await {
+        match link.call(TakeTask::new(&self.queue, with_id).authors(self.authors.clone())).await {
+            Err(why) if is_unknown_field(&why, "worker") && self.authors.is_some() => {
+                let message = "the node runs an older release, which cannot check authors";
+                Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
+            }
             Err(why) if is_unknown_field(&why, "worker") => {
                 link.call(TakeTask::new(&self.queue, taking)).await
             }

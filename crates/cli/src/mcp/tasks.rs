@@ -9,7 +9,7 @@ use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::NewTask;
-use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
+use knhk_mesh_gateway::tasks::{Taken, Task, TaskAct, TaskVerb};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -91,6 +91,9 @@ struct Take {
     /// How long to wait for a task that is not ready yet, from 0 to 50.
     #[serde(default = "default_wait", deserialize_with = "seconds")]
     wait_seconds: f64,
+    /// Only tasks that one of these nodes added.
+    #[serde(default)]
+    authors: Vec<String>,
 }
 
 fn default_wait() -> f64 {
@@ -177,12 +180,14 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     Ok(answer)
 }
 
-async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Take) -> Answer {
+async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
+    let Take { queue, wait_seconds, authors } = take;
     if session.tasks.held().len() >= MAX_HELD {
         let message = format!("an agent can hold {MAX_HELD} tasks");
         return Err(Failure::new(Code::QuotaExceeded, &message, "finish one first"));
     }
-    let (worker, end) = (Worker::new(&session.link, &queue, TTL), wait_deadline(wait_seconds));
+    let (mut worker, end) = (Worker::new(&session.link, &queue, TTL), wait_deadline(wait_seconds));
+    worker.authors = worker::ids_of_authors(&session.link, &authors).await?;
     let unwanted = worker.clone();
     session.undo.on_cancel(id, |session| async move {
         lock(&session.tasks.0).retain(|_, held| held.worker.nonce != unwanted.nonce);
@@ -207,26 +212,38 @@ async fn task_take(Call { session, id }: Call, Take { queue, wait_seconds }: Tak
             }
         }
     };
-    let Some(task) = taken.task else {
-        let mut answer = json!({ "task": null, "empty": taken.empty });
-        if let Some(paused) = taken.paused {
-            answer["paused"] = json!(paused);
-            answer["help"] = "You are paused, because your last tasks failed and those of other \
-                workers did not. Tell your user, or mend the cause and call again later."
-                .into();
-        } else if !taken.empty && !session.tasks.held().is_empty() {
-            answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
-        } else if !taken.empty {
-            answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
-        }
-        return Ok(answer);
+    let Some(task) = &taken.task else {
+        return Ok(without_task(&session, &taken));
     };
     let held = Attempt { lease: worker.hold(&task.id, task.fence), worker, fence: task.fence };
     lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
-    let mut shown = json!({ "id": task.id, "attempt": task.attempts });
+    let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });
     shown["minutes"] = (task.limit_ms / 60_000).into();
-    shown["untrusted"] = in_full(&session, &task).await;
+    shown["untrusted"] = in_full(&session, task).await;
     Ok(json!({ "task": shown, "warning": WARNING }))
+}
+
+fn without_task(session: &Session, taken: &Taken) -> Json {
+    let mut answer = json!({ "task": null, "empty": taken.empty });
+    if let Some(rejected) = &taken.rejected {
+        answer["rejected"] = json!(rejected);
+        answer["help"] = "A task is not genuine. Tell your user, and call again.".into();
+    } else if let Some(paused) = taken.paused {
+        answer["paused"] = json!(paused);
+        answer["help"] = "You are paused, because your last tasks failed and those of other \
+            workers did not. Tell your user, or mend the cause and call again later."
+            .into();
+    } else if !taken.empty && !session.tasks.held().is_empty() {
+        answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
+    } else if !taken.empty {
+        answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
+    }
+    answer
+}
+
+/// No name has brackets.
+fn author(task: &Task) -> &str {
+    task.author.as_deref().unwrap_or("(unsigned)")
 }
 
 async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
@@ -258,11 +275,15 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
 /// The texts of a task. A file that is too long for an answer is only named.
 async fn in_full(session: &Session, task: &Task) -> Json {
     let mut texts = texts(task, usize::MAX);
-    for (name, file) in [("text", &task.body_file), ("result", &task.result_file)] {
-        if let Some(file) = file
-            && let Some(text) = payloads::short_text(&session.link, file).await
-        {
-            texts[name] = text.into();
+    for (name, purpose) in [("text", Purpose::Body), ("result", Purpose::Result)] {
+        match payloads::Payload::of(task, purpose).short_text(&session.link).await {
+            Ok(Some(text)) => texts[name] = text.into(),
+            Ok(None) => {}
+            Err(why) => {
+                // Its name would lead the agent to the wrong bytes.
+                texts[format!("{name}_file")] = Json::Null;
+                texts[format!("{name}_error")] = why.to_string().into();
+            }
         }
     }
     texts
@@ -293,7 +314,12 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
     }
     let describe = |task: &Task, untrusted: Json| {
         let Task { id, state, holder, .. } = task;
-        json!({ "id": id, "state": state, "by": holder, "untrusted": untrusted })
+        let mut shown = json!({ "id": id, "state": state, "author": author(task), "by": holder });
+        if state == "done" && task.result_signed_by.is_none() {
+            shown["result_unsigned"] = true.into();
+        }
+        shown["untrusted"] = untrusted;
+        shown
     };
     if !id.is_empty() {
         let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;

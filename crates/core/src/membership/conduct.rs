@@ -23,6 +23,8 @@ pub(crate) struct Conduct {
     pub(crate) returning: bool,
     /// It refuses the slots that protocol version 2 adds.
     pub(crate) small_room: bool,
+    /// An earlier process with its key ran a release below protocol version 3.
+    pub(crate) was_below_3: bool,
 }
 
 impl Conduct {
@@ -36,6 +38,7 @@ impl Conduct {
             | u8::from(self.stopped) << 1
             | u8::from(self.returning) << 2
             | u8::from(self.small_room) << 3
+            | u8::from(self.was_below_3) << 4
     }
 
     pub(super) const fn of_byte(byte: u8) -> Self {
@@ -44,6 +47,7 @@ impl Conduct {
             stopped: byte & 2 != 0,
             returning: byte & 4 != 0,
             small_room: byte & 8 != 0,
+            was_below_3: byte & 16 != 0,
         }
     }
 }

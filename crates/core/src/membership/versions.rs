@@ -60,6 +60,12 @@ impl Announced {
         Announced { release: release.into(), protocol, mesh, founded, conduct, reliance }
     }
 
+    /// Whether the member runs or ran a release below protocol version 3, which signs no tasks.
+    #[must_use]
+    pub const fn was_below_version_3(&self) -> bool {
+        self.protocol < 3 || self.conduct.was_below_3
+    }
+
     /// The payload of a member record with these versions.
     #[must_use]
     pub fn encode_with(&self, member: Member) -> Vec<u8> {

@@ -40,7 +40,8 @@ pub(super) struct MeshVersion {
     reached: u8,
     /// The version in the node's own member record.
     announced: u8,
-    /// The operator's statement of the initial version. Only the founding node has it.
+    /// The operator's statement of the initial version. From version 3 on, every node that has
+    /// verified it repeats it, so that its founder cannot take it back.
     founded: Option<Box<Founded>>,
     contacts: Contacts,
     /// A node that was alone assumes the newest version. Each outdated member that it meets lowers
@@ -79,6 +80,23 @@ impl Node {
     pub const fn mesh_version(&self) -> u8 {
         let MeshVersion { assumed, reached, .. } = self.version;
         if assumed > reached { assumed } else { reached }
+    }
+
+    /// Whether the operator has stated that the mesh began at version 3 or later.
+    #[must_use]
+    pub fn began_with_version_3(&self) -> bool {
+        self.version.founded.as_ref().is_some_and(|founded| founded.version >= 3)
+    }
+
+    /// Keeps the statement in a member record if it says so, and is valid.
+    fn adopt_founding(&mut self, founded: Option<&Founded>) {
+        if let (Some(founded), Some(operator)) = (founded, &self.settings.genesis.admission_key)
+            && founded.version >= 3
+            && self.version.founded.is_none()
+            && founded.is_signed(operator, &self.settings.mesh)
+        {
+            self.version.founded = Some(Box::new(founded.clone()));
+        }
     }
 
     /// What the member record of `node` says about versions.
@@ -178,11 +196,18 @@ impl Node {
         let knew_members = self.announced_by_members().next().is_some();
         self.version.knew_members = knew_members;
         self.remember_version();
+        if self.version.founded.is_none() {
+            let stated = self.announced_by_members().filter_map(|(_, other)| other.founded);
+            for founded in Vec::from_iter(stated) {
+                self.adopt_founding(Some(&founded));
+            }
+        }
     }
 
     /// Takes over what an earlier process of this node announced.
     fn remember_version(&mut self) {
         let Some(own) = self.announced_by(&self.id()) else { return };
+        self.presences.own.was_below_3 |= own.was_below_version_3();
         self.version.reached = self.version.reached.max(own.mesh.min(PROTOCOL_VERSION));
         self.version.founded = self.version.founded.take().or(own.founded.map(Box::new));
     }
@@ -196,6 +221,7 @@ impl Node {
             self.registry.is_known(author) || self.presences.stopped.contains_key(author);
         let other = self.announced_by(author).filter(|_| is_member);
         let Some(other) = other else { return };
+        self.adopt_founding(other.founded.as_ref());
         self.version.assumed = self.version.assumed.min(other.protocol);
         if other.protocol < self.version.reached {
             self.announce_version(now, sink);

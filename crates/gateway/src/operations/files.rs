@@ -95,6 +95,10 @@ pub(super) fn failed(error: FileError) -> Error {
             "`knhk-mesh file list` shows the files of a scope; if another node put it just now, \
              try again",
         ),
+        FileError::Replaced(_) => (
+            Code::Conflict,
+            "`knhk-mesh file list` shows who put it; add the task again with a new id",
+        ),
         FileError::NoFolder => (Code::NoStore, "start the node with --data-dir, or use another"),
         FileError::Quota { .. } => (
             Code::QuotaExceeded,

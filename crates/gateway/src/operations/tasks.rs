@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, Next, Payload, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState,
+    AttemptInfo, MAX_AUTHORS, Next, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo,
+    TaskState,
 };
 use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
@@ -67,13 +69,27 @@ pub struct Task {
     /// Of the tasks that are ready, those with a higher one are taken first.
     #[serde(default)]
     pub priority: i32,
-    /// Who added it: the name of a node, or `agent@node`; null if an older release did.
+    /// Who added it: the name of a node, or `agent@node`; null unless it is signed.
     pub author: Option<String>,
     /// When it was added, in milliseconds since 1970; null if `author` is null.
     pub added_ms: Option<u64>,
     /// Its attempts, the oldest first. Only the request for one task has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<PastAttempt>,
+    /// The id of the node that has signed it; null if it is unsigned, as those of older releases.
+    pub signed_by: Option<String>,
+    /// The same for its result.
+    pub result_signed_by: Option<String>,
+    /// If `body_file` is an ordinary file: the hash that it had when the task was signed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub body_hash: Option<String>,
+    /// The same for `result_file`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result_hash: Option<String>,
+    /// `task` or `result`, if the node does not accept that as genuine. It is left out then, a
+    /// task that was done has failed, and `error` has the reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<String>,
 }
 
 /// One attempt in the history of a task.
@@ -153,9 +169,16 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
         error: attempt.error,
     };
     let describe = |task: TaskInfo| {
-        let (body, body_file) = data_or_file(Some(task.body));
+        let rejected = task.rejected.map(|it| if it.of_result { "result" } else { "task" });
+        let (body, body_file) = data_or_file(Some(task.body).filter(|_| rejected != Some("task")));
+        let hex = |hash: [u8; 32]| HEXLOWER.encode(&hash);
         let (result, result_file) = data_or_file(task.result);
         Task {
+            signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
+            result_signed_by: task.node.filter(|_| task.is_result_signed).map(|it| it.to_string()),
+            body_hash: task.body_hash.map(hex),
+            result_hash: task.result_hash.map(hex),
+            rejected: rejected.map(String::from),
             holder: task.node.map(|node| names.address(node, &task.agent)),
             id: task.id,
             number: task.number,
@@ -436,6 +459,16 @@ pub struct Paused {
     pub left_ms: u64,
 }
 
+/// A task that the leader gave to a worker, and that its node does not accept as genuine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Rejected {
+    /// Its id.
+    pub id: String,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
 /// What a worker gets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
@@ -447,6 +480,9 @@ pub struct Taken {
     /// Present if the worker is paused. It should say so, and ask again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused: Option<Paused>,
+    /// Present if a task was withheld from a worker with an id. It should say so, and ask again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<Rejected>,
 }
 
 operation! {
@@ -454,26 +490,46 @@ operation! {
     TakeTask {
         route: post("/v1/attempts/{queue}").in_scope().by_agent().waits(),
         path: { queue: String = json!({ "pattern": NAME }) },
+        query: {
+            /// The ids or names of up to 32 nodes, separated by commas. Only tasks that one of them
+            /// has signed are taken, and count for `empty`.
+            authors: Option<String>,
+        },
         body: { taking: Taking },
         answer: Taken,
-        errors: [Busy, NotFound; LEADER_ERRORS],
+        errors: [Ambiguous, Busy, NotFound; LEADER_ERRORS],
         needs: Needs::Right("work:QUEUE", |op, may| may.require(Verb::Work, &op.queue)),
         handler: take_task,
     }
 }
 
-async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<Taken, Error> {
+async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, Error> {
+    let (authors, mut nodes) = (Vec::from_iter(authors.split(',')), Vec::new());
+    if authors.len() > MAX_AUTHORS || authors.contains(&"") {
+        return Err(Error::usage("the authors are the ids or names of 1 to 32 nodes"));
+    }
+    for author in authors {
+        nodes.push(super::life::find(&call.node, author).await?);
+    }
+    with_advice(call, queue.only_from(nodes)).await
+}
+
+async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
+    let TakeTask { queue, authors, taking } = wanted;
     let _permit = call.served.stream_permit()?;
     let Taking { nonce, ttl_ms, wait_ms, until_empty, worker } = taking;
-    let (queue, wait) =
+    let (mut queue, wait) =
         (call.node.queue(&queue), Duration::from_millis(wait_ms).min(call.headers.wait_limit()));
+    if let Some(authors) = authors {
+        queue = only_from(&call, &queue, &authors).await?;
+    }
     let mut options = TakeOptions::new(nonce, worker);
     (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
     let next = match worker {
         0 => queue.take_as(nonce, options.ttl, wait, until_empty).await,
         _ => queue.take_with(options).await,
     };
-    let mut taken = Taken { task: None, empty: false, paused: None };
+    let mut taken = Taken { task: None, empty: false, paused: None, rejected: None };
     match with_advice(&call, next).await? {
         Next::Task(task) => taken.task = describe(&call, vec![*task]).await?.pop(),
         Next::Paused(pause, counts) => {
@@ -481,6 +537,7 @@ async fn take_task(TakeTask { queue, taking }: TakeTask, call: Call) -> Result<T
             taken.paused = Some(Paused { failures: pause.failures, left_ms });
             taken.empty = counts.is_empty();
         }
+        Next::Rejected(id, why) => taken.rejected = Some(Rejected { id, reason: why.to_string() }),
         next => taken.empty = matches!(next, Next::Nothing(counts) if counts.is_empty()),
     }
     Ok(taken)

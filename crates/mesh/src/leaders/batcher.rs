@@ -1,17 +1,20 @@
 //! Batches concurrent operations on claims or tasks into one request to their leader. A single one
-//! is sent at once (ADR 0065).
+//! is sent at once (ADR 0065). The tasks and results that leave together share signatures.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use super::members::reads_version_2;
+use super::verifier::Verifier;
 use crate::node_task::NodeHandle;
+use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed};
 
@@ -28,6 +31,9 @@ const MIN_REPLY_COST: usize = 125;
 
 /// A leader, and the region of its group.
 type Leader = (NodeKey, String);
+
+/// The mesh for which tasks and results are signed, and the cache that gets their roots.
+type Signing = (MeshId, Arc<Verifier>);
 
 /// An operation that can be batched.
 pub(super) enum Op {
@@ -62,9 +68,9 @@ pub(super) struct Batcher(mpsc::Sender<(Leader, Waiting)>);
 
 impl Batcher {
     /// Starts the sending task, which ends with the queue. A leader has `time_limit` to answer.
-    pub(super) fn start(handle: NodeHandle, time_limit: Duration) -> Self {
+    pub(super) fn start(handle: NodeHandle, time_limit: Duration, signing: Signing) -> Self {
         let (queue, waiting) = mpsc::channel(PAGE);
-        tokio::spawn(boxed(send_all(handle, waiting, time_limit)));
+        tokio::spawn(boxed(send_all(handle, waiting, time_limit, signing)));
         Batcher(queue)
     }
 
@@ -81,7 +87,9 @@ async fn send_all(
     handle: NodeHandle,
     mut queue: mpsc::Receiver<(Leader, Waiting)>,
     time_limit: Duration,
+    signing: Signing,
 ) {
+    let Some(key) = handle.read_now(|view| Arc::clone(&view.trust().keypair)).await else { return };
     let mut taken = Vec::new();
     while let Some(first) = queue.recv().await {
         // The first caller wakes this task before concurrent ones have run. Without this yield it
@@ -95,7 +103,8 @@ async fn send_all(
             by_leader.entry((leader, is_task_request)).or_default().push(waiting);
         }
         let mut sent = JoinSet::new();
-        for ((leader, _), all) in by_leader {
+        for ((leader, _), mut all) in by_leader {
+            sign(&mut all, &key, &signing);
             let node = leader.0;
             // Without a link, send singly, so that each caller can still cancel its own operation.
             let takes_many = || {
@@ -114,6 +123,16 @@ async fn send_all(
         // What arrives meanwhile shares the next request, and so a commit of the voters.
         let _ = timeout(MAX_DELAY, async { while sent.join_next().await.is_some() {} }).await;
         sent.detach_all();
+    }
+}
+
+fn sign(all: &mut [Waiting], key: &Keypair, (mesh, verifier): &Signing) {
+    let pending = all.iter_mut().flat_map(|waiting| match &mut waiting.op {
+        Op::TaskRequest(request) => request.op.own_signatures(),
+        Op::Claim(..) => Vec::new(),
+    });
+    for root in sign_all(&mut Vec::from_iter(pending), mesh, key) {
+        verifier.note_signed(&key.node_id(), &root);
     }
 }
 

@@ -14,6 +14,8 @@
 //!
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
+mod access;
+mod announcements;
 mod backup;
 mod batcher;
 mod bootstrap;
@@ -22,6 +24,7 @@ mod choice;
 mod claims;
 mod copies;
 mod duties;
+mod exclusion;
 mod groups;
 mod hand_over;
 mod handlers;
@@ -35,8 +38,10 @@ mod queue_stats;
 mod reconfigurer;
 mod recovery;
 mod recovery_check;
+mod regions;
 mod remote;
 mod repair;
+mod senders;
 mod signing;
 mod snapshots;
 mod space;
@@ -47,6 +52,7 @@ pub(crate) mod task_client;
 mod tasks;
 mod timeouts;
 mod vanished;
+pub(crate) mod verifier;
 mod voter;
 mod waiting;
 pub(crate) mod workers;
@@ -54,7 +60,7 @@ pub(crate) mod workers;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
@@ -89,8 +95,6 @@ pub use hand_over::{KeptSeat, WhyKept};
 pub(crate) use log::inspect as inspect_log;
 pub(crate) use tasks::FORGOTTEN_AT_ONCE;
 
-/// The most groups that a node knows.
-const MAX_GROUPS: usize = 1_024;
 /// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;
 /// The shortest time between two scans of the records for announcements.
@@ -159,8 +163,12 @@ pub(crate) struct Context {
     task_client: task_client::TaskClient,
     pub(crate) holds: holds::Holds,
     pub(crate) seen_queues: vanished::SeenQueues,
-    /// The newest announcement of each group, by its region.
+    pub(crate) verifier: Arc<verifier::Verifier>,
+    /// The announcement of each group that this node follows, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
+    anchors: Mutex<BTreeMap<String, announcements::Anchor>>,
+    /// By scope.
+    own_voters: Mutex<[Weak<Voter>; 2]>,
     rng: Mutex<Rng>,
     probes: probe::Probes,
     deadlines: Mutex<HandOverDeadlines>,
@@ -195,17 +203,22 @@ impl Context {
         let now = Instant::now();
         let deadlines =
             HandOverDeadlines { stops_until: now, hands_over_until: now, requests_wait_until: now };
+        let verifier = Arc::<verifier::Verifier>::default();
+        let signing = (node.settings().mesh, Arc::clone(&verifier));
         Context {
             me: node.id().0,
             node: Arc::clone(node.settings()),
             settings,
             clock,
-            batcher: batcher::Batcher::start(handle.clone(), settings.longest_wait()),
+            batcher: batcher::Batcher::start(handle.clone(), settings.longest_wait(), signing),
+            verifier,
             task_client: task_client::TaskClient::default(),
             holds: holds::Holds::default(),
             seen_queues: vanished::SeenQueues::default(),
             handle,
             groups,
+            anchors: Mutex::default(),
+            own_voters: Mutex::default(),
             rng,
             probes: probe::Probes::default(),
             deadlines: Mutex::new(deadlines),
@@ -230,35 +243,6 @@ impl Context {
         if scope == Scope::Mesh { "" } else { &self.node.region }
     }
 
-    fn announced(&self, region: &str) -> Option<Announcement> {
-        self.groups.borrow().get(region).cloned()
-    }
-
-    /// Whether the operator allowed `group`, and no other one has replaced it.
-    fn accepts(&self, group: &GroupId) -> bool {
-        match self.announced(&group.region) {
-            Some(known) if known.group >= *group => known.group == *group,
-            _ => self
-                .node
-                .genesis
-                .admission_key
-                .is_none_or(|by| group.is_signed(&self.node.mesh, &by)),
-        }
-    }
-
-    fn learn(&self, new: Announcement) {
-        if self.accepts(&new.group) {
-            self.groups.send_if_modified(|groups| {
-                let known = groups.get(&new.group.region);
-                let is_news = known.map_or(groups.len() < MAX_GROUPS, |known| *known < new);
-                if is_news {
-                    groups.insert(new.group.region.clone(), new);
-                }
-                is_news
-            });
-        }
-    }
-
     /// The voters of all groups.
     fn roles(&self) -> Roles {
         let groups = self.groups.borrow();
@@ -266,15 +250,6 @@ impl Context {
         let mut aggregators: BTreeMap<_, _> =
             groups.iter().map(|(region, group)| (region.clone(), voters(group))).collect();
         Roles { coordinators: aggregators.remove("").unwrap_or_default(), aggregators }
-    }
-
-    async fn read_announcements(&self) {
-        let all = self.handle.read(|view| {
-            let all = view.node.announced_groups();
-            let read = |bytes| postcard::from_bytes(bytes).or_debug("an announcement is not valid");
-            all.filter_map(read).collect::<Vec<_>>()
-        });
-        all.await.into_iter().flatten().for_each(|announcement| self.learn(announcement));
     }
 }
 
@@ -395,6 +370,7 @@ impl Leaders {
             tasks.spawn(boxed(space::reclaim(Arc::clone(&voter))));
             tasks.spawn(boxed(repair::watch(Arc::clone(&voter))));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
+            lock(&self.context.own_voters)[scope as usize] = Arc::downgrade(&voter);
             Ok(voter)
         })
     }
@@ -442,8 +418,9 @@ impl Leaders {
     async fn follow_announcements(&self, announced: &Notify) {
         let context = &self.context;
         let mut told = Roles::default();
+        let Some(mut exclusions) = context.exclusion_changes().await else { return };
         loop {
-            context.read_announcements().await;
+            let has_unvouched = context.read_announcements().await;
             for scope in Scope::ALL {
                 self.retire(scope).await;
             }
@@ -454,7 +431,12 @@ impl Leaders {
             }
             sleep(READ_EVERY).await;
             // Retiring a voter also depends on time, so this wakes up without an announcement too.
-            let _ = timeout(RETIRE_AFTER, announced.notified()).await;
+            let limit = if has_unvouched { context.settings.failover } else { RETIRE_AFTER };
+            tokio::select! {
+                biased;
+                _ = timeout(limit, announced.notified()) => {}
+                Ok(()) = exclusions.changed() => {}
+            }
         }
     }
 

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use super::members::label;
 use super::queue_service::LONG_POLL;
-use super::{Context, claims, lock};
+use super::verifier::accepts_unsigned;
+use super::{Context, access, claims, lock};
 use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
@@ -114,6 +115,7 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
             require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;
         }
         TaskOp::Reopen => {}
+        TaskOp::Revoke(_, signature) => require(signature.len() <= 64, "a signature is too long")?,
         _ => check_queue(&name.text)?,
     }
     claims::check(name, holder, action)?;
@@ -222,6 +224,11 @@ impl Context {
             match self.ask_paced(region, query, bytes).await? {
                 Answer::Outcome(Outcome::Outdated) => {
                     self.require_version(region, version, true).await?;
+                    // A leader must not talk a node into dropping signatures.
+                    let may_fall_back = self.handle.read_now(|view| accepts_unsigned(view.node));
+                    if version >= 3 && !may_fall_back.await.ok_or(Stopped)? {
+                        return Err(ClaimError::Unavailable);
+                    }
                     Err(VersionError::MeshNotSeen { needed: version }.into())
                 }
                 answer => Ok(answer),
@@ -274,6 +281,9 @@ impl Context {
             self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
         self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
         let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
+        if let Outcome::Refused(refusal) = outcome {
+            return Err(access::error_of(&request, refusal));
+        }
         let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
         match (op, &outcome) {
             (

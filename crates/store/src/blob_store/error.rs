@@ -63,6 +63,9 @@ pub enum FileError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+    /// The file of a task is named after its hash, and has other bytes.
+    #[error("the file {0:?} has been replaced: its bytes do not match the hash in its name")]
+    Replaced(String),
 }
 
 impl FileError {

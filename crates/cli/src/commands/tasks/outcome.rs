@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -60,8 +61,8 @@ pub(super) type Fetch = oneshot::Receiver<Result<Vec<u8>, Failure>>;
 
 /// Begins to fetch the result of a task. One that is not done has no bytes.
 pub(super) fn fetch(link: &Link, task: &Task) -> Fetch {
-    let (link, data, file) = (link.clone(), task.result.clone(), task.result_file.clone());
-    spawn(async move { payloads::load(&link, data.as_ref(), file.as_deref()).await })
+    let (link, result) = (link.clone(), payloads::Payload::of(task, Purpose::Result));
+    spawn(async move { result.load(&link).await })
 }
 
 /// Awaits what [`fetch`] has begun.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
@@ -235,6 +236,9 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
     if task.state != "done" {
         let why = task.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         let (code, help) = match task.state.as_str() {
+            _ if task.rejected.is_some() => {
+                (Code::Failed, "to do the work again, add a task with a new id".into())
+            }
             "waiting" | "held" => {
                 (Code::NotFound, format!("`knhk-mesh task wait {queue} {id}` waits"))
             }
@@ -246,7 +250,10 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
     if json {
         return stdout::print_line(&escaped_json(&json!(task).to_string()));
     }
-    let bytes = payloads::load(&link, task.result.as_ref(), task.result_file.as_deref()).await?;
+    if task.signed_by.is_some() && task.result_signed_by.is_none() {
+        eprint("warning: the result is unsigned, so only the leader says who has reported it\n");
+    }
+    let bytes = payloads::Payload::of(&task, Purpose::Result).load(&link).await?;
     let bytes = if stdout::is_terminal() { whole(&bytes[..].into(), true) } else { bytes };
     stdout::write(&bytes).map(drop)
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::SCOPE;
 use super::read::OneTask;
-use super::table::{aligned, payload};
+use super::table::{aligned, author, payload, worker};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
@@ -56,13 +56,14 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
     let facts = [
         ("id", Some(task.id.clone())),
         ("state", Some(state)),
-        ("author", task.author.clone()),
+        ("author", Some(author(task))),
         ("added", added),
         ("priority", (task.priority != 0).then(|| task.priority.to_string())),
         ("after", (!task.after.is_empty()).then(|| task.after.join(", "))),
         ("attempts", Some(attempts)),
         ("body", payload(task.body.as_ref(), task.body_file.as_deref())),
         ("result", payload(task.result.as_ref(), task.result_file.as_deref())),
+        ("worker", (task.state == "done").then(|| worker(task))),
         ("error", task.error.clone().filter(|_| task.state != "done")),
     ];
     let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);

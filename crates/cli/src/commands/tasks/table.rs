@@ -49,6 +49,20 @@ pub(super) fn payload(data: Option<&Data>, file: Option<&str>) -> Option<String>
     file.map(|name| format!("(file {})", escaped(name))).or_else(|| data.map(line_of))
 }
 
+/// Who has signed a task.
+pub(super) fn author(task: &Task) -> String {
+    let otherwise = if task.rejected.as_deref() == Some("task") { "rejected" } else { "unsigned" };
+    // No name has brackets.
+    task.author.clone().unwrap_or_else(|| format!("({otherwise})"))
+}
+
+/// Who made the last attempt.
+pub(super) fn worker(task: &Task) -> String {
+    let is_unsigned = task.state == "done" && task.result_signed_by.is_none();
+    let remark = if is_unsigned { " (unsigned)" } else { "" };
+    task.holder.as_ref().map(|holder| format!("{holder}{remark}")).unwrap_or_default()
+}
+
 /// Lists tasks. Only on a terminal, which has `columns`, bodies and results are cut.
 pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
     let row = |task: &Task| {
@@ -58,19 +72,20 @@ pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
             escaped(&task.id),
             escaped(&task.state),
             format!("{} of {}", task.attempts, task.max_attempts),
-            escaped(task.holder.as_deref().unwrap_or_default()),
+            escaped(&author(task)),
+            escaped(&worker(task)),
             payload(task.body.as_ref(), task.body_file.as_deref()).unwrap_or_default(),
             result.or_else(error).unwrap_or_default(),
         ]
     };
-    let titles = ["id", "state", "attempts", "worker", "body", "result or error"].map(String::from);
-    let titles = Some(titles).filter(|_| !tasks.is_empty());
+    let titles = ["id", "state", "attempts", "author", "worker", "body", "result or error"];
+    let titles = Some(titles.map(String::from)).filter(|_| !tasks.is_empty());
     let mut rows: Vec<_> = titles.into_iter().chain(tasks.iter().map(row)).collect();
     let Some(columns) = columns else { return aligned(&rows) };
-    let fixed: usize = (0..4).map(|column| width(&rows, column) + GAP.len()).sum();
+    let fixed: usize = (0..5).map(|column| width(&rows, column) + GAP.len()).sum();
     let free = columns.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);
     // The body and the result get half each, plus what the other does not need.
-    let of_body = width(&rows, 4).min((free / 2).max(free.saturating_sub(width(&rows, 5))));
+    let of_body = width(&rows, 5).min((free / 2).max(free.saturating_sub(width(&rows, 6))));
     for [.., body, end] in &mut rows {
         // A tab has no fixed width.
         *body = shortened(&body.replace('\t', " "), of_body);
@@ -89,6 +104,7 @@ mod tests {
         let task = serde_json::json!({
             "id": "a", "number": 1, "state": "done", "body": path, "after": [], "attempts": 1,
             "max_attempts": 3, "limit_ms": 1, "holder": "ada", "fence": 1, "result": "x".repeat(99),
+            "author": "bo", "signed_by": "b", "result_signed_by": "a",
         });
         let tasks = [serde_json::from_value(task).unwrap()];
         assert!(of_tasks(&tasks, None).contains(&path));

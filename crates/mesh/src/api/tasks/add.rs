@@ -113,11 +113,12 @@ impl Queue {
 
     async fn submit(
         &self,
-        part: Part,
+        mut part: Part,
         (has_ids, is_list): (bool, bool),
     ) -> Result<Vec<Added>, TaskError> {
         let ids: Vec<_> = part.iter().map(|(spec, _)| spec.id.clone()).collect();
         let needs_version_3 = part.iter().any(|(_, schedule)| *schedule != Schedule::default());
+        self.sign_tasks(&mut part).await;
         let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
                 return Ok(ids

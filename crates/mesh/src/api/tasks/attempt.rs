@@ -6,11 +6,12 @@ use knhk_mesh_base::future::boxed;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
-    BACKOFF, Counts, Pause, Payload, Purpose, Queue, Stream, TaskAction, TaskError, TaskInfo,
+    BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stream, TaskAction,
+    TaskError, TaskInfo,
 };
 use crate::leaders::workers::REFRESH;
 use crate::protocol::attempts::{TakeRequest, worker_key};
-use crate::protocol::tasks::{TaskOp, TaskOutcome};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
 
 /// How long others wait for the task of a worker that has died.
@@ -58,6 +59,9 @@ pub enum Next {
     /// It gets no task for now, because it fails where others do not. Only [`Queue::take_with`]
     /// returns this.
     Paused(Pause, Counts),
+    /// The leader gave it the task with this id, which this node has rejected. It should say so,
+    /// and ask again. Only [`Queue::take_with`] returns this.
+    Rejected(String, Rejection),
 }
 
 /// Releases the task that was taken with `nonce` when it is dropped. `None` disarms it.
@@ -147,12 +151,19 @@ impl Queue {
         self.take_through_pauses(TakeOptions { nonce, worker: 0, ttl, wait, until_empty }).await
     }
 
-    /// Waits through the pauses of the worker, and logs them.
+    /// Waits through the pauses of the worker, and logs them. Passes over rejected tasks.
     async fn take_through_pauses(&self, mut options: TakeOptions) -> Result<Next, TaskError> {
         let (end, mut logged) = (Instant::now() + options.wait.min(FOREVER), 0);
         loop {
             let (pause, counts) = match self.take_with(options).await? {
                 Next::Paused(pause, counts) => (pause, counts),
+                Next::Rejected(..) => {
+                    options.wait = end.saturating_duration_since(Instant::now());
+                    if options.wait.is_zero() {
+                        return Ok(Next::Nothing(self.counts().await?));
+                    }
+                    continue;
+                }
                 next => return Ok(next),
             };
             if std::mem::replace(&mut logged, pause.failures) != pause.failures {
@@ -177,12 +188,12 @@ impl Queue {
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
-        let mut work = Box::pin(until_work());
+        let (mut work, mut was_woken) = (Box::pin(until_work()), false);
         loop {
             let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
             let (counts, pause) = match self.ask_for_task(TakeOptions { wait, ..options }).await? {
                 Outcome::Task(TaskOutcome::Taken(task)) => {
-                    return Ok(Next::Task(Box::new(self.note_taken((*task).into(), ttl))));
+                    return Box::pin(self.accept(*task, options)).await;
                 }
                 Outcome::Task(TaskOutcome::Empty(counts)) => (counts, None),
                 Outcome::Task(TaskOutcome::Paused(pause, counts)) => (counts, Some(pause)),
@@ -195,12 +206,15 @@ impl Queue {
                 sleep(wait.min(PAUSE_CHECK)).await;
                 return Ok(Next::Paused(pause, counts));
             }
-            if counts.ready > 0 {
-                // These tasks are reserved for other workers, as long as those are present.
+            let was_for_others = std::mem::take(&mut was_woken) && !self.authors.is_empty();
+            if counts.ready > 0 || was_for_others {
+                // The ready tasks are of other authors, or are reserved for other workers as long
+                // as those are present.
                 work.set(until_work());
                 sleep(wait.min(RESERVED_CHECK)).await;
             } else if !wait.is_zero() && timeout(wait, &mut work).await.is_ok() {
                 work.set(until_work());
+                was_woken = true;
                 continue;
             }
             if Instant::now() >= end {
@@ -209,12 +223,35 @@ impl Queue {
         }
     }
 
+    /// Verifies a task that the leader has granted. If it is rejected, this ends its attempt.
+    async fn accept(&self, task: Task, options: TakeOptions) -> Result<Next, TaskError> {
+        let mut guard = ReleaseGuard { queue: self.clone(), nonce: Some(options.nonce) };
+        let task = self.verified(vec![task], Source::Take).await?.pop();
+        let task = task.ok_or(ClaimError::Unavailable)?;
+        let Some(rejection) = task.rejected.clone() else {
+            guard.nonce = None;
+            return Ok(Next::Task(Box::new(self.note_taken(task, options.ttl))));
+        };
+        let (queue, id, why) = (&self.name.text, task.id, rejection.to_string());
+        tracing::warn!(target: "knhk_mesh", queue, id, why, "a task is not run");
+        // After an error, the worker gets the task again under its nonce, or the attempt expires.
+        if !rejection.cause.spares_task() {
+            drop(self.request(0, TaskOp::Act(id.clone(), TaskAction::Fail(task.fence, why))).await);
+        }
+        drop(self.give_back(options.nonce).await);
+        guard.nonce = None;
+        // A leader that lies can repeat it without end.
+        sleep(RESERVED_CHECK).await;
+        Ok(Next::Rejected(id, rejection))
+    }
+
     async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, wait, until_empty } = options;
-        let take = TakeRequest { ttl, worker, wait, until_empty, ..TakeRequest::default() };
+        let authors = self.authors.to_vec();
+        let take = TakeRequest { ttl, worker, wait, until_empty, authors, ..Default::default() };
         let mut guard = ReleaseGuard { queue: self.clone(), nonce: Some(nonce) };
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
-            Err(TaskError::Leaders(ClaimError::Version(_))) => {
+            Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
                 self.request(nonce, TaskOp::Take(ttl)).await
             }
             outcome => outcome,

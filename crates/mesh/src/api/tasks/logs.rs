@@ -294,7 +294,7 @@ async fn store_when_abandoned(
             continue;
         }
         let mesh = Mesh { inner, scope, agent: Arc::default(), once: None, trace: None };
-        let queue = Queue { mesh, name: name.clone() };
+        let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
             Ok(_) if stored_ends != Some(ends) => {

@@ -24,28 +24,35 @@
 mod add;
 mod attempt;
 pub(super) mod export;
+#[doc(hidden)]
+pub mod lies;
 mod logs;
 mod observed;
-mod payloads;
+pub(super) mod payloads;
 mod types;
+mod verify;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::identity::NodeId;
 
 pub use attempt::{Attempt, Next, TakeOptions};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::Purpose;
 pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
+use verify::Source;
+pub use verify::{Rejection, RejectionCause};
 
 use super::Mesh;
 use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::task_client::{MAX_ERROR, check_id, check_queue};
-pub use crate::protocol::attempts::{AttemptEnd, MAX_LOG, Pause};
+pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
-use crate::protocol::{ClaimError, Name, Outcome, PAGE, Typed, typed};
+use crate::protocol::{ClaimError, Name, NodeKey, Outcome, PAGE, Typed, typed};
 
 /// The pauses between the retries of a request, or between the polls for something that is not
 /// there yet.
@@ -58,7 +65,7 @@ impl Mesh {
     /// The queue with this name in the handle's scope. It exists while it has tasks.
     #[must_use]
     pub fn queue(&self, name: &str) -> Queue {
-        Queue { mesh: self.clone(), name: self.name_of_claim(name) }
+        Queue { mesh: self.clone(), name: self.name_of_claim(name), authors: Arc::default() }
     }
 
     /// The queues of the handle's scope, sorted by name.
@@ -99,9 +106,26 @@ impl Mesh {
 pub struct Queue {
     mesh: Mesh,
     name: Name,
+    /// Sorted. Unless it is empty, workers take only the tasks that these nodes have signed.
+    authors: Arc<[NodeKey]>,
 }
 
 impl Queue {
+    /// A handle whose workers take only tasks that one of `authors` has signed, and no unsigned
+    /// ones. For them, the queue is empty when none of these waits or is held.
+    ///
+    /// # Errors
+    /// Fails unless there are 1 to [`MAX_AUTHORS`] authors.
+    pub fn only_from(&self, authors: impl IntoIterator<Item = NodeId>) -> Result<Self, TaskError> {
+        let mut authors: Vec<_> = authors.into_iter().map(|author| author.0).collect();
+        authors.sort_unstable();
+        authors.dedup();
+        if !(1..=MAX_AUTHORS).contains(&authors.len()) {
+            return Err(ClaimError::Invalid("a worker names 1 to 32 authors").into());
+        }
+        Ok(Queue { authors: authors.into(), ..self.clone() })
+    }
+
     /// Acts on a task. Each action can be repeated.
     ///
     /// # Errors
@@ -126,7 +150,7 @@ impl Queue {
             self.store_if_long(result, Purpose::Result).await?;
         }
         let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
-        let request = self.request(0, TaskOp::Act(id.into(), action));
+        let request = self.send_action(id, action);
         let result = self.with_uploads(&uploads, request).await.map(drop);
         if let Some(attempt) =
             with_output.filter(|_| matches!(result, Ok(()) | Err(TaskError::Lost)))
@@ -187,10 +211,15 @@ impl Queue {
     /// # Errors
     /// [`TaskError::Unknown`] if it was never added, or has been forgotten.
     pub async fn get(&self, id: &str) -> Result<TaskInfo, TaskError> {
+        let found = self.verified(vec![self.unverified(id).await?], Source::Get).await?.pop();
+        Ok(found.ok_or(ClaimError::Unavailable)?)
+    }
+
+    async fn unverified(&self, id: &str) -> Result<Task, TaskError> {
         check_id(id)?;
         let query = typed::tasks(TaskQuery::TaskInFull(id.into()));
         let found = self.task_query_or(query, TaskQuery::Task(id.into())).await?.pop();
-        found.map(TaskInfo::from).ok_or_else(|| TaskError::Unknown(id.into()))
+        found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
     /// Waits until a task is done, failed or cancelled, also while no leader answers.
@@ -225,12 +254,13 @@ impl Queue {
         let mut all = Vec::new();
         while all.len() < limit {
             let page = self.mesh.inner.leaders.context.page(&self.name, (state, after), false);
-            let page = infos(page.await?);
+            let mut page = page.await?;
+            page.truncate(limit - all.len());
+            let page = self.verified(page, Source::List).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else { break };
             after = last.number;
             all.extend(page);
         }
-        all.truncate(limit);
         Ok(all)
     }
 
@@ -240,7 +270,8 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
-        Ok(infos(self.task_query(typed::tasks(TaskQuery::Sample)).await?))
+        let sample = self.task_query_or(typed::tasks(TaskQuery::SampleInFull), TaskQuery::Sample);
+        Ok(self.verified(sample.await?, Source::Sample).await?)
     }
 
     async fn pause_before_retry(&self, backoff: &mut Backoff) {
@@ -275,8 +306,4 @@ impl Queue {
             outcome => Ok(outcome),
         }
     }
-}
-
-fn infos(tasks: Vec<Task>) -> Vec<TaskInfo> {
-    tasks.into_iter().map(TaskInfo::from).collect()
 }

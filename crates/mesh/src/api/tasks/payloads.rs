@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use super::{BACKOFF, MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
-use crate::api::files::{FileInfo, FileWriter, Target};
+use crate::api::files::{FileInfo, FileReader, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::protocol::files::Content;
@@ -50,6 +51,26 @@ impl Purpose {
     #[must_use]
     pub const fn life(self) -> Duration {
         Duration::from_secs(if matches!(self, Purpose::Body) { 30 * DAY } else { 8 * DAY })
+    }
+}
+
+/// The first half of the hash in the name that a body or a result has in protocol version 2.
+pub(crate) fn hash_in_name(name: &str) -> Option<[u8; 16]> {
+    let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
+    let hex = rest.strip_prefix("body-").or_else(|| rest.strip_prefix("result-"))?;
+    data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+}
+
+/// Reads all of a file whose name does not have its BLAKE3 hash. The Python client of that version
+/// uses SHA-256.
+pub(crate) async fn require_sha256(mut file: FileReader, half: [u8; 16]) -> Result<(), FileError> {
+    let mut hasher = Sha256::new();
+    while let Some(bytes) = file.next().await? {
+        hasher.update(&bytes);
+    }
+    match hasher.finalize().starts_with(&half) {
+        true => Ok(()),
+        false => Err(FileError::Replaced(file.info().name.clone())),
     }
 }
 

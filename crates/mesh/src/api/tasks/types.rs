@@ -6,6 +6,7 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 
+use super::Rejection;
 use crate::leaders::task_client::check_id;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
 use crate::protocol::tasks::{Payload, Task, TaskState};
@@ -90,7 +91,7 @@ pub struct Added {
     pub differs: bool,
 }
 
-/// A task as the leaders know it.
+/// A task as the leaders know it, and as far as this node accepts it: see [`TaskInfo::rejected`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TaskInfo {
@@ -126,12 +127,23 @@ pub struct TaskInfo {
     pub trace: Option<TraceContext>,
     /// Its priority.
     pub priority: i32,
-    /// The node and the agent that added it; `None` if that was before protocol version 3.
+    /// The node and the agent that added it; `None` unless it is signed.
     pub author: Option<(NodeId, String)>,
     /// When it was added, if its author is known.
     pub added: Option<WallMs>,
     /// Its attempts, the oldest first. Only [`Queue::get`](super::Queue::get) has them.
     pub history: Vec<AttemptInfo>,
+    /// Whether its author has signed it. Releases before protocol version 3 do not sign.
+    pub is_signed: bool,
+    /// Whether it has a result that [`TaskInfo::node`] has signed.
+    pub is_result_signed: bool,
+    /// If the body names an ordinary file: the BLAKE3 hash that it had when the task was signed.
+    pub body_hash: Option<[u8; 32]>,
+    /// The same for the result.
+    pub result_hash: Option<[u8; 32]>,
+    /// Why it is not genuine. It then has no result, worker or history, and has failed instead of
+    /// being done. Unless only its result is rejected, it has an empty body and no author either.
+    pub rejected: Option<Rejection>,
 }
 
 /// One attempt in the history of a task.
@@ -231,6 +243,11 @@ impl From<Task> for TaskInfo {
             added: author.as_ref().map(|_| WallMs(added_ms)),
             author: author.map(|(node, agent)| (NodeId(node), checked_name(agent))),
             history: history.into_iter().map(AttemptInfo::from).collect(),
+            is_signed: false,
+            is_result_signed: false,
+            body_hash: None,
+            result_hash: None,
+            rejected: None,
         }
     }
 }

@@ -105,10 +105,10 @@ impl<'a> Attempt<'a> {
     }
 
     async fn load_body(&self) -> Result<Vec<u8>, Failure> {
-        let (data, file) = (self.task.body.as_ref(), self.task.body_file.as_deref());
+        let body = payloads::Payload::of(self.task, Purpose::Body);
         let mut retry = Retry::forever();
         loop {
-            let load = async || payloads::load(&self.shared.link, data, file).await;
+            let load = async || body.load(&self.shared.link).await;
             match self.shared.retry(load).await {
                 // The nodes that have the body may come back. The attempt's time limit ends this
                 // loop.

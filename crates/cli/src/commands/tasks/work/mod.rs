@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Args;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_gateway::operations::GetQueue;
-use knhk_mesh_gateway::tasks::{Paused, Taken};
+use knhk_mesh_gateway::tasks::{Paused, Rejected, Taken};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
@@ -25,12 +25,12 @@ use super::read::has_no_tasks;
 use crate::control::link::Link;
 use crate::control::retry::Retry;
 use crate::control::work_options::WorkOptions;
-use crate::control::worker::Worker;
+use crate::control::worker::{Worker, ids_of_authors};
 use crate::failure::Failure;
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::formatting::counted;
-use crate::output::terminal::escaped;
+use crate::output::terminal::{escaped, escaped_json};
 use crate::process::StopSignals;
 use crate::supervisor::{self, slot::Slot};
 use agent::Agent;
@@ -73,6 +73,8 @@ enum Phase {
 struct Shared {
     work: Work,
     link: Link,
+    /// The ids of `--author`.
+    authors: Option<String>,
     json: bool,
     phase: watch::Sender<Phase>,
     stderr: Stderr,
@@ -95,11 +97,13 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         }
         _ => {}
     }
+    let authors = ids_of_authors(&link, &work.options.authors).await?;
     let signals = StopSignals::listen()?;
     let agent = Agent::new(&link);
     let shared = Rc::new(Shared {
         work,
         link,
+        authors,
         json,
         phase: watch::Sender::new(Phase::Working),
         stderr: Stderr::default(),
@@ -218,12 +222,21 @@ impl Shared {
         self.stderr.write(format!("{line}\n").as_bytes()).await;
     }
 
+    async fn note_rejected(&self, rejected: &Rejected) {
+        let line = match self.json {
+            true => escaped_json(&json!({ "rejected": rejected }).to_string()),
+            false => escaped(&format!("{} is not run: {}", rejected.id, rejected.reason)),
+        };
+        self.stderr.write(format!("{line}\n").as_bytes()).await;
+    }
+
     /// Does one task after the other.
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
         let Work { queue, options, until_empty, .. } = &self.work;
         let (mut slot, mut backoff) = (Slot::default(), BACKOFF);
         while !self.is_in(Phase::Draining) {
-            let worker = Worker::new(&self.link, queue, options.ttl);
+            let mut worker = Worker::new(&self.link, queue, options.ttl);
+            worker.authors.clone_from(&self.authors);
             let taken = tokio::select! {
                 biased;
                 () = self.until(Phase::Draining) => {
@@ -233,6 +246,9 @@ impl Shared {
                 taken = self.retry(async || worker.take(LONG_POLL, *until_empty).await) => taken?,
             };
             self.note_pause(&taken).await;
+            if let Some(rejected) = &taken.rejected {
+                self.note_rejected(rejected).await;
+            }
             let task = match taken.task {
                 Some(task) => task,
                 None if taken.empty && *until_empty => break,

@@ -1,0 +1,327 @@
+//! Signs tasks and results, and checks those that a leader sends before anything is run or shown
+//! (ADR 0097).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_core::admission::{MissingRight, Verb};
+use knhk_mesh_core::hash::Hash;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+use tokio::time::{Instant, sleep};
+
+use super::{BACKOFF, Payload, Queue, TaskAction, TaskError, TaskInfo, TaskState};
+use crate::blobs::catalogue;
+use crate::error::Stopped;
+use crate::leaders::verifier::{Verifier, accepts_unsigned, may_be_forgotten};
+use crate::protocol::attempts::{Details, Schedule};
+use crate::protocol::signatures::{Signature, hash_of_attempt, hash_of_dependencies};
+use crate::protocol::tasks::{Task, TaskOp, TaskSpec};
+use crate::protocol::{ClaimError, Outcome};
+
+/// Why a node does not accept a task, or its result, as genuine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Rejection {
+    /// Whether the task is accepted, and only its result is not.
+    pub of_result: bool,
+    /// What is wrong.
+    pub cause: RejectionCause,
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = if self.of_result { "result" } else { "task" };
+        write!(f, "the {what} is rejected, because {}", self.cause)
+    }
+}
+
+/// The cause of a [`Rejection`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RejectionCause {
+    /// It is not what its author or worker has signed.
+    #[error("it does not match its signature: the leader or its sender has forged it")]
+    Forged,
+    /// It has no signature, although no member runs or ran a release without them.
+    #[error("it has no signature, and all members sign: the leader or its sender has forged it")]
+    Unsigned,
+    /// This node knows no pass or certificate of its signer.
+    #[error("this node does not know its signer {} as a member", .0.short())]
+    UnknownSigner(NodeId),
+    /// Its author or worker is frozen or denied.
+    #[error("it comes from {}, which is frozen or denied", .0.short())]
+    Excluded(NodeId),
+    /// Its author or worker may not add to this queue, or work on it.
+    #[error("it comes from {}, and {}", .0.short(), .1)]
+    MissingRight(NodeId, MissingRight),
+    /// It names a file that has other bytes now than when it was signed.
+    #[error("its file has been replaced since it was signed")]
+    FileReplaced,
+    /// The leader gave it to a worker that [takes only tasks of others](Queue::only_from).
+    #[error("it is not signed by one of the authors that this worker has named")]
+    OtherAuthor,
+}
+
+impl RejectionCause {
+    /// Whether a record that has not arrived yet could change this.
+    const fn may_be_lag(&self) -> bool {
+        matches!(self, Self::Unsigned | Self::UnknownSigner(_) | Self::FileReplaced)
+    }
+
+    /// Whether the task may be good later or for another worker, so that it loses no attempt.
+    pub(super) const fn spares_task(&self) -> bool {
+        matches!(self, Self::UnknownSigner(_) | Self::Excluded(_) | Self::OtherAuthor)
+    }
+}
+
+/// The request that a leader has answered with tasks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Take,
+    Get,
+    List,
+    Sample,
+}
+
+/// Who is said to have added a task or reported a result.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Origin {
+    node: Option<NodeId>,
+    /// Whether that node has signed it.
+    is_signed: bool,
+    of_result: bool,
+}
+
+/// Whether something that is accepted counts as signed.
+type Verdict = Result<bool, RejectionCause>;
+
+impl Origin {
+    fn judge(self, node: &Node, queue: &str) -> Verdict {
+        if let Some(id) = self.node {
+            if node.is_excluded(&id) {
+                return Err(RejectionCause::Excluded(id));
+            }
+            let verb = if self.of_result { Verb::Work } else { Verb::Add };
+            match node.rights_of(&id).map(|rights| rights.require(verb, queue)) {
+                Some(Err(missing)) => return Err(RejectionCause::MissingRight(id, missing)),
+                Some(Ok(())) if self.is_signed => return Ok(true),
+                None if self.is_signed && may_be_forgotten(node, &id) => return Ok(false),
+                None if self.is_signed => return Err(RejectionCause::UnknownSigner(id)),
+                _ => {}
+            }
+        }
+        if accepts_unsigned(node) { Ok(false) } else { Err(RejectionCause::Unsigned) }
+    }
+}
+
+/// The origins of a task and of its result, if it has one. `None` stands for a forgery.
+type Origins = (Option<Origin>, Option<Option<Origin>>);
+
+impl Queue {
+    pub(super) fn verifier(&self) -> &Verifier {
+        &self.mesh.inner.leaders.context.verifier
+    }
+
+    /// The hash that `payload` has now, if it names a file that can be replaced.
+    async fn hash_of_file(&self, payload: &Payload) -> Option<Hash> {
+        let (Payload::File(name), None) = (payload, payload.stored()) else { return None };
+        let key = catalogue::key_of(name).ok()?;
+        Some(Box::pin(self.mesh.file_at(name, key)).await.ok()?.hash)
+    }
+
+    /// Prepares the signatures of new tasks. The batcher completes them.
+    pub(super) async fn sign_tasks(&self, tasks: &mut [(TaskSpec, Schedule)]) {
+        for (spec, schedule) in tasks {
+            let (by, file) =
+                ((&*self.mesh.agent, schedule.priority), self.hash_of_file(&spec.body).await);
+            schedule.signature = Some(Signature::for_task(&self.name, spec, by, file));
+        }
+    }
+
+    /// Sends an action. A result is signed, unless the leaders lack protocol version 3.
+    pub(super) async fn send_action(
+        &self,
+        id: &str,
+        action: TaskAction,
+    ) -> Result<Outcome, TaskError> {
+        if let TaskAction::Renew(fence, _) = action {
+            // This keeps a long attempt in the cache.
+            self.verifier().attempt(&self.name, id, fence);
+        }
+        if let TaskAction::Finish(fence, result) = &action {
+            let attempt = match self.verifier().attempt(&self.name, id, *fence) {
+                Some(attempt) => attempt,
+                None => self.attempt_of(&Box::pin(self.unverified(id)).await?, *fence),
+            };
+            let signature =
+                Signature::for_result(&attempt, result, self.hash_of_file(result).await);
+            let op = TaskOp::Finish(id.into(), *fence, result.clone(), signature);
+            match self.request(0, op).await {
+                Err(TaskError::Leaders(ClaimError::Version(_))) => {}
+                outcome => return outcome,
+            }
+        }
+        self.request(0, TaskOp::Act(id.into(), action)).await
+    }
+
+    fn attempt_of(&self, task: &Task, fence: u64) -> Hash {
+        let agent = task.holder.as_ref().map_or("", |holder| &holder.agent);
+        hash_of_attempt(&self.name, &task.spec, fence, agent)
+    }
+
+    /// Verifies the signatures of `task`.
+    fn origins(&self, task: &Task, source: Source) -> Origins {
+        let Details { author, priority, after_batches, signature, result_signature, .. } =
+            &task.details;
+        let signed_by = |node: Option<NodeId>, leaf, signature, of_result| {
+            let is_valid = self.verifier().verify(&self.mesh.inner.mesh, &node?, leaf, signature);
+            is_valid.then_some(Origin { node, is_signed: true, of_result })
+        };
+        let (node, agent) =
+            author.as_ref().map_or((None, ""), |by| (Some(NodeId(by.0)), &by.1[..]));
+        let of_task = match signature.as_deref() {
+            None => Some(Origin { node, is_signed: false, of_result: false }),
+            Some(signature) => {
+                let after = hash_of_dependencies(task.spec.after.iter().chain(after_batches));
+                let has_all = matches!(source, Source::Get | Source::List);
+                let leaf = signature.leaf_of_task(&self.name, &task.spec, (agent, *priority));
+                signed_by(node, leaf, signature, false)
+                    .filter(|_| after == signature.dependencies.filter(|_| has_all))
+            }
+        };
+        let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
+        let of_result = match (&task.result, result_signature.as_deref(), task.state) {
+            (Some(result), Some(signature), TaskState::Done) => {
+                let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
+                Some(signed_by(node, leaf, signature, true))
+            }
+            (Some(_), None, TaskState::Done) => {
+                Some(Some(Origin { node, is_signed: false, of_result: true }))
+            }
+            (Some(_), ..) | (None, _, TaskState::Done) => Some(None),
+            (None, ..) => None,
+        };
+        (of_task, of_result)
+    }
+
+    /// Whether the file that the caller is about to read differs from the one that was signed.
+    async fn is_file_replaced(&self, task: &Task, source: Source) -> bool {
+        let (payload, signature) = match source {
+            Source::Take => (Some(&task.spec.body), &task.details.signature),
+            Source::Get => (task.result.as_ref(), &task.details.result_signature),
+            _ => return false,
+        };
+        match (payload, signature.as_ref().and_then(|signature| signature.file)) {
+            (Some(payload), Some(signed)) => {
+                self.hash_of_file(payload).await.is_some_and(|now| now != signed)
+            }
+            _ => false,
+        }
+    }
+
+    /// For each task, whether it and its result count as signed.
+    async fn verdicts(
+        &self,
+        tasks: &[Task],
+        origins: &[Origins],
+        source: Source,
+    ) -> Result<Vec<[Verdict; 2]>, ClaimError> {
+        let distinct = origins.iter().flat_map(|(task, result)| [*task, result.flatten()]);
+        let (distinct, queue) = (BTreeSet::from_iter(distinct.flatten()), self.name.text.clone());
+        let judged = self.mesh.handle().read_now(move |view| {
+            BTreeMap::from_iter(distinct.into_iter().map(|it| (it, it.judge(view.node, &queue))))
+        });
+        let judged = judged.await.ok_or(Stopped)?;
+        let verdict = |origin: Option<Origin>| {
+            origin.and_then(|it| judged.get(&it).cloned()).unwrap_or(Err(RejectionCause::Forged))
+        };
+        let mut all = Vec::with_capacity(tasks.len());
+        for (task, (of_task, of_result)) in tasks.iter().zip(origins) {
+            let mut both = [verdict(*of_task), of_result.map_or(Ok(false), verdict)];
+            if both.iter().all(Result::is_ok) && self.is_file_replaced(task, source).await {
+                both[usize::from(source == Source::Get)] = Err(RejectionCause::FileReplaced);
+            }
+            all.push(both);
+        }
+        Ok(all)
+    }
+
+    /// Checks tasks that a leader has sent, and removes from them what is rejected.
+    pub(super) fn verified(
+        &self,
+        tasks: Vec<Task>,
+        source: Source,
+    ) -> BoxFuture<'_, Result<Vec<TaskInfo>, ClaimError>> {
+        Box::pin(async move {
+            let origins: Vec<_> = tasks.iter().map(|task| self.origins(task, source)).collect();
+            let (mut deadline, mut backoff) = (None, BACKOFF);
+            let verdicts = loop {
+                let verdicts = self.verdicts(&tasks, &origins, source).await?;
+                let may_be_lag = verdicts
+                    .iter()
+                    .flatten()
+                    .any(|it| it.as_ref().is_err_and(|it| it.may_be_lag()));
+                let begin = || self.verifier().gossip_deadline(source == Source::Take);
+                if !may_be_lag || Instant::now() >= *deadline.get_or_insert_with(begin) {
+                    break verdicts;
+                }
+                sleep(backoff.next_delay()).await;
+            };
+            let checked =
+                tasks.into_iter().zip(verdicts).map(|(mut task, [of_task, of_result])| {
+                    let of_task = match source {
+                        Source::Take => of_task.and_then(|is_signed| self.begin(&task, is_signed)),
+                        _ => of_task,
+                    };
+                    if source == Source::Sample {
+                        task.shorten();
+                    }
+                    shown(task, of_task, of_result)
+                });
+            Ok(checked.collect())
+        })
+    }
+
+    /// The last checks of a task that a worker of this node has taken.
+    fn begin(&self, task: &Task, is_signed: bool) -> Verdict {
+        let author = task.details.author.as_ref().filter(|_| is_signed);
+        if !self.authors.is_empty() && author.is_none_or(|by| !self.authors.contains(&by.0)) {
+            return Err(RejectionCause::OtherAuthor);
+        }
+        let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);
+        let is_only =
+            self.verifier().begin_attempt(&self.name, (&task.spec.id, task.fence), attempt);
+        if is_only { Ok(is_signed) } else { Err(RejectionCause::Forged) }
+    }
+}
+
+/// Only what is accepted of a task. One whose result is withheld has failed, so that no client
+/// takes the lack of a result for an empty one.
+fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
+    let Details { signature, result_signature, .. } = &task.details;
+    let [body_hash, result_hash] = [signature, result_signature].map(|it| it.as_ref()?.file);
+    let mut info = TaskInfo::from(task);
+    (info.is_signed, info.body_hash) = (of_task == Ok(true), body_hash);
+    (info.is_result_signed, info.result_hash) = (of_result == Ok(true), result_hash);
+    if !info.is_signed {
+        (info.author, info.added) = (None, None);
+    }
+    let rejection = match (of_task, of_result) {
+        (Err(cause), _) => {
+            (info.body, info.body_hash) = (Payload::Bytes(Vec::new()), None);
+            (info.after, info.trace) = (Vec::new(), None);
+            Rejection { of_result: false, cause }
+        }
+        (_, Err(cause)) => Rejection { of_result: true, cause },
+        _ => return info,
+    };
+    (info.result, info.result_hash, info.is_result_signed) = (None, None, false);
+    (info.node, info.agent, info.history) = (None, String::new(), Vec::new());
+    if info.state == TaskState::Done {
+        info.state = TaskState::Failed;
+    }
+    (info.error, info.rejected) = (Some(rejection.to_string()), Some(rejection));
+    info
+}

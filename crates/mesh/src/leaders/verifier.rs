@@ -1,0 +1,142 @@
+//! What a node remembers to verify tasks and results, and whose signatures it accepts (ADR 0097).
+//! Nothing here depends on what a leader says.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use knhk_mesh_core::hash::Hash;
+use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
+use knhk_mesh_core::node::Node;
+use tokio::time::Instant;
+
+use super::lock;
+use crate::protocol::signatures::Signature;
+use crate::protocol::{Answer, Name, encode};
+
+/// A cache holds at least so many of its latest entries, and at most twice as many.
+const CACHED: usize = 14_000;
+/// How long a check waits for a member record or the name of a file. Those travel by gossip, and
+/// so may come after their task.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Readers wait for gossip once in this time, so that a long list does not wait for each page.
+const WAIT_EVERY: Duration = Duration::from_secs(10);
+
+/// Changes the answers of a leader, for drills.
+pub(crate) type Tamper = Box<dyn FnMut(&mut Answer) + Send>;
+
+/// A cache with two generations. An entry that is used moves to the newer one.
+#[derive(Default)]
+struct Cache<V> {
+    new: HashMap<Hash, V>,
+    old: HashMap<Hash, V>,
+}
+
+impl<V: Copy> Cache<V> {
+    fn get(&mut self, key: &Hash) -> Option<V> {
+        let value = *self.new.get(key).or_else(|| self.old.get(key))?;
+        self.insert(*key, value);
+        Some(value)
+    }
+
+    fn insert(&mut self, key: Hash, value: V) {
+        if self.new.len() >= CACHED {
+            self.old = std::mem::take(&mut self.new);
+        }
+        self.new.insert(key, value);
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Verifier {
+    /// The signed roots, each hashed with its signer.
+    roots: Mutex<Cache<()>>,
+    /// The hashes of the attempts of this node, by their queue, task and fence.
+    attempts: Mutex<Cache<Hash>>,
+    /// When readers last began to wait for gossip.
+    waited_at: Mutex<Option<Instant>>,
+    tamper: Mutex<Option<Tamper>>,
+}
+
+fn root_key(signer: &NodeId, root: &Hash) -> Hash {
+    blake3::keyed_hash(&signer.0, root).into()
+}
+
+fn attempt_key(queue: &Name, id: &str, fence: u64) -> Hash {
+    blake3::hash(&encode(&(queue, id, fence))).into()
+}
+
+impl Verifier {
+    /// Whether `signer` has signed `leaf`.
+    pub(crate) fn verify(
+        &self,
+        mesh: &MeshId,
+        signer: &NodeId,
+        leaf: Hash,
+        signature: &Signature,
+    ) -> bool {
+        let Some(root) = signature.root(leaf) else { return false };
+        if lock(&self.roots).get(&root_key(signer, &root)).is_some() {
+            return true;
+        }
+        let is_valid = signature.is_by(signer, mesh, &root);
+        if is_valid {
+            self.note_signed(signer, &root);
+        }
+        is_valid
+    }
+
+    pub(super) fn note_signed(&self, signer: &NodeId, root: &Hash) {
+        lock(&self.roots).insert(root_key(signer, root), ());
+    }
+
+    /// Remembers what a worker was given, because its result is signed for exactly that. Returns
+    /// false if the leader has given another task the same id and fence.
+    pub(crate) fn begin_attempt(&self, queue: &Name, (id, fence): (&str, u64), of: Hash) -> bool {
+        let (key, attempts) = (attempt_key(queue, id, fence), &mut lock(&self.attempts));
+        let known = attempts.get(&key).unwrap_or(of);
+        attempts.insert(key, known);
+        known == of
+    }
+
+    /// The hash of an attempt, unless the node has restarted since it began.
+    pub(crate) fn attempt(&self, queue: &Name, id: &str, fence: u64) -> Option<Hash> {
+        lock(&self.attempts).get(&attempt_key(queue, id, fence))
+    }
+
+    /// Until when a check that has failed now waits for gossip.
+    pub(crate) fn gossip_deadline(&self, is_for_worker: bool) -> Instant {
+        let (now, waited_at) = (Instant::now(), &mut lock(&self.waited_at));
+        let began = waited_at.filter(|at| !is_for_worker && now < *at + WAIT_EVERY).unwrap_or(now);
+        **waited_at = Some(began);
+        began + GOSSIP_TIMEOUT
+    }
+
+    pub(crate) fn set_tamper(&self, tamper: Option<Tamper>) {
+        *lock(&self.tamper) = tamper;
+    }
+
+    pub(crate) fn tampered(&self, mut answer: Answer) -> Answer {
+        lock(&self.tamper).iter_mut().for_each(|tamper| tamper(&mut answer));
+        answer
+    }
+}
+
+/// Whether tasks and results without a signature can be honest: the mesh began before signatures,
+/// or a member with all rights says in its own record that it runs or ran such a release.
+pub(crate) fn accepts_unsigned(node: &Node) -> bool {
+    let may_have_added = |author: &NodeId| {
+        node.announced_by(author).is_some_and(|announced| announced.was_below_version_3())
+            && node.rights_of(author).is_some_and(|rights| rights.is_all())
+            && !node.is_excluded(author)
+    };
+    !node.began_with_version_3() || node.store(Scope::Mesh).authors().any(may_have_added)
+}
+
+/// Whether `signer`, of which no pass is known, may be a former member whose records were dropped.
+pub(crate) fn may_be_forgotten(node: &Node, signer: &NodeId) -> bool {
+    let store = node.store(Scope::Mesh);
+    // Any key can deny itself.
+    store.denial_of(signer).is_some_and(|denial| !denial.is_of_itself())
+        || store.forgets_before().is_some()
+}
