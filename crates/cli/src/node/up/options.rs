@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::config_file::{FlagValue, NodeConfig, Origin, edit, keys};
+use knhk_mesh::storage::text_file;
 use serde_json::{Value as Json, json};
 
 use crate::failure::{Failure, Local};
@@ -80,8 +81,7 @@ impl Options {
 
     /// The keys to which both `text` and the file of `-c` give values, and whether these differ.
     fn in_both(&self, text: &str) -> Vec<(&'static str, bool)> {
-        let Some(file) = self.file.as_ref().and_then(|file| std::fs::read_to_string(file).ok())
-        else {
+        let Some(file) = self.file.as_ref().and_then(|file| text_file::read(file).ok()) else {
             return Vec::new();
         };
         let paths = keys::all().iter().map(|key| key.path.as_str());
