@@ -240,6 +240,17 @@ pub enum WriteError {
     /// The operator or an admin froze this node.
     #[error("this node is frozen, so the mesh ignores it: nothing was written or sent")]
     Frozen,
+    /// The agent has used up its share of this node's slots for large values.
+    #[error(
+        "this agent has {held} of the node's {slots} slots for large values, and the rest is kept \
+         for others: delete keys that nobody needs, or use files"
+    )]
+    AgentShare {
+        /// The number of slots with values of the agent.
+        held: usize,
+        /// The number of slots for large values.
+        slots: usize,
+    },
 }
 
 /// A kind of action. Its position is its code on the wire.

@@ -83,6 +83,13 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
             counted(answer["files_missing"].as_u64().unwrap_or_default() as usize, "file")
         ));
     }
+    if s3::has_operator_key(&folder) {
+        eprint(&format!(
+            "The backup contains the operator's key, so whoever has it and the secret controls the \
+             mesh. To keep that key out of backups, {}.\n",
+            s3::MOVE_OPERATOR_KEY
+        ));
+    }
     stdout::print_line(&answer["file"].as_str().unwrap_or_default())
 }
 

@@ -71,6 +71,10 @@ pub(crate) struct Invite {
     /// How long it can be used, such as 90d [default: until it is revoked]
     #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration)]
     within: Option<Duration>,
+    /// How many machines each inviter admits with it, up to 1000; needs release 0.1.2 there
+    /// [default: any number]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    uses: Option<u32>,
     /// The only region in which the machines become members [default: any]
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
@@ -214,7 +218,7 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let mut terms = StandingTerms::default();
     (terms.until, terms.region) = (until.unwrap_or(NEVER), options.region);
     (terms.may_lead, terms.ephemeral) = (!options.no_lead, options.ephemeral);
-    terms.rights = rights.clone();
+    (terms.rights, terms.uses) = (rights.clone(), options.uses);
     let signed = match authority {
         Authority::Operator(key, genesis) => {
             StandingInvitation::sign(&key, genesis.mesh_id(), terms, key::now())

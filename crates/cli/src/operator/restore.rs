@@ -75,7 +75,8 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
 fn where_from(origin: &Value) -> String {
     let name = |url: &Value| url.as_str().map(escaped);
     let skipped = origin["skipped"].as_array().into_iter().flatten().filter_map(name);
-    let skipped = skipped.map(|url| format!("warning: {url} is damaged, and was passed over\n"));
+    let skipped =
+        skipped.map(|url| format!("warning: {url} is damaged or forged, and was passed over\n"));
     let from = name(&origin["from"]).map(|url| format!("Restoring {url}\n"));
     let complete = name(&origin["last_complete"]).map(|url| {
         format!("warning: it may lack files, claims or records. The last complete one is {url}\n")

@@ -22,6 +22,8 @@ const MAX_NAMED: usize = 20;
 /// The timeout for one page of a listing. Listing comes first, so this detects a server that does
 /// not answer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(40);
+/// S3 refuses a client whose clock is further off than this.
+const MAX_CLOCK_SKEW: jiff::SignedDuration = jiff::SignedDuration::from_mins(15);
 
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
@@ -96,6 +98,37 @@ impl Bucket {
         Err(Failure::new(Code::Usage, &message, "name a longer prefix"))
     }
 
+    /// Removes the objects from `found` whose names are dated in the future, and which the secret
+    /// does not authenticate. They were planted, and would be the newest for ever. Returns their
+    /// URLs. If there are no other objects, they stay: the secret or the clock is wrong.
+    async fn remove_planted(&self, found: &mut Vec<Object>) -> Result<Vec<String>, Failure> {
+        let now = jiff::Timestamp::now();
+        let (mut kept, mut planted) = (Vec::new(), Vec::new());
+        for one in found.iter() {
+            let ahead = one.name.as_ref().map(|name| name.at.duration_since(now));
+            if ahead > Some(MAX_CLOCK_SKEW) && self.decryptor(one).await?.is_err() {
+                planted.push(self.url(&one.path));
+            } else {
+                kept.push(one.clone());
+            }
+        }
+        if kept.is_empty() {
+            return Ok(Vec::new());
+        }
+        *found = kept;
+        Ok(planted)
+    }
+
+    /// The URL of the first of `objects` that the secret authenticates, among the first few.
+    pub(super) async fn first_authentic(&self, objects: &[Object]) -> Option<String> {
+        for one in objects.iter().take(MAX_NAMED) {
+            if self.decryptor(one).await.ok()?.is_ok() {
+                return Some(self.url(&one.path));
+            }
+        }
+        None
+    }
+
     /// The backups of `owner`, the newest first.
     pub(super) async fn list_own(&self, owner: &Owner) -> Result<Vec<Object>, Failure> {
         let folder = self.folder_of(owner);
@@ -104,21 +137,24 @@ impl Bucket {
             one.path.parent().as_ref() == Some(&folder)
                 && one.name.as_ref().is_some_and(|name| name.node == names::short(&owner.id))
         });
+        self.remove_planted(&mut found).await?;
         Ok(found)
     }
 
     /// The objects that a restore tries in turn: the one that the prefix names, or those under it.
-    pub(super) async fn candidates(&self) -> Result<Vec<Object>, Failure> {
+    /// Also returns the URLs of planted objects.
+    pub(super) async fn candidates(&self) -> Result<(Vec<Object>, Vec<String>), Failure> {
         let is_named = self.prefix.filename().and_then(Name::parse).is_some();
-        let found = if is_named { Vec::new() } else { self.list(&self.prefix).await? };
+        let mut found = if is_named { Vec::new() } else { self.list(&self.prefix).await? };
         if found.is_empty() {
-            return Ok(vec![self.named().await?]);
+            return Ok((vec![self.named().await?], Vec::new()));
         }
+        let planted = self.remove_planted(&mut found).await?;
         let mut nodes = BTreeSet::new();
         let newest = found.iter().filter(|one| nodes.insert(one.name.as_ref().map(|n| &n.node)));
         let newest: Vec<_> = newest.map(|one| format!("\n    {}", self.url(&one.path))).collect();
         if newest.len() == 1 {
-            return Ok(found);
+            return Ok((found, planted));
         }
         // If two machines each restored the newest backup, they would share one node key.
         let message = format!("{} has backups of {} nodes", self.url(&self.prefix), newest.len());

@@ -16,7 +16,7 @@ use super::names;
 use super::staging::Staged;
 use super::transfer::{PART_SIZE, PendingUpload, Snapshot, unreadable};
 use crate::control::link::Link;
-use crate::failure::{Failure, Local};
+use crate::failure::{Code, Failure, Local};
 use crate::output::bar;
 use crate::process::{StopSignals, block_on_current_thread};
 
@@ -82,6 +82,7 @@ async fn upload(
     let mut answer = json!(done);
     answer["file"] = uploaded.url.into();
     answer["bytes"] = uploaded.bytes.into();
+    answer["has_operator_key"] = super::has_operator_key(folder).into();
     answer["complete"] = uploaded.is_complete.into();
     Ok(answer)
 }
@@ -121,8 +122,7 @@ fn create(staged: &mut Staged) -> Result<File, Failure> {
 /// Takes the newest backup that is not damaged. Any other failure ends the search, so that a wrong
 /// secret or a bad network never leads to an older one.
 pub(super) async fn download(bucket: &Bucket, staged: &mut Staged) -> Result<Value, Failure> {
-    let candidates = bucket.candidates().await?;
-    let mut skipped = Vec::new();
+    let (candidates, mut skipped) = bucket.candidates().await?;
     for (at, one) in candidates.iter().enumerate() {
         let (older, from) = (&candidates[at + 1..], bucket.url(&one.path));
         let fetched =
@@ -131,7 +131,15 @@ pub(super) async fn download(bucket: &Bucket, staged: &mut Staged) -> Result<Val
             Err(why) if why.is(Local::Damaged) && !older.is_empty() => {
                 skipped.push(from);
             }
-            Err(why) => return Err(why),
+            Err(mut why) => {
+                if !why.is(Code::Unreachable)
+                    && matches!(bucket.decryptor(one).await, Ok(Err(_)))
+                    && let Some(url) = bucket.first_authentic(older).await
+                {
+                    why.help += &format!(". If no node wrote it, restore this older one: {url}");
+                }
+                return Err(why);
+            }
             Ok(()) => {
                 let mut complete = candidates[at..].iter();
                 let complete =

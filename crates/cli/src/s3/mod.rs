@@ -99,6 +99,15 @@ pub(crate) fn url(argument: &Path) -> Option<&str> {
     argument.to_str().filter(|text| text.starts_with("s3://"))
 }
 
+/// The remedy if the backups of a node contain the operator's key.
+pub(crate) const MOVE_OPERATOR_KEY: &str = "make an admin with `knhk-mesh invite --admin`, move \
+    operator.key from the data folder to a safe place, and restart the node";
+
+/// Whether the backups of the node in `folder` contain the operator's key.
+pub(crate) fn has_operator_key(folder: &Path) -> bool {
+    folder.join("operator.key").exists()
+}
+
 /// Whether `file` is an encrypted backup, as `backup` uploads them.
 pub(crate) fn is_encrypted(file: &Path) -> bool {
     let mut start = [0; MAGIC.len()];

@@ -80,6 +80,10 @@ impl Scheduler {
         if self.mesh.is_ephemeral().await == Ok(true) {
             return tracing::info!("an ephemeral node makes no scheduled backups");
         }
+        if self.folder.as_deref().is_some_and(super::has_operator_key) {
+            let help = super::MOVE_OPERATOR_KEY;
+            tracing::warn!(help, "the scheduled backups contain the operator's key");
+        }
         let mut backoff = BACKOFF;
         loop {
             let result = self.back_up_if_due(pending).await;

@@ -170,6 +170,31 @@ async fn a_restore_passes_over_damage_but_not_over_another_secret_or_node() {
 }
 
 #[tokio::test]
+async fn planted_objects_neither_stop_a_restore_nor_date_later_backups() {
+    let (mut bucket, ada) = (bucket(), owner("ada", "a"));
+    let (real, next_year) = (put(&bucket, &ada, 1, "manual").await, 365 * 86_400);
+    let future = Timestamp::now().as_second() + next_year;
+    bucket.secret = secret(b't');
+    for node in [&ada, &owner("ada", "invented")] {
+        put(&bucket, node, future, "scheduled").await;
+    }
+    bucket.secret = secret(b's');
+    let (plain, origin) = newest(&bucket).await.unwrap();
+    assert_eq!((plain, origin["skipped"].as_array().unwrap().len()), (vec![1], 2));
+    assert_eq!(bucket.list_own(&ada).await.unwrap()[0].path, real);
+
+    // With a plausible date, it may be the backup of a node whose secret has changed.
+    bucket.secret = secret(b't');
+    put(&bucket, &ada, 2, "scheduled").await;
+    bucket.secret = secret(b's');
+    let refused = newest(&bucket).await.unwrap_err();
+    assert!(refused.is(Code::Denied) && refused.help.ends_with(&bucket.url(&real)));
+    // A node whose clock was ahead wrote this one.
+    put(&bucket, &ada, future + 1, "manual").await;
+    assert_eq!(newest(&bucket).await.unwrap().0, [(future + 1) as u8]);
+}
+
+#[tokio::test]
 async fn retention_deletes_only_its_own_and_keeps_the_last_complete_backup() {
     let (mut bucket, ada) = (bucket(), owner("ada", "a"));
     let mut stay = vec![

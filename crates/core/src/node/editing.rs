@@ -106,7 +106,10 @@ impl Node {
             let slot =
                 match own.filter(|own| replaces.is_some() && (is_deletion || !is_spare(*own))) {
                     Some(slot) => slot,
-                    None => writer.take_slot(ctx, payload.len(), is_deletion)?,
+                    None => {
+                        writer.check_share(ctx, &agent, payload.len())?;
+                        writer.take_slot(ctx, payload.len(), is_deletion)?
+                    }
                 };
             if let Some((own, (head, payload))) = own.zip(outgrown) {
                 writer.push(own, &head, &agent, &payload, None, ctx.now);

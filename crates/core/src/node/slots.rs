@@ -265,6 +265,37 @@ pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
 }
 
 impl ScopeWriter {
+    /// Checks that `agent` may have a further slot for a payload of `len` bytes. Large slots are
+    /// few, so one agent gets seven eighths of those that the others leave. The node has no limit.
+    pub(super) fn check_share(
+        &self,
+        ctx: SlotContext<'_>,
+        agent: &str,
+        len: usize,
+    ) -> Result<(), WriteError> {
+        let pools = Pool::for_payload(len).0;
+        if agent.is_empty() || !ctx.usable(pools).all(|pool| Pool::LARGE.contains(&pool)) {
+            return Ok(());
+        }
+        let SlotUse { used, slots } = self.slots.in_use(Pool::LARGE, ctx);
+        let free = slots.saturating_sub(used);
+        // Without a free slot, the allocation searches for one, or says that all are in use.
+        if used < 7 * free || free == 0 {
+            return Ok(());
+        }
+        let all = ctx.usable(Pool::LARGE).flat_map(Pool::ids);
+        let own = all.filter_map(|id| self.own_record(ctx, SlotId(id)));
+        // A value that another node has replaced or deleted does not count.
+        let is_held = |own: &LiveRecord<'_>| {
+            own.record.agent == agent && own.shows(ctx.now.wall) && self.needs(ctx, own)
+        };
+        let held = own.filter(is_held).count();
+        if held < 7 * free {
+            return Ok(());
+        }
+        Err(WriteError::AgentShare { held, slots })
+    }
+
     /// Allocates a slot for a payload of `len` bytes. Deletions may also use the spare slots.
     pub(super) fn take_slot(
         &mut self,

@@ -169,7 +169,9 @@ impl From<WriteError> for Error {
             WriteError::ReservedKey => refused(Code::KeyLength, "nothing was written"),
             WriteError::Outdated => refused(Code::Conflict, "`knhk-mesh peers` shows the releases"),
             WriteError::TooLarge { .. } => refused(Code::TooLarge, USE_A_FILE),
-            WriteError::QuotaExceeded { .. } => refused(Code::QuotaExceeded, "nothing was written"),
+            WriteError::QuotaExceeded { .. } | WriteError::AgentShare { .. } => {
+                refused(Code::QuotaExceeded, "nothing was written")
+            }
             WriteError::Busy { .. } => {
                 refused(Code::Busy, "nothing was written: try again").with_short_retry()
             }

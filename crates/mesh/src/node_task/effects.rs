@@ -76,6 +76,7 @@ pub(super) struct Effects {
     pub(super) congested: Vec<(PeerIx, Lane)>,
     /// Nodes with a new denial.
     pub(super) denied: Vec<NodeId>,
+    pub(super) audit: super::audit::Audit,
     /// Members to dial, and whether that is urgent.
     pub(super) wanted: Vec<(NodeId, bool)>,
     /// Callers that wait until a denial is on disk, and whether it was new.
@@ -129,6 +130,7 @@ impl Effects {
             stored: VecDeque::new(),
             congested: Vec::new(),
             denied: Vec::new(),
+            audit: super::audit::Audit::default(),
             wanted: Vec::new(),
             denials: Vec::new(),
             replies: HashMap::new(),
@@ -361,6 +363,7 @@ impl Sink for Effects {
 
     fn emit(&mut self, event: Event) {
         self.observe(|observer| observer.event(event));
+        self.audit.note(event);
         // The transport learns of denials from these events, so that it refuses denied nodes.
         if let Event::Denied(node)
         | Event::Forgotten(node, _)

@@ -14,6 +14,7 @@
 pub(crate) mod addresses;
 mod admission;
 mod arrivals;
+mod audit;
 pub(crate) mod budget;
 mod compaction;
 pub(crate) mod dedup;
@@ -485,6 +486,7 @@ impl NodeTask {
         for (peer, lane) in take(&mut self.effects.congested) {
             self.node.handle(self.clock.now(), Input::Congested(peer, lane), &mut self.effects);
         }
+        self.effects.audit.write(&self.node);
         for node in take(&mut self.effects.denied) {
             self.exclusion_changed(node);
         }

@@ -129,6 +129,10 @@ impl Invitations {
 
     /// Adds an invitation that expires at `until`.
     pub fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
+        self.insert(id(secret), grant, until);
+    }
+
+    fn insert(&mut self, id: [u8; 32], grant: Grant, until: WallMs) {
         let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
@@ -139,7 +143,7 @@ impl Invitations {
         let (ephemeral, admin, rights) = (false, false, Rights::all());
         let open =
             Open { until, uses, region, inviter, may_lead, ephemeral, admin, rights, used_by };
-        self.0.insert(id(secret), open);
+        self.0.insert(id, open);
     }
 
     /// Makes the invitation with this secret one for ephemeral members.
@@ -177,8 +181,31 @@ impl Invitations {
         node: NodeId,
         now: WallMs,
     ) -> Result<Granted, InvitationRefused> {
+        self.count(&id(secret), node, now)
+    }
+
+    /// Counts a use of the standing invitation `id`, which allows `uses` of them and expires at
+    /// `until`. Its id stands in place of the hash of a secret, so no secret redeems the entry.
+    pub(crate) fn count_standing(
+        &mut self,
+        (id, uses, until): (NodeId, u32, WallMs),
+        node: NodeId,
+        now: WallMs,
+    ) -> Result<(), InvitationRefused> {
+        if !self.0.contains_key(&id.0) {
+            self.insert(id.0, Grant { uses: Some(uses), ..Grant::default() }, until);
+        }
+        self.count(&id.0, node, now).map(drop)
+    }
+
+    fn count(
+        &mut self,
+        id: &[u8; 32],
+        node: NodeId,
+        now: WallMs,
+    ) -> Result<Granted, InvitationRefused> {
         self.0.retain(|_, open| open.until > now);
-        let open = self.0.get_mut(&id(secret)).ok_or(InvitationRefused::Ended)?;
+        let open = self.0.get_mut(id).ok_or(InvitationRefused::Ended)?;
         if let Some(uses) = open.uses {
             let is_known = open.used_by.contains(&node);
             if !is_known && open.used_by.len() >= uses as usize {

@@ -1,5 +1,5 @@
 //! Standing invitations, which any inviter can redeem (ADR 0079). Each is a key pair whose terms
-//! the operator or an admin has signed, so inviters need no state about it.
+//! the operator or an admin has signed, so inviters need no state about it, unless it limits its uses.
 //!
 //! ```text
 //!   operator's key ──signs──► voucher: the id of the invitation's key, and the terms
@@ -19,7 +19,7 @@ use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
 
-use super::{Denial, InviteError, NEVER, Pass, armor};
+use super::{Denial, InviteError, MAX_USES, NEVER, Pass, armor};
 use crate::fs::key_file;
 
 const VOUCHER: &[u8] = b"knhk-mesh standing invitation v1\0";
@@ -30,6 +30,8 @@ const EPHEMERAL: u8 = 2;
 const BY_ADMIN: u8 = 4;
 /// A list of rights follows the region. An older inviter refuses this flag.
 const LIMITED: u8 = 8;
+/// The number of uses follows the rights. An older inviter refuses this flag.
+const COUNTED: u8 = 16;
 
 /// What a standing invitation grants. By default it never expires, and admits permanent members.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,12 +48,22 @@ pub struct StandingTerms {
     /// What the nodes may do. With a list of rights they never lead, and every member has to read
     /// protocol version 3.
     pub rights: Rights,
+    /// How many nodes each inviter admits with it, 1-1,000; `None` sets no limit. Only inviters of
+    /// protocol version 3 redeem one that has a limit.
+    pub uses: Option<u32>,
 }
 
 impl Default for StandingTerms {
     fn default() -> Self {
         let rights = Rights::all();
-        StandingTerms { until: NEVER, region: None, may_lead: true, ephemeral: false, rights }
+        StandingTerms {
+            until: NEVER,
+            region: None,
+            may_lead: true,
+            ephemeral: false,
+            rights,
+            uses: None,
+        }
     }
 }
 
@@ -66,16 +78,20 @@ pub(crate) struct Voucher {
 
 impl Voucher {
     fn fields(&self) -> Vec<u8> {
-        let StandingTerms { until, region, may_lead, ephemeral, rights } = &self.terms;
+        let StandingTerms { until, region, may_lead, ephemeral, rights, uses } = &self.terms;
         let flags = (u8::from(!may_lead) * NO_LEAD)
             | (u8::from(*ephemeral) * EPHEMERAL)
             | (u8::from(!rights.is_all()) * LIMITED)
+            | (u8::from(uses.is_some()) * COUNTED)
             | (u8::from(self.admin.is_some()) * BY_ADMIN);
         let region = region.as_deref().unwrap_or_default();
         let mut w = Writer::default();
         w.bytes(&self.id.0).u64(until.0).u8(flags).u8(region.len() as u8).bytes(region.as_bytes());
         if !rights.is_all() {
             w.bytes(&rights.encode());
+        }
+        if let Some(uses) = uses {
+            w.u32(*uses);
         }
         w.into_vec()
     }
@@ -104,7 +120,9 @@ impl Voucher {
     fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let (id, until, flags) = (NodeId(r.array()?), WallMs(r.u64()?), r.u8()?);
         let len = usize::from(r.u8()?);
-        if flags & !(NO_LEAD | EPHEMERAL | BY_ADMIN | LIMITED) != 0 || len > Pass::MAX_REGION {
+        if flags & !(NO_LEAD | EPHEMERAL | BY_ADMIN | LIMITED | COUNTED) != 0
+            || len > Pass::MAX_REGION
+        {
             return Err(Refused::Malformed);
         }
         let region = str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
@@ -114,7 +132,11 @@ impl Voucher {
         if rights.is_all() && flags & LIMITED != 0 {
             return Err(Refused::Malformed);
         }
-        let terms = StandingTerms { until, region, may_lead, ephemeral, rights };
+        let uses = if flags & COUNTED == 0 { None } else { Some(r.u32()?) };
+        if !(1..=MAX_USES).contains(&uses.unwrap_or(1)) {
+            return Err(Refused::Malformed);
+        }
+        let terms = StandingTerms { until, region, may_lead, ephemeral, rights, uses };
         let signature = r.array()?;
         let mut admin = None;
         if flags & BY_ADMIN != 0 {
@@ -185,7 +207,8 @@ impl StandingInvitation {
     /// Makes an invitation to `mesh` with the operator's key. No node has to run.
     ///
     /// # Errors
-    /// Fails if the name of the region is empty or too long, or there are no random numbers.
+    /// Fails if the name of the region is empty or too long, the uses are out of range, or there
+    /// are no random numbers.
     pub fn sign(
         operator: &impl Signer,
         mesh: MeshId,
@@ -217,7 +240,9 @@ impl StandingInvitation {
         terms: StandingTerms,
         now: WallMs,
     ) -> Result<Self, InviteError> {
-        if !(1..=Pass::MAX_REGION).contains(&terms.region.as_ref().map_or(1, String::len)) {
+        if !(1..=Pass::MAX_REGION).contains(&terms.region.as_ref().map_or(1, String::len))
+            || !(1..=MAX_USES).contains(&terms.uses.unwrap_or(1))
+        {
             return Err(InviteError::OutOfRange);
         }
         let key = key_file::fresh().map_err(InviteError::Randomness)?;
@@ -321,6 +346,7 @@ mod tests {
         let region = Some("eu".into());
         let rights = Rights::role("worker:lint").unwrap();
         let terms = StandingTerms { region, ephemeral: true, rights, ..StandingTerms::default() };
+        let terms = StandingTerms { uses: Some(7), ..terms };
         let invitation = StandingInvitation::sign(&operator, mesh, terms, WallMs(4)).unwrap();
         let application = invitation.application_of(&node);
         assert!(application.is_signed(&node, &by, &mesh));

@@ -338,17 +338,19 @@ impl Trust {
         if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
             return Err(InvitationRefused::Busy);
         }
-        self.admit(node, granted, None)
+        let given = self.admit(node, granted, None)?;
+        tracing::info!(target: "knhk_mesh", %node, "admitted a node");
+        Ok(given)
     }
 
     /// Gives `node` a pass for a standing invitation. If this node cannot sign such a pass, it
     /// returns the addresses of other inviters.
     pub async fn apply(
-        &self,
+        self: &Arc<Self>,
         node: NodeId,
         application: &Application,
     ) -> Result<Result<Membership, Vec<SocketAddr>>, InvitationRefused> {
-        let StandingTerms { until, region, may_lead, ephemeral, rights } =
+        let StandingTerms { until, region, may_lead, ephemeral, rights, uses } =
             application.voucher.terms.clone();
         let is_signed = |key: NodeId| application.is_signed(&node, &key, &self.mesh);
         if until <= self.now() || !self.admission_key.is_some_and(is_signed) {
@@ -369,6 +371,13 @@ impl Trust {
         // Members of protocol version 1 would count an ephemeral one for the quorum.
         if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
             return Err(InvitationRefused::Busy);
+        }
+        if let Some(uses) = uses {
+            self.lock().invitations.count_standing((invitation, uses, until), node, self.now())?;
+            let saved = self.save_invitations().await;
+            saved
+                .or_debug("the use of an invitation cannot be stored")
+                .ok_or(InvitationRefused::Busy)?;
         }
         // An audit log: if an invitation leaks, it shows whom to deny. The handshake rate limit
         // bounds it.

@@ -65,6 +65,7 @@ pub(super) fn write(why: &WriteError) -> WriteRefusal {
         WriteError::NotStored(_) | WriteError::DiskFailed(_) => WriteRefusal::Disk,
         WriteError::WrongClock { .. } => WriteRefusal::Clock,
         WriteError::QuotaExceeded { .. }
+        | WriteError::AgentShare { .. }
         | WriteError::Busy { .. }
         | WriteError::OutboxFull { .. } => WriteRefusal::Full,
         WriteError::Left

@@ -1,0 +1,256 @@
+//! Which announcement of each group a node follows (ADR 0098). Any member that may lead can write
+//! one, so it counts only if its author was a voter before:
+//!
+//! ```text
+//!   the founder's ─names─► a voter's ─names─► a voter's      the last of this chain is the anchor
+//! ```
+//!
+//! The own log and the answer of a voter vouch too. If a link of the chain may be lost, the newest
+//! announcement counts, because claims would stop for ever otherwise.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+
+use super::members::{is_gone, reaches};
+use super::voter::Voter;
+use super::{Context, lock};
+use crate::dropped::Dropped;
+use crate::protocol::{Announcement, GroupId, NodeKey, SeatState, VoterId};
+
+/// The most groups that a node knows.
+const MAX_GROUPS: usize = 1_024;
+
+/// The newest announcement of a group for which somebody has vouched.
+pub(super) struct Anchor {
+    last: Announcement,
+    told_by: NodeKey,
+    /// False if the chain begins with an announcement that was merely the first to arrive.
+    is_rooted: bool,
+}
+
+impl Announcement {
+    /// Whether `node` votes or leads. A leader that hands over has no seat any more.
+    pub(super) fn names(&self, node: NodeKey) -> bool {
+        self.leader == node || self.voters.iter().any(|(_, voter)| *voter == node)
+    }
+}
+
+impl Anchor {
+    /// Begins a chain at the founder's among the sorted `records` of a group, else at the newest.
+    fn first(records: &[Announcement]) -> Option<Anchor> {
+        let of_founder = records.iter().find(|it| it.group.was_founded_by(it.leader));
+        let last = of_founder.or(records.last())?.clone();
+        Some(Anchor { told_by: last.leader, last, is_rooted: of_founder.is_some() })
+    }
+
+    fn advance(&mut self, records: &[Announcement], in_own_log: &[NodeKey]) {
+        for next in records {
+            if *next > self.last
+                && (self.last.names(next.leader) || in_own_log.contains(&next.leader))
+            {
+                (self.last, self.told_by) = (next.clone(), next.leader);
+            }
+        }
+    }
+}
+
+/// The valid announcements in the records, sorted.
+fn records(node: &Node) -> Vec<Announcement> {
+    let read = |(author, bytes): (&NodeId, &[u8])| {
+        let read: Announcement =
+            postcard::from_bytes(bytes).or_debug("an announcement is not valid")?;
+        let region = &read.group.region;
+        let is_there =
+            region.is_empty() || node.member(author).is_none_or(|it| it.region == *region);
+        (read.leader == author.0 && is_there && !node.is_excluded(author)).then_some(read)
+    };
+    let all: BTreeSet<_> = node.announced_groups_by_author().filter_map(read).collect();
+    all.into_iter().collect()
+}
+
+/// Writes the voters of a group to the audit log.
+fn log_voters(of: &Announcement) {
+    let voters = Vec::from_iter(of.voters.iter().map(|(_, node)| NodeId(*node).to_string()));
+    let (region, epoch, voters) = (&of.group.region, of.group.epoch, voters.join(","));
+    let leader = NodeId(of.leader);
+    tracing::info!(target: "knhk_mesh", %region, epoch, %voters, %leader, "voters changed");
+}
+
+impl Context {
+    pub(super) fn announced(&self, region: &str) -> Option<Announcement> {
+        self.groups.borrow().get(region).cloned()
+    }
+
+    /// Whether the operator allowed `group`, and no other one has replaced it.
+    pub(super) fn accepts(&self, group: &GroupId) -> bool {
+        match self.announced(&group.region) {
+            Some(known) if known.group >= *group => known.group == *group,
+            _ => self
+                .node
+                .genesis
+                .admission_key
+                .is_none_or(|by| group.is_signed(&self.node.mesh, &by)),
+        }
+    }
+
+    /// Follows an announcement of this node.
+    pub(super) fn learn(&self, new: Announcement) {
+        self.anchor_at(new, self.me);
+    }
+
+    /// Follows an announcement that `teller` has sent. Within a group, only its voters are heard.
+    pub(super) async fn learn_from(&self, teller: NodeKey, new: Announcement) {
+        let known = self.announced(&new.group.region).filter(|known| known.group == new.group);
+        let leader = NodeId(new.leader);
+        let is_void =
+            move |node: &Node| node.is_excluded(&leader) || node.is_retired(&NodeId(teller));
+        if known.is_none_or(|known| known < new && known.names(teller))
+            && self.handle.read_now(move |view| is_void(view.node)).await == Some(false)
+        {
+            self.anchor_at(new, teller);
+        }
+    }
+
+    fn anchor_at(&self, last: Announcement, told_by: NodeKey) {
+        let mut anchors = lock(&self.anchors);
+        let region = last.group.region.clone();
+        let is_news = anchors.get(&region).map_or(anchors.len() < MAX_GROUPS, |it| it.last < last);
+        if is_news && self.accepts(&last.group) {
+            self.publish(&last);
+            anchors.insert(region, Anchor { last, told_by, is_rooted: true });
+        }
+    }
+
+    fn publish(&self, new: &Announcement) {
+        self.groups.send_if_modified(|groups| {
+            let old = groups.insert(new.group.region.clone(), new.clone());
+            if old.as_ref().is_none_or(|old| old.group != new.group || old.voters != new.voters) {
+                log_voters(new);
+            }
+            old.as_ref() != Some(new)
+        });
+    }
+
+    fn own_voter(&self, group: &GroupId) -> Option<Arc<Voter>> {
+        let voter = lock(&self.own_voters)[group.scope() as usize].upgrade();
+        voter.filter(|voter| voter.log.owner.group == *group)
+    }
+
+    /// Follows the announcements in the records. Returns whether one is newer than its anchor.
+    pub(super) async fn read_announcements(&self) -> bool {
+        let mut sources: Vec<NodeKey> =
+            lock(&self.anchors).values().flat_map(|it| [it.told_by, it.last.leader]).collect();
+        let read = self.handle.read(move |view| {
+            sources.retain(|source| view.node.is_excluded(&NodeId(*source)));
+            let all = records(view.node);
+            let mut retired: Vec<NodeKey> = all.iter().map(|record| record.leader).collect();
+            retired.retain(|author| view.node.is_retired(&NodeId(*author)));
+            (all, sources, retired)
+        });
+        let Some((mut all, excluded, retired)) = read.await else { return false };
+        all.retain(|record| self.accepts(&record.group));
+        let mut newest: BTreeMap<&str, &[Announcement]> = BTreeMap::new();
+        for records in all.chunk_by(|a, b| a.group == b.group) {
+            let group = &records[0].group;
+            // The records of a retired node link a chain, but its group replaces no other.
+            let known = self.announced(&group.region).map(|known| known.group);
+            let replaces = known.map_or(newest.contains_key(&group.region[..]), |it| it != *group);
+            if !replaces || records.iter().any(|record| !retired.contains(&record.leader)) {
+                newest.insert(&group.region[..], records);
+            }
+        }
+        let mut has_unvouched = false;
+        for (region, records) in newest {
+            let Some(anchored) = self.advance_anchor(records, &excluded) else { continue };
+            let mut unvouched = records.last().filter(|last| **last > anchored);
+            if let Some(newest) = unvouched {
+                has_unvouched = true;
+                let lost = self.lost_seats(&anchored);
+                if !self.may_lack_link(anchored, lost.clone(), newest.leader).await {
+                    unvouched = None;
+                } else if !lost.is_empty() {
+                    // Nobody asks these voters again, so the reason would be forgotten.
+                    self.anchor_at(newest.clone(), newest.leader);
+                }
+            }
+            if let Some(anchor) = lock(&self.anchors).get(region) {
+                self.publish(unvouched.map_or(&anchor.last, |it| it.max(&anchor.last)));
+            }
+        }
+        has_unvouched
+    }
+
+    /// Moves the anchor of a group along its sorted `records`, and returns where it is then.
+    fn advance_anchor(
+        &self,
+        records: &[Announcement],
+        excluded: &[NodeKey],
+    ) -> Option<Announcement> {
+        let first = Anchor::first(records)?;
+        let group = first.last.group.clone();
+        let in_own_log: Vec<NodeKey> =
+            self.own_voter(&group).iter().flat_map(|voter| voter.seats().into_values()).collect();
+        let mut anchors = lock(&self.anchors);
+        if anchors.len() >= MAX_GROUPS && !anchors.contains_key(&group.region) {
+            return None;
+        }
+        let mut known = anchors.remove(&group.region);
+        known.iter_mut().filter(|it| it.last.group == group).for_each(|it| {
+            it.advance(records, &in_own_log);
+        });
+        let holds = |known: &Anchor| {
+            let is_void =
+                excluded.contains(&known.told_by) || excluded.contains(&known.last.leader);
+            known.last.group > group
+                || (known.last.group == group && !is_void && (known.is_rooted || !first.is_rooted))
+        };
+        let mut anchor = known.filter(holds).unwrap_or(first);
+        anchor.advance(records, &in_own_log);
+        let last = anchor.last.clone();
+        anchors.insert(group.region, anchor);
+        Some(last)
+    }
+
+    /// The voters of `known` that have said that their logs do not vote any more.
+    fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
+        let own = self.own_voter(&known.group).map(|voter| voter.log.owner.id);
+        let seats = lock(&self.seats);
+        let is_lost = |(id, node): &&(VoterId, NodeKey)| match *node == self.me {
+            true => own != Some(*id),
+            false => matches!(seats.get(id), Some(SeatState::Lost | SeatState::Copy)),
+        };
+        known.voters.iter().filter(is_lost).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether `author` may have become a voter after `known` although no record shows it: the
+    /// records of a voter are gone, or no majority is left that would tell.
+    async fn may_lack_link(
+        &self,
+        known: Announcement,
+        lost: Vec<VoterId>,
+        author: NodeKey,
+    ) -> bool {
+        let me = self.me;
+        let decided = self.handle.read(move |view| {
+            let node = view.node;
+            let is_erased = |key: NodeKey| {
+                key != me && (node.is_excluded(&NodeId(key)) || node.member(&NodeId(key)).is_none())
+            };
+            let has_ended =
+                |(id, key): &(VoterId, NodeKey)| lost.contains(id) || is_gone(node, *key);
+            let may_tell = |voter: &&(VoterId, NodeKey)| {
+                !has_ended(voter) && reaches(view, voter.1) != Some(false)
+            };
+            let (voters, learners) = (&known.voters, &known.trailer.learners);
+            let was_learner =
+                learners.in_sync.contains(&author) || learners.behind.contains(&author);
+            voters.iter().any(|(_, key)| is_erased(*key))
+                || (2 * voters.iter().filter(may_tell).count() <= voters.len()
+                    && (was_learner || voters.iter().any(has_ended)))
+        });
+        decided.await == Some(true)
+    }
+}

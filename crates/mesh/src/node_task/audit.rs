@@ -1,0 +1,68 @@
+//! The audit log: who has joined or left, and who was denied or frozen by whom, with ids.
+
+use std::collections::BTreeSet;
+
+use knhk_mesh_core::admission::Denial;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::node::Node;
+use knhk_mesh_core::telemetry::Event;
+
+/// With more remembered entries, all are forgotten, so some are logged again.
+const MAX_LOGGED: usize = 65_536;
+
+/// The events that wait to be logged.
+#[derive(Default)]
+pub(super) struct Audit {
+    events: Vec<Event>,
+    /// The joins (true) and departures that were logged. A member can repeat both at will, and
+    /// must not flood the log with that.
+    logged: BTreeSet<(NodeId, bool)>,
+}
+
+impl Audit {
+    pub(super) fn note(&mut self, event: Event) {
+        if self.logged.len() >= MAX_LOGGED {
+            self.logged.clear();
+        }
+        let is_wanted = match event {
+            Event::MemberJoined(node) => self.logged.insert((node, true)),
+            Event::MemberLeft(node) => self.logged.insert((node, false)),
+            Event::Denied(_) | Event::Forgotten(..) | Event::Frozen(_) | Event::Unfrozen(_) => true,
+            _ => false,
+        };
+        self.events.extend(is_wanted.then_some(event));
+    }
+
+    /// Logs the events, with the details that the state has now.
+    pub(super) fn write(&mut self, state: &Node) {
+        let store = state.store(Scope::Mesh);
+        for event in self.events.drain(..) {
+            let (what, node, denial) = match event {
+                Event::MemberJoined(node) | Event::MemberLeft(node) => {
+                    let what = if event == Event::MemberLeft(node) { "left" } else { "joined" };
+                    let name = state.member(&node).map(|member| member.name).unwrap_or_default();
+                    tracing::info!(target: "knhk_mesh", %node, %name, "member {what}");
+                    continue;
+                }
+                Event::Denied(node) => ("denied", node, store.denial_of(&node)),
+                Event::Forgotten(node, _) => ("forgotten", node, store.denial_of(&node)),
+                Event::Frozen(node) => ("frozen", node, store.freeze_of(&node).cloned()),
+                Event::Unfrozen(node) => ("unfrozen", node, store.freeze_of(&node).cloned()),
+                _ => continue,
+            };
+            match denial {
+                // A node that leaves denies itself.
+                Some(denial) if denial.is_of_itself() => {}
+                Some(denial) => {
+                    let by = signer(&denial);
+                    tracing::info!(target: "knhk_mesh", %node, %by, "node {what}");
+                }
+                None => tracing::info!(target: "knhk_mesh", %node, "node {what}"),
+            }
+        }
+    }
+}
+
+fn signer(denial: &Denial) -> String {
+    denial.admin().map_or_else(|| "operator".into(), |pass| pass.terms().node.to_string())
+}
