@@ -125,6 +125,7 @@ fn messages() -> Seeds {
         ("probe_request", Message::ProbeRequest(keypair(1).node_id())),
         ("reachable", Message::Reachable(keypair(2).node_id())),
         ("denial", Message::Denial(denial())),
+        ("freeze", Message::Denial(freeze())),
         ("proofs", Message::Proofs(vec![proof])),
     ];
     named(all.map(|(name, message)| (name, message.encode().to_vec())))
@@ -202,6 +203,11 @@ fn denial() -> Denial {
     Denial::sign(keypair(0), &mesh, keypair(1).node_id(), WallMs(1))
 }
 
+fn freeze() -> Denial {
+    let mesh = Genesis::default().mesh_id();
+    Denial::freeze(keypair(0), None, &mesh, keypair(1).node_id(), true, WallMs(1))
+}
+
 fn admissions() -> Seeds {
     let mesh = Genesis::default().mesh_id();
     let terms = |node: usize, inviter: bool| {
@@ -232,6 +238,7 @@ fn admissions() -> Seeds {
         ("pass_by_inviter", of_kind(1, &member.encode())),
         ("pass_with_rights", of_kind(1, &limited.encode())),
         ("denial", of_kind(2, &denial().encode())),
+        ("freeze", of_kind(2, &freeze().encode())),
         ("denial_by_itself", of_kind(2, &left)),
     ])
 }

@@ -24,6 +24,7 @@ mod files;
 mod fixed_access;
 mod fleet;
 mod former;
+mod freezing;
 mod harness;
 mod health;
 mod identity;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use knhk_mesh_core::config::{Config, Settings};
-use knhk_mesh_core::crdt::{Key, Op};
+use knhk_mesh_core::crdt::{Edit, Key, Op};
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -239,6 +239,18 @@ impl World {
         self.count += 1;
         let id = WriteId(self.count);
         self.handle(i, Input::Write(id, scope, "", op));
+        id
+    }
+
+    /// Node `i` deletes the values of all types that `key` has in the scope of the mesh.
+    pub fn clear(&mut self, i: NodeIx, key: Key) -> WriteId {
+        self.count += 1;
+        let (id, now) = (WriteId(self.count), self.engine.now);
+        let (shard, local, shared) = self.engine.place(i);
+        shard.with_node(now, local, shared, |node, now, sink| {
+            node.edit(now, id, Scope::Mesh, "", Edit::Clear(key), sink);
+        });
+        self.after_call(i);
         id
     }
 

@@ -16,6 +16,7 @@ mod drill;
 mod equivocation;
 mod failures;
 mod forwarding;
+mod freezing;
 mod ghosts;
 mod hierarchy;
 mod hostile;

@@ -10,7 +10,7 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::messages::Lane;
-use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::node::{Phase, RETENTION};
 use knhk_mesh_sim::World;
 
 fn delete(k: &str) -> Op {
@@ -131,8 +131,8 @@ fn a_full_node_says_what_holds_its_room_and_one_deletion_makes_room_for_one_key(
 /// Node 1 deletes what node 0 wrote. Its deletions hide the values of node 0, and stay until node 0
 /// has given them up.
 #[test]
-fn deletions_of_the_keys_of_others_come_back_after_the_safe_hour() {
-    let mut world = settled(3, Config { interval: seconds(1), ..Config::default() }, 4);
+fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
+    let mut world = settled(2, Config { interval: seconds(10), ..Config::default() }, 4);
     for n in 0..10 {
         world.write(0, &set(&format!("task-{n}"), "v"));
     }
@@ -145,7 +145,14 @@ fn deletions_of_the_keys_of_others_come_back_after_the_safe_hour() {
     world.run_for(seconds(5));
     let tasks: Vec<Slot> = (0..10).map(|n| slot_of(&world, 1, &format!("task-{n}"))).collect();
     assert!(!tasks.contains(&slot_of(&world, 1, "soon")), "this would revive a task");
-    world.run_for(seconds(4 * 3_600));
+    let retained = |world: &World| {
+        let all = world.node(1).store(Scope::Mesh).live_records(ValueKind::Lww, b"task-0");
+        all.iter().any(|live| live.shows(world.clock().wall))
+    };
+    world.run_for(RETENTION - seconds(100));
+    assert!(retained(&world));
+    world.run_for(seconds(7 * 3_600));
+    assert!(!retained(&world));
     for n in 0..10 {
         world.write(1, &set(&format!("late-{n}"), "v"));
     }
@@ -153,7 +160,7 @@ fn deletions_of_the_keys_of_others_come_back_after_the_safe_hour() {
     let late: Vec<Slot> = (0..10).map(|n| slot_of(&world, 1, &format!("late-{n}"))).collect();
     assert!(late.iter().all(|slot| tasks.contains(slot)), "{late:?} and {tasks:?}");
     agree_within(&mut world, seconds(10));
-    assert!((0..3).all(|i| (0..10).all(|n| shown(&world, i, &format!("task-{n}")).is_none())));
+    assert!((0..2).all(|i| (0..10).all(|n| shown(&world, i, &format!("task-{n}")).is_none())));
 }
 
 /// Node 2 is away for three days with the old state. Meanwhile the slots hold other keys, and their

@@ -16,6 +16,9 @@ use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::NodeId;
 use crate::time::{Hlc, WallMs};
 
+/// The most records of one counter that a node has, because other nodes have deleted its shares.
+const MAX_OWN_SHARES: usize = 4;
+
 /// A record without a slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Draft {
@@ -239,7 +242,13 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         if cleared.at.is_some() && !continues {
             share.since = hlc;
         }
-        Ok(self.place(share.encode(self.key), hlc, own))
+        // A share that another node has deleted keeps its slot, in case that node is frozen.
+        let own_records = self.records.iter().filter(|live| live.author == self.me);
+        let is_retained = rest.is_none()
+            && own.is_some_and(|own| own.shows(self.wall))
+            && own_records.clone().all(|live| !live.clears())
+            && own_records.count() < MAX_OWN_SHARES;
+        Ok(self.place(share.encode(self.key), hlc, own.filter(|_| !is_retained)))
     }
 
     /// The list of seen writes for a payload with `content` more bytes after the key. It is as

@@ -27,9 +27,12 @@ fn any_proof() -> impl Strategy<Value = Proof> {
 }
 
 fn any_denial() -> impl Strategy<Value = Denial> {
-    any::<[u8; 32]>().prop_map(|node| {
-        let key = Keypair::from_secret(&[1; 32]);
-        Denial::sign(&key, &MeshId([2; 32]), NodeId(node), WallMs(3))
+    any::<([u8; 32], Option<bool>)>().prop_map(|(node, frozen)| {
+        let (key, mesh) = (Keypair::from_secret(&[1; 32]), MeshId([2; 32]));
+        match frozen {
+            Some(frozen) => Denial::freeze(&key, None, &mesh, NodeId(node), frozen, WallMs(3)),
+            None => Denial::sign(&key, &mesh, NodeId(node), WallMs(3)),
+        }
     })
 }
 

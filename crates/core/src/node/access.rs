@@ -56,7 +56,7 @@ impl Node {
         }
         if has_changed {
             // Its erasures may have begun or ceased to count.
-            self.swept = super::erasing::Swept::default();
+            self.swept.authors.clear();
             self.restore_archived(now, author, sink);
         }
     }

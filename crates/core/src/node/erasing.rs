@@ -29,7 +29,7 @@ const MAX_WRITTEN: usize = 512;
 /// The authors whose erased records were dropped.
 #[derive(Default)]
 pub(super) struct Swept {
-    authors: BTreeSet<NodeId>,
+    pub(super) authors: BTreeSet<NodeId>,
     next: Time,
 }
 

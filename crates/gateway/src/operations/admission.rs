@@ -210,7 +210,9 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
                 "run the command on that machine. If it is gone, copy operator.key into the data \
                  folder of this node, and restart it",
             ),
-            InviteError::Denied => (Code::Denied, "run the command on a machine that is a member"),
+            InviteError::Denied | InviteError::Frozen => {
+                (Code::Denied, "run the command on a machine that is a member")
+            }
             InviteError::Region(_) => (Code::Denied, "name this region, or ask another inviter"),
             InviteError::ChainTooLong => (
                 Code::Denied,

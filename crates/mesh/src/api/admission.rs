@@ -97,6 +97,9 @@ impl Mesh {
         if is_gone {
             return Err(InviteError::Denied);
         }
+        if trust.is_excluded(&self.node_id()) {
+            return Err(InviteError::Frozen);
+        }
         let pass = trust.pass().ok_or(InviteError::NotNeeded)?;
         if !pass.terms().inviter {
             return Err(InviteError::NotAnInviter);

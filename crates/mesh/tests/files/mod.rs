@@ -237,12 +237,28 @@ async fn deleted_replaced_and_expired_files_free_the_disk_of_every_holder() {
     put(&ada, "same", b"4").await;
     ada.put_file("expired", &b"3"[..], Some(Duration::from_millis(500))).await.unwrap();
     agree(&[ada.clone(), bob.clone()]).await;
-    bob.delete_file("deleted").await.unwrap();
-    put(&bob, "replaced", b"4").await;
+    ada.delete_file("deleted").await.unwrap();
+    put(&ada, "replaced", b"4").await;
     bob.delete_file("same").await.unwrap();
     eventually(|| async { site.all("ada").len() == 2 && site.all("bob").len() == 2 }).await;
     assert_eq!(get(&ada, "replaced").await.unwrap(), b"4");
     assert!(matches!(ada.open_file("expired").await, Err(FileError::NotFound(_))));
+}
+
+#[tokio::test]
+async fn a_file_that_another_node_deleted_stays_until_its_space_is_needed() {
+    let site = Site::new();
+    let node = |name| site.node(name).file_quota(10 * RANGE as u64);
+    let [ada, bob] = mesh([node("ada"), node("bob")]).await;
+    let [old, newer, last] = [1, 2, 3].map(|seed| bytes(4 * RANGE, seed));
+    for (name, content) in [("old", &old), ("newer", &newer)] {
+        assert_eq!(put(&ada, name, content).await, None);
+        bob.delete_file(name).await.unwrap();
+        agree(&[ada.clone(), bob.clone()]).await;
+    }
+    assert_eq!(put(&ada, "last", &last).await, None);
+    site.has("bob", &newer).await;
+    assert_eq!(site.held("bob").len(), 2);
 }
 
 #[tokio::test]

@@ -312,4 +312,7 @@ pub enum InviteError {
     /// The grant makes an inviter or an admin, and limits its rights.
     #[error("a member with limited rights cannot invite others")]
     LimitedInviter,
+    /// This node is frozen.
+    #[error("this node is frozen, so it admits nobody")]
+    Frozen,
 }

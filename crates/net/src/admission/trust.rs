@@ -328,6 +328,9 @@ impl Trust {
         secret: &[u8; 16],
     ) -> Result<Membership, InvitationRefused> {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
+        if self.lock().frozen.contains_key(&self.own) {
+            return Err(InvitationRefused::Ended);
+        }
         let granted = self.lock().invitations.redeem(secret, node, self.now())?;
         // An outdated member may have joined since the invitation was made.
         if !granted.rights.is_all() && !self.ask_outlook().await?.knows_rights {

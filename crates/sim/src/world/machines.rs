@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knhk_mesh_core::admission::{Denial, NEVER as NEVER_ENDS, Pass, Terms};
+use knhk_mesh_core::admission::{Denial, NEVER as NEVER_ENDS, Pass, Rights, Terms};
 use knhk_mesh_core::config::{Admission, Config, Settings};
 use knhk_mesh_core::identity::{Incarnation, Keypair, MeshId, NodeId, Signer as _};
 use knhk_mesh_core::messages::Input;
@@ -45,6 +45,8 @@ pub(super) struct Operator {
     mesh: MeshId,
     /// The nodes that it admits as ephemeral members.
     pub(super) ephemeral: BTreeSet<NodeIx>,
+    /// The nodes with a list of rights, which they ignore.
+    limited: BTreeMap<NodeIx, Rights>,
 }
 
 impl Operator {
@@ -53,7 +55,7 @@ impl Operator {
         let key = Keypair::from_secret(&[0xad; 32]);
         config.genesis.admission_key = Some(key.node_id());
         let mesh = config.genesis.mesh_id();
-        Operator { key, mesh, ephemeral: BTreeSet::new() }
+        Operator { key, mesh, ephemeral: BTreeSet::new(), limited: BTreeMap::new() }
     }
 
     fn admit(&self, i: NodeIx, node: NodeId) -> Bytes {
@@ -62,7 +64,8 @@ impl Operator {
         if self.ephemeral.contains(&i) {
             pass = pass.into_ephemeral(&self.key, &self.mesh);
         }
-        pass.encode().into()
+        let rights = self.limited.get(&i).cloned().unwrap_or_default();
+        pass.with_rights(rights, &self.key, &self.mesh).encode().into()
     }
 }
 
@@ -112,6 +115,13 @@ impl World {
         i
     }
 
+    /// Like [`World::add`], for a member that has only these `rights` and ignores that. The mesh
+    /// has to use passes.
+    pub fn add_limited(&mut self, rights: Rights) -> NodeIx {
+        self.operator.limited.insert(self.len(), rights);
+        self.add()
+    }
+
     /// Adds a node with a new key, which knows no other node.
     pub fn add_alone(&mut self) -> NodeIx {
         let i = self.len();
@@ -141,7 +151,11 @@ impl World {
         let Ok(settings) = Settings::new(config) else { unreachable!() };
         let signer = Box::new(Keypair::from_secret(&self.keys[i]));
         let seed = mix(self.seed ^ (i as u64 + 1));
-        Node::new(settings, signer, restored, seed, self.clock())
+        let mut node = Node::new(settings, signer, restored, seed, self.clock());
+        if self.operator.limited.contains_key(&i) {
+            node.ignore_own_rights();
+        }
+        node
     }
 
     /// Gives node `i` a proof that it was admitted, if nodes need one.
@@ -157,6 +171,19 @@ impl World {
         let Operator { key, mesh, .. } = &self.operator;
         let denial = Denial::up_to(key, mesh, node, up_to, self.clock().wall);
         self.handle(i, Input::Deny(&denial));
+    }
+
+    /// The operator freezes or unfreezes `node`, and gives the statement to node `i`.
+    pub fn freeze(&mut self, i: NodeIx, node: NodeId, frozen: bool) {
+        let Operator { key, mesh, .. } = &self.operator;
+        let freeze = Denial::freeze(key, None, mesh, node, frozen, self.clock().wall);
+        self.handle(i, Input::Deny(&freeze));
+    }
+
+    /// The operator's key, for tests that sign with it.
+    #[must_use]
+    pub const fn operator(&self) -> &Keypair {
+        &self.operator.key
     }
 
     /// Runs for as long as an election takes, then makes `leaders` the only leaders of their
