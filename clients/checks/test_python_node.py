@@ -92,3 +92,15 @@ def test_an_invitation_gives_only_the_rights_that_it_names(ada, machines):
             assert mesh.status().rights == rights
             with pytest.raises(MeshError, match="write:plan"):
                 mesh.set("plan", "x")
+
+
+def test_a_freeze_hides_what_a_member_wrote_until_it_is_taken_back(ada, bob):
+    bob.run("set", "plan", "x")
+    with environment(ada), connect() as mesh:
+        deadline = time.monotonic() + PATIENCE
+        while mesh.get("plan") is None and time.monotonic() < deadline:
+            time.sleep(0.05)
+        assert [mesh.freeze("bob"), mesh.freeze("bob")] == [True, False]
+        assert (mesh.get("plan"), mesh.status().frozen) == (None, ["bob"])
+        assert mesh.unfreeze("bob")
+        assert (mesh.get("plan"), mesh.status().frozen) == ("x", [])
