@@ -57,7 +57,7 @@ pub use operations::status::{Digest, Status, WholeStatus};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
-pub use operations::{agents, claims, files, health, life, peers, topology};
+pub use operations::{agents, changes, claims, files, health, life, peers, topology};
 pub use operations::{logs, queues, reservations, tasks, tokens, workers};
 pub use server::{Loopback, Token, serve};
 pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};

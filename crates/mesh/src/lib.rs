@@ -81,6 +81,7 @@ use knhk_mesh_base::{dropped, error, fs, host};
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
+pub use api::audit::{MAX_CHANGES, NodeChange, NodeChanges};
 pub use api::condition::{Condition, NotAVersion, Version};
 pub use api::files::{FileInfo, FileReader, FileWriter, StoredFile};
 pub use api::freezing::{FreezeError, ValueChange};

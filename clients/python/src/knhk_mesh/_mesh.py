@@ -31,6 +31,7 @@ from ._session import Session
 from ._streams import Inbox, events
 from ._time import Duration, seconds
 from .models import (
+    Changes,
     ClaimInfo,
     CreatedToken,
     Data,
@@ -351,8 +352,15 @@ class Mesh:
         return Claim(self._session, name, seconds(ttl), ms(done_for))._hold(seconds(wait), lock)
 
     async def reopen(self, name: str) -> bool:
-        """Frees a claim that is done. Returns False if it was free already."""
-        return bool((await insist(self._client, "DELETE", f"claims/{escape(name)}"))["reopened"])
+        """Frees a claim that is done. Returns False if it was free already.
+
+        On the socket of an admin, it also frees one that a frozen or denied node holds.
+        """
+        answer = await insist(self._client, "DELETE", f"claims/{escape(name)}")
+        if fence := answer.get("revoked_fence"):
+            warning = "revoked the claim %r with the fence %d; its holder may still be working"
+            logging.getLogger("knhk_mesh").warning(warning, name, fence)
+        return bool(answer["reopened"])
 
     def reserve(
         self, *paths: str | Path, project: str | None = None, ttl: Duration = 30, wait: Duration = 0
@@ -585,6 +593,17 @@ class Mesh:
         """Ends the token with this id, or all of the agent with this name, and returns them."""
         revoked = await self._client.ask("DELETE", f"tokens/{escape(name)}", repeat="never")
         return list(map(Token.model_validate, revoked))
+
+    async def changes(
+        self, by: str, *, since_ms: int | None = None, limit: int | None = None
+    ) -> Changes:
+        """Returns what the node `by` has done to values, files, tasks and claims.
+
+        `since_ms` counts from 1970. `limit` keeps the newest changes (default 20,000).
+        """
+        path = f"changes/{escape(by)}"
+        found = await self._client.ask("GET", path, since_ms=since_ms, limit=limit)
+        return Changes.model_validate(found)
 
     async def freeze(self, node: str, *, key: str | None = None) -> bool:
         """Cuts a member off and hides what it did. Returns False if it was frozen already.

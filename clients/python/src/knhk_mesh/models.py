@@ -209,6 +209,30 @@ class LogChunk(BaseModel):
     """How many bytes before it are no longer kept."""
 
 
+class Change(BaseModel):
+    """Something that a node did to a value, a file, a task or a claim."""
+
+    scope: str
+    kind: str
+    action: str
+    name: Data
+    task: str | None
+    fence: int | None
+    count: int | None
+    agent: str | None
+    at_ms: int | None
+
+
+class Changes(BaseModel):
+    """What a node did, the oldest first."""
+
+    node: str
+    changes: list[Change]
+    truncated: bool
+    leaders_error: str | None
+    """Why tasks and claims are missing, if the leaders could not be asked."""
+
+
 class Worker(BaseModel):
     """A process that serves a queue."""
 

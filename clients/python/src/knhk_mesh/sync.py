@@ -208,6 +208,7 @@ class Mesh:
     report = _call(_Async.report)
     aggregate = _call(_Async.aggregate)
     status = _call(_Async.status)
+    changes = _call(_Async.changes)
     freeze = _call(_Async.freeze)
     unfreeze = _call(_Async.unfreeze)
     invite = _call(_Async.invite)

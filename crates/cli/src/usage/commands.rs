@@ -10,7 +10,7 @@ use super::generated;
 use crate::commands::{
     agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
-use crate::commands::{fleet, setup, tasks, tokens};
+use crate::commands::{changes, fleet, setup, tasks, tokens};
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
@@ -25,7 +25,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
     ("Divide work", "task work reserve claim claims reopen leaders"),
-    ("Remove machines", "leave retire freeze unfreeze forget deny denied"),
+    ("Remove machines", "leave retire changes freeze unfreeze forget deny denied"),
     ("Operate nodes", "doctor ping digest service run config backup restore keygen cert genesis"),
     ("Try and measure", "dev chaos sim"),
     ("Get help", "help completions man"),
@@ -120,6 +120,13 @@ enum Command {
     Peers(peers::Command),
     #[command(flatten)]
     Members(members::Command),
+    /// List what a node has done to values, files, tasks and claims
+    ///
+    /// For example: `knhk-mesh changes --by ci --since 2h`
+    ///
+    /// `deny` deletes the values, files and tasks of a node, so list them before, while it is only
+    /// frozen. A node that lies chooses the times of its values and files.
+    Changes(changes::Changes),
     /// Found a mesh for machines that start unattended, and admit them
     ///
     /// This is for Kubernetes and auto-scaling groups. docs/FLEETS.md is a guide.
@@ -213,6 +220,7 @@ impl Cli {
             Command::Status(command) => until_interrupted(status::run(command, json)),
             Command::Peers(command) => until_interrupted(peers::run(command, json)),
             Command::Members(command) => members::run(command, json),
+            Command::Changes(options) => until_interrupted(changes::run(options, json)),
             Command::Backup(command) => backup::run(command, json),
             Command::Fleet(command) => fleet::run(command, json),
             Command::Keygen(keygen) => keygen::run(&keygen, json),

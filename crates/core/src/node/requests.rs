@@ -101,10 +101,16 @@ impl Node {
 
     /// What nodes that may lead have announced about their groups.
     pub fn announced_groups(&self) -> impl Iterator<Item = &[u8]> {
+        self.announced_groups_by_author().map(|(_, group)| group)
+    }
+
+    /// The same, each with its author.
+    pub fn announced_groups_by_author(&self) -> impl Iterator<Item = (&NodeId, &[u8])> {
         let store = self.store(Scope::Mesh);
         store.authors().flat_map(move |author| {
             let records = Slot::GROUPS.into_iter().filter_map(|slot| store.record(author, slot));
-            records.filter(|_| self.may_lead(author)).map(|live| live.record.payload)
+            let records = records.filter(move |_| self.may_lead(author));
+            records.map(move |live| (author, live.record.payload))
         })
     }
 }

@@ -139,6 +139,16 @@ impl From<ClaimError> for Error {
                 (Code::NoLeaders, "try again in a moment")
             }
             ClaimError::Version(_) => (Code::Conflict, "upgrade these machines, or retire them"),
+            ClaimError::NotRevocable => (
+                Code::Denied,
+                "run the command on an admin or on the machine that founded the mesh, or wait \
+                 until the claim expires",
+            ),
+            ClaimError::NoRegionLeaders => (
+                Code::Conflict,
+                "nothing was added: start a member in this region that was invited without \
+                 --no-lead, --ephemeral or --allow, or use the scope of the mesh",
+            ),
             ClaimError::NoLeaders => {
                 (Code::NoLeaders, "run `knhk-mesh leaders init` once, on one node")
             }
@@ -250,10 +260,14 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
 pub struct Reopened {
     /// False if it was free already.
     pub reopened: bool,
+    /// The fence of the frozen or denied node that still held it, and may still be working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked_fence: Option<u64>,
 }
 
 operation! {
-    /// Frees a claim that is done, whoever did it.
+    /// Frees a claim that is done, whoever did it. On the socket of an admin, it also frees one
+    /// that a frozen or denied node holds.
     ReopenClaim {
         route: delete("/v1/claims/{*name}").in_scope(),
         path: { name: Vec<u8> = key_schema() },
@@ -265,14 +279,28 @@ operation! {
 }
 
 async fn reopen_claim(ReopenClaim { name }: ReopenClaim, call: Call) -> Result<Reopened, Error> {
-    match call.node.reopen_claim(&name_of_claim(name)?).await {
-        Ok(reopened) => Ok(Reopened { reopened }),
-        Err(ClaimError::Taken(by)) => {
-            let help = "it is not done, so only its holder can free it".into();
-            Err(Error { help, ..taken(&describe(*by, &call.node.names().await?)) })
+    let name = name_of_claim(name)?;
+    let held = match call.node.reopen_claim(&name).await {
+        Ok(reopened) => return Ok(Reopened { reopened, revoked_fence: None }),
+        Err(ClaimError::Taken(held)) => *held,
+        Err(error) => return Err(explained(&call, error).await),
+    };
+    let is_excluded = call.node.is_excluded(held.node).await?;
+    if is_excluded && call.may.socket().is_ok() {
+        match call.node.revoke_claim(&name, held.fence).await {
+            Ok(()) => return Ok(Reopened { reopened: true, revoked_fence: Some(held.fence) }),
+            Err(ClaimError::NotRevocable | ClaimError::Taken(_)) => {}
+            Err(error) => return Err(explained(&call, error).await),
         }
-        Err(error) => Err(explained(&call, error).await),
     }
+    let help = match is_excluded {
+        true => {
+            "its holder is frozen or denied, so it expires; `knhk-mesh reopen` on an admin or \
+                 on the machine that founded the mesh frees it at once"
+        }
+        false => "it is not done, so only its holder can free it",
+    };
+    Err(Error { help: help.into(), ..taken(&describe(held, &call.node.names().await?)) })
 }
 
 operation! {

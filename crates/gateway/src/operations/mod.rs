@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod agents;
 pub mod backup;
+pub mod changes;
 pub mod claims;
 pub mod contacts;
 mod faults;
@@ -71,6 +72,7 @@ table! {
     tokens: CreateToken, ListTokens, RevokeToken, GetRights;
     admission: Invite, ListDenials, Deny, DenyNode;
     freezes: Freeze;
+    changes: ListChanges;
     life: GetAuthor, Leave, Retire;
     picture: GetPage, GetPicture, GetPictureClaims;
     faults: GetFaults, MakeFault, Heal;

@@ -87,6 +87,25 @@ impl Mesh {
         }
     }
 
+    /// Frees a claim that a frozen or denied node holds with this fence, before it expires. The
+    /// next holder gets a greater fence. The former one may still be working, so a resource is safe
+    /// only if it checks fences.
+    ///
+    /// # Errors
+    /// [`ClaimError::NotRevocable`] if this node is no admin and lacks the operator's key, or if no
+    /// such node has the claim with this fence.
+    pub async fn revoke_claim(&self, name: &str, fence: u64) -> Result<(), ClaimError> {
+        let (context, claim) = (&self.inner.leaders.context, self.name_of_claim(name));
+        let op = context.revoke_op(&claim, fence).await?;
+        match context.act_v2(claim, self.holder(0), op).await {
+            // It has expired meanwhile.
+            Ok(_) | Err(ClaimError::Lost) => {}
+            Err(error) => return Err(error),
+        }
+        tracing::warn!(target: "knhk_mesh", claim = name, fence, "a held claim was revoked");
+        Ok(())
+    }
+
     /// Takes, renews or releases up to 64 files or folders of `project`, all or none, as
     /// [`Mesh::act_on_claim`] does for one name.
     ///

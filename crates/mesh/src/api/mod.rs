@@ -12,6 +12,7 @@ pub(crate) mod address;
 mod admins;
 mod admission;
 pub(crate) mod agents;
+pub(crate) mod audit;
 mod backup;
 mod backup_files;
 mod claims;

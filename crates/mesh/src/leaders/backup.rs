@@ -181,7 +181,7 @@ impl Context {
                 Err(ClaimError::Version(VersionError::Outdated { .. })) => {
                     act(Action::Done).await?;
                 }
-                Ok(_) | Err(ClaimError::Full) => {}
+                Ok(_) | Err(ClaimError::Full | ClaimError::MissingRight(_)) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -189,6 +189,9 @@ impl Leaders {
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
         match (self.log_fault(scope), self.voter(scope)) {
             (Some(LogFault::Disk(..)), _) => SeatState::Disk,
+            (_, Some(voter)) if voter.log.owner.id == id && voter.has_lost_seat() => {
+                SeatState::Lost
+            }
             (_, Some(voter)) if voter.log.owner.id == id => match voter.is_stalled() {
                 true => SeatState::Disk,
                 false => SeatState::Votes,
@@ -256,9 +259,14 @@ impl Context {
             for (id, (region, node)) in voters {
                 let context = Arc::clone(self);
                 asked.spawn(async move {
-                    match context.ask_voter(region, id, node).await {
+                    let state = context.ask_voter(region, id, node).await;
+                    let before = match state {
                         Some(state) => lock(&context.seats).insert(id, state),
                         None => lock(&context.seats).remove(&id),
+                    };
+                    // An announcement may have waited for this voter to vouch for it.
+                    if state != before && matches!(state, Some(SeatState::Lost | SeatState::Copy)) {
+                        context.read_announcements().await;
                     }
                 });
             }
@@ -279,7 +287,9 @@ impl Context {
         if is_handing_over {
             lock(&self.deadlines).requests_wait_until = Instant::now() + failover;
         }
-        announced.into_iter().for_each(|announced| self.learn(announced));
+        if let Some(announced) = announced {
+            self.learn_from(node, announced).await;
+        }
         Some(state)
     }
 }

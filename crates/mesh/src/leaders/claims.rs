@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use knhk_mesh_base::future::{BoxFuture, boxed};
+use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::mpsc;
@@ -243,7 +244,10 @@ impl Context {
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
         check(name, holder, action)?;
-        fence_in(self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await?)
+        match self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await? {
+            Outcome::Refused(_) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
+            outcome => fence_in(outcome),
+        }
     }
 
     /// Like [`Context::act`], for the claim operations that need protocol version 2.

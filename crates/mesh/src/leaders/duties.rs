@@ -1,5 +1,5 @@
-//! The background work of a leader: it announces its group, and advances the table's clock so that
-//! claims expire.
+//! The background work of a leader: it announces its group, advances the table's clock so that
+//! claims expire, and tells the table who is excluded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,6 +37,8 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
     // After a restart, only the last announcement has the origin of the group.
     voter.context.read_announcements().await;
+    let Some(mut exclusions) = voter.context.exclusion_changes().await else { return };
+    let mut excluded = None;
     while until_leading(&voter).await.is_some() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
@@ -50,7 +52,18 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {
             announced = announce(&voter).await;
         }
-        sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }).await;
+        if excluded.is_none() || exclusions.has_changed().unwrap_or(false) {
+            exclusions.mark_unchanged();
+            excluded = voter.context.excluded().await;
+        }
+        if let Some(excluded) = &excluded {
+            voter.apply_exclusions(excluded).await;
+        }
+        tokio::select! {
+            biased;
+            () = sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }) => {}
+            Ok(()) = exclusions.changed() => excluded = None,
+        }
     }
 }
 

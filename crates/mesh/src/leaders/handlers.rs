@@ -5,12 +5,13 @@ use std::sync::Arc;
 use knhk_mesh_core::messages::sink::Caller;
 use tokio::time::Instant;
 
+use super::access::refusal_of_claim;
 use super::log::Owner;
 use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock, task_client};
 use crate::dropped::Dropped;
-use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::tasks::TaskOp;
 use crate::protocol::{
     Action, Answer, Command, GroupId, Holder, Name, NodeKey, Query, Rpc, VoterId,
 };
@@ -36,25 +37,42 @@ impl Leaders {
     async fn answer_query(&self, voter: &Voter, from: &Caller, query: Query) -> Option<Answer> {
         let region = &voter.log.owner.group.region[..];
         if let Query::Claims(all) = query {
+            let rights = self.context.rights_of_caller(from).await?;
             // One action that is refused must not hold up the others.
-            let commands = all.into_iter().map(|(name, holder, action)| {
-                let is_allowed = self.allows_action(from, region, (&name, &holder, action));
-                is_allowed.then_some(Command::Claim(name, holder, action))
-            });
-            return Some(Answer::Outcomes(voter.propose_all(commands.collect()).await));
+            let decide = |(name, holder, action)| {
+                if !self.allows_action(from, region, (&name, &holder, action)) {
+                    return (None, None);
+                }
+                let refusal = refusal_of_claim(&rights, &name, action);
+                (refusal.is_none().then_some(Command::Claim(name, holder, action)), refusal)
+            };
+            let (commands, refusals): (Vec<_>, Vec<_>) = all.into_iter().map(decide).unzip();
+            let outcomes = voter.propose_all(commands).await.into_iter().zip(refusals);
+            return Some(Answer::Outcomes(outcomes.map(|(new, known)| new.or(known)).collect()));
         }
         if let Query::TaskRequests(all) = query {
-            let is_allowed = |request: &TaskRequest| {
-                request.holder.node == from.node.0
+            let rights = self.context.rights_of_caller(from).await?;
+            let mut checked = Vec::with_capacity(all.len());
+            for mut request in all {
+                let is_valid = request.holder.node == from.node.0
                     && (from.may_lead || !matches!(request.op, TaskOp::Merge(_)))
-                    && task_client::check(request).is_ok()
-                    && self.allows_name(from, region, &request.name)
-            };
-            let all = all.into_iter().map(|request| Some(request).filter(is_allowed)).collect();
-            return Some(voter.on_task_requests(all).await);
+                    && task_client::check(&request).is_ok()
+                    && self.allows_name(from, region, &request.name);
+                checked.push(match is_valid {
+                    true => voter.admit((from, &rights), &mut request).await.map(|()| request),
+                    false => Err(None),
+                });
+            }
+            return Some(voter.on_task_requests(checked).await);
         }
         if !self.allows(from, region, &query) {
             return None;
+        }
+        if let Query::Claim(name, _, action) = &query
+            && let rights = self.context.rights_of_caller(from).await?
+            && let Some(refusal) = refusal_of_claim(&rights, name, *action)
+        {
+            return Some(Answer::Outcome(refusal));
         }
         Some(voter.on_query(query).await)
     }
@@ -70,22 +88,26 @@ impl Leaders {
     }
 
     /// A message of Raft for the voter `id`.
-    pub(crate) async fn on_rpc(&self, id: VoterId, rpc: Rpc) -> Option<Answer> {
-        self.find_voter(|owner| owner.id == id)?.on_rpc(rpc).await
+    pub(crate) async fn on_rpc(&self, from: NodeKey, id: VoterId, rpc: Rpc) -> Option<Answer> {
+        let voter = self.find_voter(|owner| owner.id == id)?;
+        if voter.takes(from, &rpc) { voter.on_rpc(rpc).await } else { None }
     }
 
     /// A leader asks this node to keep a log for `group`.
-    pub(crate) async fn on_join(&self, group: GroupId) -> Option<Answer> {
+    pub(crate) async fn on_join(&self, from: NodeKey, group: GroupId) -> Option<Answer> {
         let scope = group.scope();
         let is_welcome = group.region == self.context.region_of(scope)
             && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
             && self.context.accepts(&group)
+            && self.may_recruit(from, &group)
             && Instant::now() >= lock(&self.context.deadlines).stops_until;
         if !is_welcome {
             return None;
         }
         let voter = self.join(group, Table::default()).await;
-        Some(Answer::Joined(voter.or_debug("this node cannot become a voter")?.log.owner.id))
+        let voter = voter.or_debug("this node cannot become a voter")?;
+        *lock(&voter.recruiter) = Some(from);
+        Some(Answer::Joined(voter.log.owner.id))
     }
 
     fn find_voter(&self, wanted: impl Fn(&Owner) -> bool) -> Option<Arc<Voter>> {

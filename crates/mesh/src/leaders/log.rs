@@ -87,6 +87,8 @@ pub(super) struct State {
     pub(super) last_batch: Option<Instant>,
     /// Why a write failed. The voter stops after that.
     pub(super) last_error: Option<String>,
+    /// A snapshot and entries before this index may have tasks of a region.
+    regional_until: Option<u64>,
 }
 
 impl State {
@@ -109,11 +111,26 @@ impl State {
         if table.is_open { table } else { self.inherited.clone() }
     }
 
+    /// The index up to which the log has to be purged so that it has no tasks of a region; `None`
+    /// if it has none.
+    pub(super) fn regional_entries_until(&self) -> Option<u64> {
+        let purged = self.purged.map(|last| last.index);
+        self.regional_until.filter(|until| purged < Some(*until))
+    }
+
+    fn note_regional_tasks(&mut self) {
+        if self.table.tasks.has_regional() {
+            self.regional_until = self.applied.last_log_id.map(|it| it.index.saturating_add(1));
+        }
+    }
+
     /// Returns the table that it replaces.
     fn install(&mut self, meta: &Meta, table: Table) -> Table {
         self.applied = meta.clone();
         (self.last_batch, self.growth) = (Some(Instant::now()), Growth::default());
-        std::mem::replace(&mut self.table, table)
+        let old = std::mem::replace(&mut self.table, table);
+        self.note_regional_tasks();
+        old
     }
 }
 
@@ -432,6 +449,7 @@ impl RaftStateMachine<Types> for Log {
         let mut state = self.state();
         let apply = |entry: Entry<Types>| {
             let id = Some(entry.log_id);
+            state.note_regional_tasks();
             state.applied.last_log_id = id;
             match entry.payload {
                 EntryPayload::Normal(batch) => {
@@ -439,7 +457,9 @@ impl RaftStateMachine<Types> for Log {
                         self.snapshot_due.notify_one();
                     }
                     state.last_batch = Some(Instant::now());
-                    return state.table.apply(batch);
+                    let outcomes = state.table.apply(batch);
+                    state.note_regional_tasks();
+                    return outcomes;
                 }
                 EntryPayload::Membership(members) => {
                     state.applied.last_membership = StoredMembership::new(id, members);

@@ -35,14 +35,15 @@ pub(super) fn has_stopped(node: &Node, key: NodeKey) -> bool {
     node.presence(&NodeId(key)) == Some(Presence::Stopped)
 }
 
-/// Whether a node has left, was retired, forgotten or denied, or may not lead any more. A node of
-/// which nothing is known is not gone, because its record may still arrive.
+/// Whether a node has left, was retired, forgotten, frozen or denied, or may not lead any more. A
+/// node of which nothing is known is not gone, because its record may still arrive.
 pub(super) fn is_gone(node: &Node, key: NodeKey) -> bool {
     let id = NodeId(key);
     let listed = node.peer(&id).and_then(|peer| node.registry().get(peer));
     let is_forgotten =
         node.store(Scope::Mesh).denial_of(&id).is_some() && node.member(&id).is_none();
     is_forgotten
+        || node.is_frozen(&id)
         || node.presence(&id) == Some(Presence::Gone)
         || (listed.is_some_and(|peer| peer.is_member()) && !node.may_lead(&id))
 }

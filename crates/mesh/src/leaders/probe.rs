@@ -84,7 +84,7 @@ impl Context {
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
-            Err(ClaimError::Version(_)) => {}
+            Err(ClaimError::Version(_) | ClaimError::MissingRight(_)) => {}
             Err(_) => {
                 known.claim_failed = Some((now, self.epoch_and_term(region)));
                 // An earlier failed probe names the cause more precisely, so keep it.

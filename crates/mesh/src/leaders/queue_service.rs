@@ -8,6 +8,7 @@ use std::time::Duration;
 use knhk_mesh_core::node::Node;
 use tokio::time::{Instant, timeout_at};
 
+use super::access::Verdict;
 use super::lock;
 use super::members::{is_outdated, reads_version};
 use super::table::Table;
@@ -49,11 +50,16 @@ impl Voter {
         1
     }
 
-    /// Applies the requests. `None` stands for one that was refused.
-    pub(super) async fn on_task_requests(&self, mut all: Vec<Option<TaskRequest>>) -> Answer {
+    /// Applies the requests, except those that have a verdict already.
+    pub(super) async fn on_task_requests(&self, all: Vec<Result<TaskRequest, Verdict>>) -> Answer {
         if !self.has_quorum() {
             return Answer::Outcomes(vec![None; all.len()]);
         }
+        let split = |it: Result<TaskRequest, Verdict>| match it {
+            Ok(request) => (Some(request), None),
+            Err(verdict) => (None, verdict),
+        };
+        let (mut all, verdicts): (Vec<_>, Vec<_>) = all.into_iter().map(split).unzip();
         let (version, is_current) = (self.usable_version().await, self.is_current());
         let (known, wall_clock) = {
             let (state, workers) = (self.log.state(), &mut lock(&self.workers));
@@ -65,7 +71,8 @@ impl Voter {
                 *request = None;
                 Some(outcome)
             };
-            let known: Vec<_> = all.iter_mut().map(decide).collect();
+            let known = all.iter_mut().map(decide).zip(verdicts);
+            let known: Vec<_> = known.map(|(known, verdict)| known.or(verdict)).collect();
             let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
             let now = self.context.clock.now().0;
             let is_off = state

@@ -5,6 +5,7 @@ mod placement;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::admission::Pass;
@@ -85,6 +86,7 @@ impl Reconfigurer {
     async fn check(&mut self) -> Option<()> {
         self.settle().await?;
         let (mut all, max) = self.candidates().await?;
+        let held_back = self.voter.hold_back(&mut all).await?;
         self.find_new_logs(&mut all).await;
         self.rearrange(&mut all, max, false).await;
         self.settle().await?;
@@ -93,11 +95,13 @@ impl Reconfigurer {
             return Some(());
         }
         self.place_learners(&all).await;
+        all.extend(held_back);
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
         self.forget_moved_tasks().await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
-        for &region in regions.iter().filter(|_| regions.len() > 1 && group.region.is_empty()) {
+        let spans_regions = regions.len() > 1 || self.voter.spans_regions.load(Relaxed);
+        for &region in regions.iter().filter(|_| spans_regions && group.region.is_empty()) {
             if self.voter.context.announced(region).is_none() {
                 let there = all.iter().filter(|candidate| candidate.region == *region);
                 let first =
@@ -131,6 +135,7 @@ impl Reconfigurer {
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
         let (mut all, max) = self.candidates().await?;
+        self.voter.hold_back(&mut all).await?;
         let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
         if is_seated(&self.voter) {
             let state = if for_good { State::Gone } else { State::Stopping };
@@ -435,6 +440,7 @@ fn candidates(view: &NodeView<'_>, voter: &Voter, knows_founder: bool) -> Vec<Ca
     let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
     let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
         let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
+        let is_spare = is_spare && !node.is_frozen(&NodeId(key));
         match (is_spare && !voter.excludes(node, key)).then(|| reaches(view, key))? {
             Some(true) => Some((key, None, State::Here)),
             Some(false) => None,

@@ -158,7 +158,9 @@ impl Leaders {
             offers.unreached.remove(&node);
             offers.another_goes_first |= goes_first;
             offers.newest = offers.newest.max(copy.map(|position| (position, node)));
-            announced.into_iter().for_each(|announced| context.learn(announced));
+            if let Some(announced) = announced {
+                context.learn_from(node, announced).await;
+            }
         }
         Some(offers)
     }

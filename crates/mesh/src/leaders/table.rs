@@ -4,6 +4,7 @@
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
 //! batch before it, so this clock is never faster than real time, whoever leads.
 
+mod exclusion;
 mod version_2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,6 +89,7 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.set_wall_clock(unix_ms, self.clock);
             }
+            Command::Exclude(nodes) => self.exclude(nodes),
             Command::Moved(region) => self.tasks.forget_region(&region),
             Command::Import(_) | Command::Tasks(_) | Command::Tick => {}
         }

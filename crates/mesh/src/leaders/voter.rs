@@ -8,6 +8,7 @@ mod elections;
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,6 +52,10 @@ pub(super) struct Voter {
     pub(super) learners: LearnerState,
     /// Advances whenever another member takes a part of a snapshot or of a backlog of entries.
     catch_up: Arc<Progress>,
+    /// The node that has asked for this log, until the log names it as a voter.
+    pub(super) recruiter: Mutex<Option<NodeKey>>,
+    /// Whether the members of the group, or its candidates, have been in several regions.
+    pub(super) spans_regions: AtomicBool,
 }
 
 struct Timers {
@@ -116,7 +121,7 @@ impl Voter {
             resigned: None,
             rng: Rng::new(context.random()),
         });
-        let (postponed, workers, learners) = Default::default();
+        let (postponed, workers, learners, recruiter, spans_regions) = Default::default();
         let voter = Voter {
             context,
             raft,
@@ -128,6 +133,8 @@ impl Voter {
             workers,
             learners,
             catch_up,
+            recruiter,
+            spans_regions,
         };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))
@@ -146,6 +153,13 @@ impl Voter {
 
     pub(super) fn is_voter(&self) -> bool {
         self.members().voter_ids().any(|id| id == self.log.owner.id)
+    }
+
+    /// Whether its log is newer than the announcement of its group, and gives it no seat.
+    pub(super) fn has_lost_seat(&self) -> bool {
+        let (group, index) = (&self.log.owner.group, self.members().log_id().map(|id| id.index));
+        let known = self.context.announced(&group.region).filter(|known| known.group == *group);
+        !self.is_voter() && known.is_some_and(|known| Some(known.index) < index)
     }
 
     /// Whether openraft runs. It stops after any error of the log.

@@ -44,7 +44,7 @@ impl Leaders {
     /// lead the group of its queue.
     pub(crate) async fn until_finished(&self, queue: &Name, id: &str) -> bool {
         let is_finished = |table: &Table| {
-            let task = table.tasks.queue(queue).and_then(|queue| queue.find(id));
+            let task = table.tasks.queue(queue).and_then(|queue| queue.find_shown(id));
             task.is_none_or(|task| task.state.is_finished())
         };
         self.until_own_table(&queue.region, &is_finished).await

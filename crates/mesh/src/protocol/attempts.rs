@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::changes::Marks;
 use super::signatures::Signature;
 use super::tasks::Payload;
 use super::{Holder, NodeKey};
@@ -54,6 +55,8 @@ pub(crate) struct Details {
     pub(crate) signature: Option<Box<Signature>>,
     /// By the node of its holder.
     pub(crate) result_signature: Option<Box<Signature>>,
+    /// In a box, because most tasks have none. Readers do not get them.
+    pub(crate) marks: Option<Box<Marks>>,
 }
 
 impl Details {

@@ -4,10 +4,11 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
-use knhk_mesh_core::error::in_words;
+use knhk_mesh_core::error::{MissingRight, in_words};
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::changes::Excluded;
 use super::tasks::{Part, Task, TaskOutcome, TaskQuery, TaskRequest};
 use super::{GroupId, NodeKey, VoterId};
 #[cfg(doc)]
@@ -160,6 +161,8 @@ pub(crate) enum Command {
     /// The leader's time in milliseconds since 1970, for the history of tasks. It also marks the
     /// table as one of version 3. Voters of version 2 cannot read it.
     WallClock(u64),
+    /// Replaces the list of the nodes that are frozen or denied. Since version 3.
+    Exclude(Excluded),
 }
 
 impl Command {
@@ -169,6 +172,7 @@ impl Command {
             Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
+            Command::Exclude(nodes) => 64 + 33 * nodes.len(),
             _ => 64,
         }
     }
@@ -190,6 +194,20 @@ pub(crate) enum Outcome {
     /// The mesh or a voter lacks the protocol version of the request.
     Outdated,
     Task(TaskOutcome),
+    /// The leader did not put the request into its log. Since version 3.
+    Refused(Refusal),
+}
+
+/// Why a leader refuses a request for good.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Refusal {
+    /// The sender lacks the right that the request needs. For paths, this has the index of the
+    /// first one that it may not claim.
+    MissingRight(u8),
+    /// The sender is no admin, or the holder is neither frozen nor denied.
+    NotRevocable,
+    /// The region has no group, and no member that could start one.
+    NoRegionLeaders,
 }
 
 /// An entry of the log.
@@ -276,6 +294,15 @@ pub enum ClaimError {
     /// The request needs a later protocol version. Nothing has changed.
     #[error(transparent)]
     Version(#[from] VersionError),
+    /// The pass of this node does not allow the request. Nothing has changed.
+    #[error(transparent)]
+    MissingRight(#[from] MissingRight),
+    /// See [`Mesh::revoke_claim`].
+    #[error("only an admin or the operator's key revokes a claim, and only of an excluded node")]
+    NotRevocable,
+    /// A task of a region was not added, because the leaders would store it in another one.
+    #[error("no member of this region that may lead is here, and its tasks may not leave it")]
+    NoRegionLeaders,
 }
 
 impl ClaimError {

@@ -7,6 +7,7 @@
 
 mod agents;
 pub(crate) mod attempts;
+pub(crate) mod changes;
 mod claims;
 pub(crate) mod copies;
 mod groups;
@@ -23,7 +24,8 @@ use std::net::SocketAddr;
 pub use agents::{Agent, AgentState, Filter};
 pub use claims::{Action, ClaimError, ClaimInfo, ClaimState};
 pub(crate) use claims::{
-    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Position, Query, SavedClaims,
+    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Position, Query, Refusal,
+    SavedClaims,
 };
 pub use groups::Group;
 pub(crate) use groups::{

@@ -127,3 +127,72 @@ fn hash(domain: &Hash, fields: &impl Serialize) -> Hash {
 fn statement(mesh: &MeshId, root: &Hash) -> Vec<u8> {
     [ROOT, &mesh.0, root].concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use knhk_mesh_core::identity::Keypair;
+
+    use super::*;
+    use crate::protocol::TraceContext;
+
+    const MESH: MeshId = MeshId([1; 32]);
+
+    fn queue(region: &str, text: &str) -> Name {
+        Name { region: region.into(), text: text.into() }
+    }
+
+    fn spec(id: usize) -> TaskSpec {
+        let (id, after, limit) = (id.to_string(), vec!["x".into()], Duration::from_secs(1));
+        TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit, trace: None }
+    }
+
+    #[test]
+    fn each_of_many_tasks_is_proved_for_one_signer_and_mesh_and_not_by_its_neighbour() {
+        let [key, other] = [1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
+        let (name, count) = (queue("", "q"), MAX_LEAVES + 3);
+        let pending = (0..count).map(|id| *Signature::for_task(&name, &spec(id), ("", 0), None));
+        let mut all: Vec<_> = pending.collect();
+        let weight = all[0].weight();
+        assert_eq!(sign_all(&mut Vec::from_iter(&mut all), &MESH, &key).len(), 2);
+        for (id, signature) in all.iter().enumerate() {
+            let proves = |id, signer: &Keypair, mesh| {
+                let root = signature.root(signature.leaf_of_task(&name, &spec(id), ("", 0)));
+                signature.is_by(&signer.node_id(), &mesh, &root.unwrap())
+            };
+            assert!(proves(id, &key, MESH));
+            assert!(!proves(id ^ 1, &key, MESH) && !proves(id, &other, MESH));
+            assert!(!proves(id, &key, MeshId([2; 32])));
+            assert!(signature.is_bounded() && encode(signature).len() <= signature.weight());
+            assert!(signature.weight() <= weight);
+        }
+    }
+
+    #[test]
+    fn all_that_decides_what_runs_changes_the_leaf() {
+        let leaf = |name: &Name, spec: &TaskSpec, by, file| {
+            Signature::for_task(name, spec, by, file).path[0]
+        };
+        let name = queue("", "q");
+        let specs = [
+            spec(0),
+            spec(1),
+            TaskSpec { body: "c".into(), ..spec(0) },
+            TaskSpec { body: Payload::File("b".into()), ..spec(0) },
+            TaskSpec { after: Vec::new(), ..spec(0) },
+            TaskSpec { max_attempts: 2, ..spec(0) },
+            TaskSpec { limit: Duration::from_secs(2), ..spec(0) },
+            TaskSpec { trace: Some(TraceContext::sampled([7; 24]).into()), ..spec(0) },
+        ];
+        let mut leaves: Vec<_> = specs.iter().map(|it| leaf(&name, it, ("", 0), None)).collect();
+        leaves.extend([
+            leaf(&queue("eu", "q"), &spec(0), ("", 0), None),
+            leaf(&queue("", "r"), &spec(0), ("", 0), None),
+            leaf(&name, &spec(0), ("agent", 0), None),
+            leaf(&name, &spec(0), ("", 1), None),
+            leaf(&name, &spec(0), ("", 0), Some([1; 32])),
+        ]);
+        assert_eq!(std::collections::BTreeSet::from_iter(&leaves).len(), leaves.len());
+    }
+}

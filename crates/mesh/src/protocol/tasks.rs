@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{
     Details, Fingerprint, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow, weight_of_logs,
 };
+use super::changes::{ChangesQuery, Marks, WorkChange};
 use super::files::StoredName;
 use super::signatures::Signature;
-use super::{Action, Holder, Name, TraceContext};
+use super::{Action, Holder, Name, NodeKey, TraceContext};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
@@ -173,6 +174,26 @@ pub(crate) struct Task {
 }
 
 impl Task {
+    /// The node that added it; `None` if that was before version 3.
+    pub(crate) fn author(&self) -> Option<NodeKey> {
+        self.details.author.as_ref().map(|(node, _)| *node)
+    }
+
+    pub(crate) fn marks(&self) -> Marks {
+        self.details.marks.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn change_marks(&mut self, change: impl FnOnce(&mut Marks)) {
+        let mut marks = self.marks();
+        change(&mut marks);
+        self.details.marks = (marks != Marks::default()).then(|| Box::new(marks));
+    }
+
+    /// Whether its author is frozen or denied.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.details.marks.as_ref().is_some_and(|marks| marks.is_hidden)
+    }
+
     pub(crate) fn seen_at(&self, clock: Duration) -> Task {
         let due = self.due.map(|due| due.saturating_sub(clock));
         Task { due, ends: self.ends.saturating_sub(clock), ..self.clone() }
@@ -184,7 +205,8 @@ impl Task {
         let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
         let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
         let signatures: usize = self.details.signatures().map(Signature::weight).sum();
-        let texts = agent + self.error.len() + details + signatures;
+        let marks = self.details.marks.as_deref().map_or(0, size_of_val);
+        let texts = agent + self.error.len() + details + signatures + marks;
         FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
     }
 
@@ -272,13 +294,27 @@ pub(crate) enum TaskOp {
     Merge(Vec<Task>),
     /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
     Finish(String, u64, Payload, Box<Signature>),
+    /// Like [`TaskOp::Clear`], for the tasks that the holder's node has added. The leader puts it
+    /// in place of that one if the node lacks the right to manage the queue.
+    ClearOwn,
+    /// Frees the claim of an excluded node, if it has this fence. The bytes are the operator's
+    /// signature, which an admin does not need.
+    Revoke(u64, Vec<u8>),
 }
 
 impl TaskOp {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
-        use TaskOp::{Finish, Log, Merge, Submit, TakeAs};
-        if matches!(self, Submit(_) | TakeAs(_) | Log(..) | Merge(_) | Finish(..)) { 3 } else { 2 }
+        use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
+        match self {
+            Add(_) | Take(_) | GiveBack | Act(..) | Clear | Paths(..) | DoneFor(_) | Reopen => 2,
+            _ => 3,
+        }
+    }
+
+    /// Whether it may put tasks into its queue.
+    pub(crate) const fn adds_tasks(&self) -> bool {
+        matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_))
     }
 
     /// The signatures that its sender makes.
@@ -325,6 +361,7 @@ impl TaskRequest {
             TaskOp::TakeAs(take) => 32 + 10 * take.others.len() + 32 * take.authors.len(),
             TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
+            TaskOp::Revoke(_, signature) => signature.len(),
             TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };
@@ -433,6 +470,8 @@ pub(crate) enum TaskQuery {
     InUse(Vec<Fingerprint>),
     /// Like [`TaskQuery::Sample`], with whole texts and their signatures.
     SampleInFull,
+    /// What a node did to the claims and the tasks of the region.
+    ChangesBy(Box<ChangesQuery>),
 }
 
 impl TaskQuery {
@@ -467,4 +506,6 @@ pub(crate) enum TaskReply {
     Workers(Vec<WorkerRow>),
     /// Also has a digest of all contents in use. While it stays the same, so do the answers.
     InUse(Vec<bool>, u64),
+    /// Also tells whether the leaders have dropped some of these changes.
+    Changes(Vec<WorkChange>, bool),
 }

@@ -11,6 +11,7 @@ use openraft::raft::{
 use openraft::{LogId, Vote};
 
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
+use super::changes::{ChangesQuery, WorkChange};
 use super::copies::{LogPosition, Offer};
 use super::survey::Report;
 use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
@@ -243,6 +244,12 @@ pub(crate) fn workers() -> Typed<Vec<WorkerRow>, TaskQuery> {
 
 pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, TaskQuery> {
     typed!(TaskQuery::Compare(tasks), Answer::TaskReply(TaskReply::Compared(all)) => all)
+}
+
+/// The reply also tells whether the leaders have dropped some of these changes.
+pub(crate) fn changes_by(query: ChangesQuery) -> Typed<(Vec<WorkChange>, bool), TaskQuery> {
+    let query = TaskQuery::ChangesBy(Box::new(query));
+    typed!(query, Answer::TaskReply(TaskReply::Changes(page, has_gap)) => (page, has_gap))
 }
 
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {

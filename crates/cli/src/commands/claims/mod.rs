@@ -15,6 +15,7 @@ use super::{absolute_path, show, until_interrupted};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
+use crate::output::eprint;
 use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
@@ -47,6 +48,9 @@ pub(crate) enum Command {
     /// few leaders answer).
     Reserve(claim::Reserve),
     /// Free a claim that is done, so that its work can be done again
+    ///
+    /// On an admin, or on the machine that founded the mesh, this also frees a claim or a reserved
+    /// path that a frozen or denied node holds. The next holder gets a greater fence.
     Reopen(Reopen),
     /// List the claims that are held or done
     Claims(Claims),
@@ -114,6 +118,12 @@ async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> 
 
 async fn reopen(Reopen { name, at }: Reopen, json: bool) -> Result<(), Failure> {
     show(&Link::in_scope(&at)?, ReopenClaim::new(name), json, |answer| {
+        if let Some(fence) = answer.revoked_fence {
+            eprint(&format!(
+                "warning: a frozen or denied node held this claim, and may still be working. Only \
+                 a resource that refuses fences up to {fence} is safe from it\n"
+            ));
+        }
         if answer.reopened { "the claim is free again\n" } else { "the claim was free already\n" }
             .into()
     })

@@ -106,6 +106,10 @@ impl Table {
             return Outcome::Elsewhere;
         }
         self.is_version_2 = true;
+        if self.tasks.exclusions.nodes.contains_key(&request.holder.node) {
+            // The leader accepted it just before it heard of the exclusion, or of its end.
+            return Outcome::Elsewhere;
+        }
         let lease =
             |table: &Table| table.leases.get(&request.name).map(|lease| lease.seen_at(table.clock));
         match &request.op {
@@ -120,14 +124,8 @@ impl Table {
                     None => Outcome::Lost,
                 }
             }
-            TaskOp::Reopen => match lease(self) {
-                Some(held) if held.state == ClaimState::Held => Outcome::Taken(Box::new(held)),
-                Some(_) => {
-                    self.end(&request.name, ClaimState::Released);
-                    Outcome::Applied
-                }
-                None => Outcome::Lost,
-            },
+            TaskOp::Reopen => self.reopen(&request.name, &request.holder, None),
+            TaskOp::Revoke(fence, _) => self.reopen(&request.name, &request.holder, Some(*fence)),
             _ => self.tasks.execute(request, self.clock, &mut self.last_fence),
         }
     }
@@ -177,7 +175,10 @@ impl Table {
         task_query: &TaskQuery,
         elapsed: Duration,
     ) -> TaskReply {
-        self.tasks.task_query(name, task_query, self.clock.saturating_add(elapsed))
+        match task_query {
+            TaskQuery::ChangesBy(query) => self.changes_by(&name.region, query),
+            _ => self.tasks.task_query(name, task_query, self.clock.saturating_add(elapsed)),
+        }
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {

@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use super::exclusion::keep_undone;
 use super::millis;
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskAction, TaskOutcome};
-use crate::protocol::{Holder, Outcome};
+use crate::protocol::{Holder, NodeKey, Outcome};
 
 /// The backoff after the first failed attempt. It doubles with each further one.
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
@@ -62,6 +63,7 @@ impl QueueMut<'_> {
             });
         }
         self.change(number, |task| {
+            keep_undone(task);
             task.attempts = task.attempts.saturating_add(1);
             if let Some(started_ms) = unix_ms {
                 task.details.history.reserve_exact(1);
@@ -93,15 +95,25 @@ impl QueueMut<'_> {
 
     pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
         use TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
-        let Some(task) = self.queue.find(&id) else {
+        let is_managing = matches!(action, Cancel | Retry);
+        let Some(task) = self.queue.find(&id).filter(|it| !(is_managing && it.is_hidden())) else {
             return Outcome::Task(TaskOutcome::Unknown(id));
         };
         let (number, mut state, clock) = (task.number, task.state, self.clock);
         if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
             && (*fence != task.fence
-                || task.holder.as_ref().is_none_or(|holder| holder.node != by.node))
+                || task.holder.as_ref().is_none_or(|it| !self.acts_for(by, it.node, &it.agent)))
         {
             return Outcome::Lost;
+        }
+        if let (Finish(_, new), Some(kept)) = (&action, &task.result)
+            && self.totals.origin_ms.is_some()
+            && new.fingerprint() != kept.fingerprint()
+        {
+            return Outcome::Lost;
+        }
+        if matches!((&action, state), (Retry, Failed | Cancelled)) {
+            return self.retry_for(number, by);
         }
         if matches!(action, Renew(..) | Finish(..)) && self.can_resume(task) {
             self.change(number, resume);
@@ -114,14 +126,17 @@ impl QueueMut<'_> {
             (Finish(_, result), Held) => self.finish(number, |task| {
                 end_attempt(task, AttemptEnd::Done, "", clock);
                 (task.state, task.result) = (Done, Some(result));
+                task.details.result_signature = None;
             }),
             (Fail(_, error), Held) => self.fail(number, AttemptEnd::Failed, error),
             (Release(_), Held) => self.release(number),
-            (Cancel, Waiting | Held) => self.finish(number, |task| {
-                end_attempt(task, AttemptEnd::Cancelled, "", clock);
-                task.state = Cancelled;
-            }),
-            (Retry, Failed | Cancelled) => return self.retry(number),
+            (Cancel, Waiting | Held) => {
+                self.note_managed(number, by.node);
+                self.finish(number, |task| {
+                    end_attempt(task, AttemptEnd::Cancelled, "", clock);
+                    task.state = Cancelled;
+                });
+            }
             (Fail(_, error), Waiting | Failed) => {
                 self.change(number, |task| explain_timeout(task, error));
             }
@@ -136,6 +151,24 @@ impl QueueMut<'_> {
         Outcome::Applied
     }
 
+    /// Whether `by` may act on an attempt of this node and agent. From version 3 on, an agent that
+    /// names itself has only its own attempts.
+    fn acts_for(&self, by: &Holder, node: NodeKey, agent: &str) -> bool {
+        let is_any_agent = by.agent.is_empty() || self.totals.origin_ms.is_none();
+        by.node == node && (is_any_agent || by.agent == agent)
+    }
+
+    fn retry_for(&mut self, number: u64, by: &Holder) -> Outcome {
+        if let Some(blocker) = self.blocker(number) {
+            return Outcome::Task(TaskOutcome::Blocked(blocker));
+        }
+        if self.queue.tasks.get(&number).is_some_and(|task| !self.has_room_to_retry(task)) {
+            return Outcome::Full;
+        }
+        self.note_managed(number, by.node);
+        self.retry(number)
+    }
+
     /// Whether the last attempt has only lost its lease, and nothing has happened since.
     fn can_resume(&self, task: &Task) -> bool {
         let is_lost = |last: &AttemptRecord| {
@@ -144,6 +177,7 @@ impl QueueMut<'_> {
         };
         task.state == Waiting
             && self.clock < task.ends
+            && task.marks().undone.is_none()
             && task.details.history.last().is_some_and(is_lost)
             && task.holder.as_ref().is_some_and(|holder| !self.queue.is_holder(holder))
     }
@@ -159,7 +193,8 @@ impl QueueMut<'_> {
         let Some(task) = self.queue.find(&id) else {
             return Outcome::Task(TaskOutcome::Unknown(id));
         };
-        let is_own = |attempt: &AttemptRecord| attempt.fence == fence && attempt.node == by.node;
+        let is_own =
+            |it: &AttemptRecord| it.fence == fence && self.acts_for(by, it.node, &it.agent);
         let Some(at) = task.details.history.iter().position(is_own) else { return Outcome::Lost };
         self.change(task.number, |task| {
             task.details.history[at].logs = Some(logs);
@@ -196,10 +231,12 @@ impl QueueMut<'_> {
         if self.queue.tasks.get(&number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
         {
             self.finish(number, |task| task.state = Failed);
+        } else {
+            self.fail_if_blocked(number);
         }
     }
 
-    fn release(&mut self, number: u64) {
+    pub(super) fn release(&mut self, number: u64) {
         let clock = self.clock;
         self.change(number, |task| {
             end_attempt(task, AttemptEnd::Released, "", clock);
@@ -211,6 +248,7 @@ impl QueueMut<'_> {
             (task.state, task.due) = (Waiting, pause.map(|pause| clock.saturating_add(pause)));
             task.attempts = task.attempts.saturating_sub(1);
         });
+        self.fail_if_blocked(number);
     }
 }
 

@@ -12,7 +12,7 @@ impl QueueMut<'_> {
     pub(super) fn merge(&mut self, tasks: Vec<Task>) -> Outcome {
         let open = tasks.iter().filter(|task| !task.state.is_finished());
         let bytes: usize = open.map(size_of_task).sum();
-        if bytes > 0 && self.totals.open_bytes + bytes > OPEN_BYTES {
+        if bytes > 0 && self.totals.open_bytes + bytes > 2 * OPEN_BYTES {
             return Outcome::Full;
         }
         for task in tasks {
@@ -42,6 +42,7 @@ impl QueueMut<'_> {
             self.retry(number);
         }
         self.finish(number, |task| {
+            task.change_marks(|marks| marks.undone = None);
             (task.state, task.result, task.error) = (saved.state, saved.result, saved.error);
             (task.attempts, task.holder, task.fence) = (saved.attempts, saved.holder, saved.fence);
             task.details.blocked_by = saved.details.blocked_by;

@@ -4,10 +4,13 @@
 mod attempts;
 mod authors;
 mod batch;
+mod exclusion;
+mod journal;
 mod merge;
 mod queue;
 mod queue_mut;
 mod select;
+mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -16,15 +19,20 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use exclusion::Exclusions;
+use journal::Journal;
 use queue::Detail;
 pub(super) use queue::Queue;
 use queue_mut::QueueMut;
+use shares::Share;
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, TakeRequest};
+use crate::protocol::changes::WorkKind;
 use crate::protocol::tasks::{
-    Counts, PART_BYTES, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest,
+    Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
+    TaskRequest, TaskState,
 };
-use crate::protocol::{Name, Outcome, PAGE};
+use crate::protocol::{Name, NodeKey, Outcome, PAGE};
 
 /// How long a finished task is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -32,7 +40,8 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 const FINISHED_BYTES: usize = 64 << 20;
 /// The same in version 3, where tasks also have a history.
 const FINISHED_BYTES_3: usize = 128 << 20;
-/// The capacity for unfinished tasks. One queue gets at most half of what the others leave.
+/// The capacity for unfinished tasks. One queue gets at most half of what the others leave. Like
+/// the next limit, it applies to the group in version 2, and to each node in version 3.
 const OPEN_BYTES: usize = 128 << 20;
 const MAX_QUEUES: usize = 16_384;
 /// The most tasks that are forgotten in one step, which has to be shorter than an election.
@@ -44,13 +53,15 @@ type Timer = (Duration, Name, u64);
 pub(super) type Shared = Vec<(Name, Vec<Arc<Task>>)>;
 
 /// What a snapshot of version 3 has besides the tasks: the time at which the table's clock began,
-/// and how many tasks each queue has forgotten.
-pub(super) type Version3 = (u64, Vec<(Name, u64)>);
+/// how many tasks each queue has forgotten, the excluded nodes, and the journal.
+pub(super) type Version3 = (u64, Vec<(Name, u64)>, Exclusions, Journal);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Tasks {
     queues: BTreeMap<Name, Queue>,
     totals: Totals,
+    pub(super) exclusions: Exclusions,
+    pub(super) journal: Journal,
 }
 
 /// The timers, byte counts and reference counts of all queues together.
@@ -62,6 +73,8 @@ struct Totals {
     finished: [BTreeSet<Timer>; 2],
     open_bytes: usize,
     finished_bytes: [usize; 2],
+    /// By author.
+    shares: BTreeMap<Option<NodeKey>, Share>,
     /// The time at which the table's clock began, in milliseconds since 1970. A table follows the
     /// rules of version 3 once it has one.
     origin_ms: Option<u64>,
@@ -123,14 +136,14 @@ impl Tasks {
         fence: &mut u64,
     ) -> Outcome {
         let TaskRequest { name, holder, op } = request;
-        let adds = matches!(op, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_));
-        let is_new = adds && !self.queues.contains_key(&name);
-        if is_new && self.queues.len() >= MAX_QUEUES {
-            return Outcome::Full;
-        }
         if op.version() >= 3 {
             self.totals.origin_ms.get_or_insert(0);
         }
+        if op.adds_tasks() && !self.admits_to_queue(&name, holder.node) {
+            return Outcome::Full;
+        }
+        self.exclusions.is_stale |= matches!(op, TaskOp::Merge(_));
+        let managed = self.managed_by(&name, &op);
         let outcome = self.at(&name, clock, |edit| match op {
             TaskOp::Add(specs) => {
                 let tasks = specs.into_iter().map(|spec| (spec, Schedule::default()));
@@ -138,12 +151,12 @@ impl Tasks {
             }
             TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
             TaskOp::Take(ttl) => edit.take(
-                holder,
+                holder.clone(),
                 &TakeRequest { ttl, ..TakeRequest::default() },
                 Detail::Version2,
                 fence,
             ),
-            TaskOp::TakeAs(take) => edit.take(holder, &take, Detail::NoHistory, fence),
+            TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
             TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
             TaskOp::Merge(tasks) => edit.merge(tasks),
             TaskOp::GiveBack => edit.give_back(&holder),
@@ -151,26 +164,58 @@ impl Tasks {
             TaskOp::Finish(id, fence, result, signature) => {
                 edit.finish_signed(id, &holder, (fence, result), signature)
             }
-            TaskOp::Clear => edit.clear(),
-            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
+            TaskOp::Clear => edit.clear(None),
+            TaskOp::ClearOwn => edit.clear(Some(holder.node)),
+            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => {
+                Outcome::Applied
+            }
         });
+        let what = match outcome {
+            Outcome::Applied => managed,
+            Outcome::Task(TaskOutcome::Removed(count @ 1..)) => {
+                Some((WorkKind::Cleared, String::new(), count))
+            }
+            _ => None,
+        };
+        if let Some((what, at_ms)) = what.zip(self.unix_ms(clock)) {
+            self.journal.note((at_ms, &name, &holder), what, None);
+        }
+        self.evict(clock);
+        outcome
+    }
+
+    /// The entry for the journal, if `op` cancels or retries a task and is no repetition.
+    fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<(WorkKind, String, u64)> {
+        let TaskOp::Act(id, action @ (TaskAction::Cancel | TaskAction::Retry)) = op else {
+            return None;
+        };
+        let kind = match (action, self.queues.get(name)?.find(id)?.state) {
+            (TaskAction::Cancel, TaskState::Waiting | TaskState::Held) => WorkKind::Cancelled,
+            (TaskAction::Retry, TaskState::Failed | TaskState::Cancelled) => WorkKind::Retried,
+            _ => return None,
+        };
+        Some((kind, id.clone(), 0))
+    }
+
+    /// Forgets finished tasks while they exceed their capacity.
+    fn evict(&mut self, clock: Duration) {
         let capacity = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
         while let [done, failed] = self.totals.finished_bytes
             && done + failed > capacity
-            && self.forget_oldest(usize::from(failed > capacity / 2), clock)
-        {}
-        outcome
+            && let Some(oldest) = self.next_to_evict(usize::from(failed > capacity / 2))
+        {
+            self.forget(oldest, clock);
+        }
     }
 
-    fn forget_oldest(&mut self, of: usize, clock: Duration) -> bool {
-        let Some((_, name, number)) = self.totals.finished[of].pop_first() else { return false };
+    fn forget(&mut self, (_, name, number): Timer, clock: Duration) {
         self.at(&name, clock, |edit| {
+            let is_shown = edit.queue.tasks.get(&number).is_some_and(|task| !task.is_hidden());
             edit.remove(number);
-            let counts = u64::from(edit.totals.origin_ms.is_some());
+            let counts = u64::from(is_shown && edit.totals.origin_ms.is_some());
             edit.queue.forgotten = edit.queue.forgotten.saturating_add(counts);
         });
-        true
     }
 
     pub(super) const fn is_version_3(&self) -> bool {
@@ -194,11 +239,13 @@ impl Tasks {
     pub(super) fn version_3(&self) -> Option<Version3> {
         let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
         let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
-        Some((self.totals.origin_ms?, forgotten.collect()))
+        let origin_ms = self.totals.origin_ms?;
+        Some((origin_ms, forgotten.collect(), self.exclusions.clone(), self.journal.clone()))
     }
 
-    pub(super) fn restore(&mut self, (origin_ms, forgotten): Version3) {
-        self.totals.origin_ms = Some(origin_ms);
+    pub(super) fn restore(&mut self, (origin_ms, forgotten, exclusions, journal): Version3) {
+        (self.totals.origin_ms, self.exclusions, self.journal) =
+            (Some(origin_ms), exclusions, journal);
         for (name, count) in forgotten {
             self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
         }
@@ -210,6 +257,7 @@ impl Tasks {
 
     /// Fires the timers that are due at `clock`.
     pub(super) fn advance(&mut self, clock: Duration) {
+        self.sweep(clock);
         let is_due =
             |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
         while is_due(&self.totals.timers)
@@ -218,10 +266,9 @@ impl Tasks {
             self.at(&name, clock, |edit| edit.on_timer(number));
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
-            let due = self.totals.finished.iter().position(is_due);
-            if !due.is_some_and(|of| self.forget_oldest(of, clock)) {
-                break;
-            }
+            let due = self.totals.finished.iter_mut().find(|timers| is_due(timers));
+            let Some(oldest) = due.and_then(BTreeSet::pop_first) else { break };
+            self.forget(oldest, clock);
         }
     }
 
@@ -249,7 +296,8 @@ impl Tasks {
 
     /// The name and the counts of each queue.
     pub(super) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
-        self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()))
+        let all = self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()));
+        all.filter(|(_, counts)| counts.total() > 0)
     }
 
     pub(super) fn task_query(
@@ -261,14 +309,15 @@ impl Tasks {
         let queue = self.queues.get(name);
         let page =
             |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
-        let one = |id, detail: Detail| Some(vec![detail.of(queue?.find(id)?, clock)]);
+        let one = |id, detail: Detail| Some(vec![detail.of(queue?.find_shown(id)?, clock)]);
         let tasks = match task_query {
             TaskQuery::Counts | TaskQuery::Wait { .. } => {
                 return TaskReply::Counts(self.counts(name));
             }
             TaskQuery::Queues => {
                 let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
-                let page = later.take_while(|(other, _)| other.region == name.region).take(PAGE);
+                let later = later.take_while(|(other, _)| other.region == name.region);
+                let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
                 return TaskReply::Queues(
                     page.map(|(queue_name, of)| (queue_name.text.clone(), of.counts())).collect(),
                 );
@@ -292,6 +341,8 @@ impl Tasks {
             }
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
+            // The table answers, because it also has the claims.
+            TaskQuery::ChangesBy(_) => None,
             TaskQuery::Tasks(state, after) => page(*state, *after, Detail::Version2),
             TaskQuery::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
             TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
@@ -314,6 +365,7 @@ impl Tasks {
         if tasks.iter().any(|task| task.details.needs_version_3()) {
             self.totals.origin_ms.get_or_insert(0);
         }
+        self.exclusions.is_stale |= tasks.iter().any(|task| task.details.marks.is_some());
         self.at(&name, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
     }
 
@@ -346,7 +398,13 @@ impl Tasks {
         self.names_in(region).next().is_some()
     }
 
+    /// Whether any queue belongs to a region. Their names sort last.
+    pub(super) fn has_regional(&self) -> bool {
+        self.queues.keys().next_back().is_some_and(|name| !name.region.is_empty())
+    }
+
     pub(super) fn forget_region(&mut self, region: &str) {
+        self.journal.forget_region(region);
         for name in self.names_in(region).cloned().collect::<Vec<_>>() {
             self.at(&name, Duration::ZERO, |edit| {
                 while let Some(number) = edit.queue.tasks.keys().next_back().copied() {

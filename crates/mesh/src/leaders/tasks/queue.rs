@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::authors::OpenTasks;
 use super::batch::Batch;
+use super::shares::QueueShare;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
 use crate::protocol::{Holder, NodeKey};
@@ -36,6 +37,10 @@ pub(super) enum Detail {
 impl Detail {
     pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
         let mut seen = task.seen_at(clock);
+        if seen.details.marks.take().is_some() && seen.state != TaskState::Done {
+            // Its worker is excluded.
+            (seen.result, seen.details.result_signature) = (None, None);
+        }
         match self {
             Detail::Version2 => seen.details = task.details.for_version_2(),
             Detail::NoHistory => seen.details.history = Vec::new(),
@@ -49,6 +54,7 @@ impl Detail {
 pub(in crate::leaders) struct Queue {
     pub(super) tasks: BTreeMap<u64, Arc<Task>>,
     pub(super) by_id: BTreeMap<String, u64>,
+    /// The tasks that are not hidden.
     pub(super) by_state: [BTreeSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
     pub(super) ready: BTreeSet<ReadyKey>,
@@ -58,6 +64,8 @@ pub(in crate::leaders) struct Queue {
     /// A task, and one that depends on it.
     pub(super) dependents: BTreeSet<(u64, u64)>,
     pub(super) open_bytes: usize,
+    /// By author.
+    pub(super) shares: BTreeMap<Option<NodeKey>, QueueShare>,
     /// The batches that tasks wait for, by their names.
     pub(super) batches: BTreeMap<String, Batch>,
     /// The held tasks of each worker.
@@ -73,8 +81,21 @@ impl Queue {
         self.tasks.get(self.by_id.get(id)?).map(Arc::as_ref)
     }
 
+    pub(in crate::leaders) fn find_shown(&self, id: &str) -> Option<&Task> {
+        self.find(id).filter(|task| !task.is_hidden())
+    }
+
+    /// The tasks that are done, failed or cancelled: all, or those of one author.
+    pub(in crate::leaders) fn finished(&self, of: Option<NodeKey>) -> impl Iterator<Item = u64> {
+        let states = [TaskState::Done, TaskState::Failed, TaskState::Cancelled];
+        let all = states.into_iter().flat_map(|state| &self.by_state[state as usize]).copied();
+        all.filter(move |number| {
+            of.is_none() || self.tasks.get(number).is_some_and(|task| task.author() == of)
+        })
+    }
+
     pub(super) fn novelty(&self, id: &str, body: impl FnOnce() -> Fingerprint) -> Novelty {
-        match self.find(id) {
+        match self.find_shown(id) {
             None => Novelty::New,
             Some(known) if known.spec.body.fingerprint() == body() => Novelty::SameBody,
             Some(_) => Novelty::OtherBody,
@@ -172,7 +193,8 @@ impl Queue {
             None => Box::new(self.tasks.range(later).map(|(number, _)| number)),
         };
         let (mut page, mut bytes) = (Vec::new(), 0);
-        for task in numbers.filter_map(|number| self.tasks.get(number)) {
+        let tasks = numbers.filter_map(|number| self.tasks.get(number));
+        for task in tasks.filter(|task| !task.is_hidden()) {
             let seen = detail.of(task, clock);
             bytes += seen.weight();
             page.push(seen);

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use super::batch::batch_name;
 use super::queue::{Queue, ready_key};
-use super::{FORGOTTEN_AT_ONCE, OPEN_BYTES, RETENTION, Totals};
+use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals};
 use crate::protocol::attempts::{Details, Novelty, Schedule};
-use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
+use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskOutcome, TaskSpec, fingerprint};
-use crate::protocol::{Holder, Name, Outcome};
+use crate::protocol::{Holder, Name, NodeKey, Outcome};
 
 /// The memory that is charged for a task besides its strings: its fields and index entries.
 const BYTES_PER_TASK: usize = 256;
@@ -48,6 +48,7 @@ pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
 impl QueueMut<'_> {
     /// Enters a task into the indexes that depend on its state, or takes it out.
     fn index(&mut self, task: &Task, is_in: bool) {
+        self.index_share(task, is_in);
         let QueueMut { name, queue, totals, .. } = self;
         let count = |bytes: &mut usize| {
             *bytes = if is_in { *bytes + size_of_task(task) } else { *bytes - size_of_task(task) };
@@ -56,7 +57,7 @@ impl QueueMut<'_> {
         set(&mut queue.ready, ready_key(task), is_ready);
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
-        set(&mut queue.by_state[task.state as usize], task.number, is_in);
+        set(&mut queue.by_state[task.state as usize], task.number, is_in && !task.is_hidden());
         let timers = if task.state.is_finished() {
             let of = usize::from(task.state != Done);
             count(&mut totals.finished_bytes[of]);
@@ -139,6 +140,12 @@ impl QueueMut<'_> {
         mut tasks: Vec<(TaskSpec, Schedule)>,
         version: u8,
     ) -> Outcome {
+        // An excluded node does not keep an id from the others.
+        for (spec, _) in &tasks {
+            if let Some(hidden) = self.queue.find(&spec.id).filter(|known| known.is_hidden()) {
+                self.remove(hidden.number);
+            }
+        }
         let novelties = self.compare(&tasks, version);
         let outcome = Outcome::Task(match version {
             2 => TaskOutcome::Added(
@@ -155,7 +162,7 @@ impl QueueMut<'_> {
             return Outcome::Task(TaskOutcome::Unknown(unknown));
         }
         let bytes: usize = tasks.iter().map(|(spec, _)| size_of_spec(spec)).sum();
-        if bytes > 0 && self.totals.open_bytes + self.queue.open_bytes + 2 * bytes > OPEN_BYTES {
+        if bytes > 0 && !self.has_room(Some(by.node), bytes) {
             return Outcome::Full;
         }
         for (spec, schedule) in tasks {
@@ -228,12 +235,13 @@ impl QueueMut<'_> {
         }
     }
 
-    pub(super) fn clear(&mut self) -> Outcome {
-        let finished = [Done, Failed, Cancelled].map(|state| &self.queue.by_state[state as usize]);
-        let finished: Vec<_> =
-            finished.into_iter().flatten().copied().take(FORGOTTEN_AT_ONCE).collect();
+    /// Forgets the finished tasks: all, or those of one author.
+    pub(super) fn clear(&mut self, of: Option<NodeKey>) -> Outcome {
+        let finished: Vec<_> = self.queue.finished(of).take(FORGOTTEN_AT_ONCE).collect();
         finished.iter().for_each(|number| self.remove(*number));
-        self.queue.forgotten = 0;
+        if of.is_none() {
+            self.queue.forgotten = 0;
+        }
         Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
     }
 
@@ -260,12 +268,26 @@ impl QueueMut<'_> {
     }
 
     /// The id of the dependency that prevents a retry of this task.
-    fn blocker(&self, number: u64) -> Option<String> {
+    pub(super) fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(&number)?;
         let obstacle = self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone());
         let is_kept =
             |id: &String| self.queue.find(id).is_some_and(|dependency| dependency.number < number);
         obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
+    }
+
+    /// Fails a task whose dependency has failed or was cancelled. One that was held can have such
+    /// a dependency only in version 3, after an exclusion.
+    pub(super) fn fail_if_blocked(&mut self, number: u64) {
+        let Some(task) = self.queue.tasks.get(&number) else { return };
+        let blocker = match task.state {
+            Waiting => self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone()),
+            _ => self.blocker(number),
+        };
+        if let Some(blocker) = blocker.filter(|_| self.totals.origin_ms.is_some()) {
+            let clock = self.clock;
+            self.finish(number, |task| block(task, blocker, clock));
+        }
     }
 
     /// Makes a task wait again, and also the dependents that failed because of it.
@@ -289,7 +311,8 @@ impl QueueMut<'_> {
                 }
             });
             let is_blocked = |number: &u64| {
-                self.queue.tasks.get(number).is_some_and(|task| task.details.blocked_by.is_some())
+                let task = self.queue.tasks.get(number);
+                task.is_some_and(|task| task.details.blocked_by.is_some() && !task.is_hidden())
             };
             left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));
         }

@@ -1,0 +1,55 @@
+//! The leader tells its table which nodes are frozen or denied (ADR 0098).
+
+use std::cmp::Reverse;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::Node;
+use tokio::sync::watch;
+
+use super::Context;
+use super::voter::Voter;
+use crate::protocol::changes::{Excluded, Exclusion};
+use crate::protocol::{Answer, Command};
+
+/// The most nodes in the table's list, which has to fit into a message. The oldest denials are
+/// left out, whose tasks are gone by then.
+const MAX_EXCLUDED: usize = 2_048;
+
+fn excluded(node: &Node) -> Excluded {
+    let mut denials: Vec<_> = node.store(Scope::Mesh).denials().collect();
+    denials.retain(|it| it.is_for_ever() && !it.is_of_itself() && node.is_excluded(&it.node));
+    denials.sort_by_key(|it| Reverse(it.at));
+    let denied = denials.into_iter().map(|it| {
+        (it.node.0, if it.is_final() { Exclusion::Final } else { Exclusion::Reversible })
+    });
+    let frozen = node.frozen().into_iter().map(|frozen| (frozen.0, Exclusion::Reversible));
+    frozen.chain(denied).take(MAX_EXCLUDED).collect()
+}
+
+impl Context {
+    /// Changes when a node may have been frozen, unfrozen or denied.
+    pub(super) async fn exclusion_changes(&self) -> Option<watch::Receiver<u64>> {
+        self.handle.read(|view| view.trust().changes()).await
+    }
+
+    pub(super) async fn excluded(&self) -> Option<Excluded> {
+        self.handle.read(|view| excluded(view.node)).await
+    }
+}
+
+impl Voter {
+    /// Gives the table the list `excluded` if it has another, and applies it to all tasks. Before
+    /// version 3, the table knows no authors.
+    pub(super) async fn apply_exclusions(&self, excluded: &Excluded) {
+        let is_due = {
+            let table = &self.log.state().table;
+            let known = &table.tasks.exclusions;
+            table.version() >= 3 && table.is_open && (known.is_stale || known.nodes != *excluded)
+        };
+        if is_due {
+            self.propose(Command::Exclude(excluded.clone())).await;
+        }
+        let is_sweeping = || self.log.state().table.tasks.is_sweeping();
+        while is_sweeping() && matches!(self.propose(Command::Tick).await, Answer::Outcome(_)) {}
+    }
+}

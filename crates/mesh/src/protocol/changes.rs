@@ -1,0 +1,77 @@
+//! What a node did to claims and tasks, and what its freeze or denial undoes (ADR 0098). All of
+//! this needs protocol version 3.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::NodeKey;
+use super::tasks::TaskState;
+
+/// The most changes in one answer.
+pub(crate) const CHANGES_PER_PAGE: usize = 200;
+
+/// How a node is excluded from the mesh.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum Exclusion {
+    /// It is frozen, or denied in a way that the operator can revoke.
+    Reversible,
+    /// The operator has denied it.
+    Final,
+}
+
+pub(crate) type Excluded = BTreeMap<NodeKey, Exclusion>;
+
+/// What a task remembers so that an exclusion can change it, and change it back.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Marks {
+    /// Its author is excluded. A hidden task is always in a finished state.
+    pub(crate) is_hidden: bool,
+    /// It was cancelled only to hide it.
+    pub(crate) was_open: bool,
+    /// The last node that cancelled or retried it, the state before that node did so, and the fence
+    /// at that time.
+    pub(crate) managed: Option<(NodeKey, TaskState, u64)>,
+    /// The node whose exclusion changed its state, and the state and the attempts before that.
+    pub(crate) undone: Option<(NodeKey, TaskState, u32)>,
+}
+
+/// The kind of a change to a task or a claim.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum WorkKind {
+    Added,
+    /// An attempt that runs, or ended neither with a result nor with an error.
+    Taken,
+    Finished,
+    Failed,
+    Cancelled,
+    Retried,
+    Cleared,
+    Held,
+    Done,
+    Reopened,
+}
+
+/// A change to a task or a claim. A greater one is newer.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct WorkChange {
+    /// In milliseconds since 1970; 0 for a claim that is held or done, which has no time.
+    pub(crate) at_ms: u64,
+    /// The queue or the claim.
+    pub(crate) name: String,
+    /// The id of the task, if it is about one.
+    pub(crate) id: String,
+    pub(crate) kind: WorkKind,
+    /// The number of tasks that were cleared, or the fence of the attempt or the claim.
+    pub(crate) number: u64,
+    pub(crate) agent: String,
+}
+
+/// Asks for a page of the changes of a node, the newest first.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ChangesQuery {
+    pub(crate) node: NodeKey,
+    pub(crate) since_ms: u64,
+    /// The last change of the previous page.
+    pub(crate) before: Option<WorkChange>,
+}
