@@ -176,7 +176,7 @@ fn matches_comment(text: &[u8], node: &NodeId) -> bool {
 #[must_use]
 pub fn is_unused(path: &Path, node: &NodeId) -> bool {
     let node = node.to_string();
-    let text = fs::read_to_string(mark_path(path));
+    let text = super::text_file::read(mark_path(path));
     text.is_ok_and(|text| text.lines().any(|line| line == node))
 }
 

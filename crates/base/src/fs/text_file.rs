@@ -7,7 +7,8 @@
 //!   # end, check 8 bytes of the SHA-256 of the content, in hex
 //! ```
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
@@ -17,6 +18,8 @@ use super::new_file;
 
 /// The current format version. Files without a header have it too.
 pub const FORMAT: u32 = 1;
+/// The size limit of a configuration, and of other small files that are read whole.
+pub const MAX_BYTES: u64 = 4 << 20;
 /// The maximum content size that is searched for a flipped bit.
 const MAX_SEARCHED: usize = 1_024;
 const HEAD: &str = "# knhk-mesh format ";
@@ -37,6 +40,36 @@ pub enum Condition {
     Cut,
     /// It has this newer format version.
     Newer(u32),
+}
+
+/// Reads a whole file in UTF-8 of up to [`MAX_BYTES`].
+///
+/// # Errors
+/// Fails like [`read_bytes`], and if the file is not UTF-8.
+pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    read_up_to(path.as_ref(), MAX_BYTES)
+}
+
+/// Does the same as [`read`] with a limit of `max` bytes.
+///
+/// # Errors
+/// Fails like [`read`].
+pub fn read_up_to(path: &Path, max: u64) -> io::Result<String> {
+    let text = String::from_utf8(read_bytes(path, max)?);
+    text.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
+}
+
+/// Reads a whole file of up to `max` bytes. It may also be a pipe or a device.
+///
+/// # Errors
+/// The system's error, or [`io::ErrorKind::FileTooLarge`].
+pub fn read_bytes(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    if file.metadata()?.len() > max || file.take(max + 1).read_to_end(&mut bytes)? as u64 > max {
+        let message = format!("it is larger than {} MiB", max >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(bytes)
 }
 
 /// Atomically replaces the file at `path`. `content` must consist of whole lines.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use knhk_mesh::identity::Signer as _;
 use knhk_mesh::key_file::{self, KEY_FILE};
+use knhk_mesh::storage::text_file;
 
 use crate::failure::{Failure, Local};
 
@@ -38,7 +39,7 @@ pub(crate) fn set_handover_failure(folder: Option<&Path>, why: Option<&str>) {
 
 /// Fails if the node that has just stopped in `folder` has data that no other member has.
 pub(crate) fn check_handover(folder: &Path) -> Result<(), Failure> {
-    match std::fs::read_to_string(folder.join(HANDOVER_FAILURE)) {
+    match text_file::read(folder.join(HANDOVER_FAILURE)) {
         Ok(why) => Err(Failure::new(Local::NotHandedOver, &why, START_AGAIN)),
         Err(_) => Ok(()),
     }

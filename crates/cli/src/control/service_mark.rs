@@ -9,6 +9,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use knhk_mesh::storage::text_file;
+
 use crate::control::running::shell_quote;
 
 pub(crate) const FILE: &str = "service.json";
@@ -58,7 +60,7 @@ impl ServiceMark {
     /// service.
     pub(crate) fn read(folder: &Path) -> Option<ServiceMark> {
         let path = folder.join(FILE);
-        let read = || serde_json::from_slice::<ServiceMark>(&fs::read(&path).ok()?).ok();
+        let read = || serde_json::from_str::<ServiceMark>(&text_file::read(&path).ok()?).ok();
         path.exists().then(|| {
             read().filter(|mark| mark.format == FORMAT).unwrap_or_else(|| {
                 let start =

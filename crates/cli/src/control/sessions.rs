@@ -4,6 +4,7 @@
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
+use knhk_mesh::storage::text_file;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -27,7 +28,7 @@ pub(crate) fn is_locked(file: &Path) -> bool {
 /// The agent of the session that `client` has started. Of several, it is the newest in `cwd`.
 pub(crate) fn of_client(sessions: &Path, client: u32, cwd: &Path) -> Option<String> {
     let own = fs::read_dir(sessions).ok()?.flatten().filter_map(|file| {
-        let started: Started = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
+        let started: Started = serde_json::from_str(&text_file::read(file.path()).ok()?).ok()?;
         if started.client != client || !is_locked(&file.path()) {
             return None;
         }

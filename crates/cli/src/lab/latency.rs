@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::fs;
 
+use knhk_mesh::storage::text_file;
 use knhk_mesh_sim::latency::Latency;
 
 use crate::failure::{Failure, Local};
@@ -60,6 +61,6 @@ pub(crate) fn named(name: &str) -> Result<Latency, Failure> {
         return Err(wrong(&unknown));
     }
     let in_file = |why: &dyn Display| wrong(&format!("{name}: {why}"));
-    let text = fs::read_to_string(name).map_err(|e| in_file(&e))?;
+    let text = text_file::read(name).map_err(|e| in_file(&e))?;
     Latency::from_toml(name, &text).map_err(|e| in_file(&e))
 }

@@ -126,14 +126,16 @@ struct Receiver {
 }
 
 impl Session {
-    /// Resolves `to`. For tools, an agent's name takes precedence over a node's.
+    /// Resolves `to`. For tools, an agent takes precedence over its own node if both have the name.
     async fn receiver(&self, to: String) -> Result<Receiver, Failure> {
         if !self.link.is_newer_than_0_1_0().await? {
             return self.listed_receiver(to).await;
         }
         match self.link.call(GetAgent::new(&to)).await {
             Ok(found) if found.state != Some(AgentState::Gone) => {
-                let address = if to.contains('@') { to } else { found.address };
+                // Any other name goes to the node, which refuses it if a member has it too.
+                let is_of_both = is_same_address(&found.address, &format!("{to}@{to}"));
+                let address = if is_of_both { found.address } else { to };
                 Ok(Receiver { address, state: found.state, is_missing: false })
             }
             Err(why) if !why.is(Code::NotFound) => Err(with_tools(why)),

@@ -1,11 +1,12 @@
 //! Recognises the data folders and keys of nodes, which the file tools refuse. It goes by file
 //! names and contents, so it also finds those of other nodes, of stopped nodes, and copies.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::AGENT_TOKEN_PREFIX;
 use memchr::memmem;
 
@@ -44,8 +45,7 @@ pub(super) fn is_private_link(file: &File) -> io::Result<bool> {
 /// Whether `file` contains a key or an agent token of any node, or a secret from the data folder
 /// `own`. Blocks.
 pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
-    let last_line =
-        |name| Some(fs::read_to_string(own.join(name)).ok()?.lines().last()?.to_owned());
+    let last_line = |name| Some(text_file::read(own.join(name)).ok()?.lines().last()?.to_owned());
     let secrets = ["token", "node.key", "operator.key"].into_iter().filter_map(last_line);
     let secrets: Vec<_> = secrets.filter(|secret| (16..OVERLAP).contains(&secret.len())).collect();
     let (mut buffer, mut offset) = (vec![0; BLOCK], 0);

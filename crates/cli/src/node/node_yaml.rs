@@ -6,7 +6,7 @@
 //! tells them apart. The node sets its nanoseconds to a fixed value, which an editor replaces and a
 //! failing disk does not. A copy gets a new time too, so in that case the kind of change decides.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -49,7 +49,7 @@ pub(crate) fn find(folder: &Path) -> Option<PathBuf> {
 /// It is damaged, or a newer release wrote it.
 pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
     // Loading the file reports why it cannot be read.
-    let Ok(bytes) = fs::read(file) else { return Ok(None) };
+    let Ok(bytes) = text_file::read_bytes(file, text_file::MAX_BYTES) else { return Ok(None) };
     let name = file.display();
     let warning = |what| Ok(Some(format!("{name} was changed since the node wrote it: {what}")));
     let damage = |what| (format!("{name} is damaged: {what}"), IF_DAMAGED.into());
@@ -101,7 +101,7 @@ fn is_in_comment(bytes: &[u8], at: usize) -> bool {
 
 /// The text of the file in `folder`, or of a new one.
 pub(super) fn read(folder: &Path) -> io::Result<String> {
-    match fs::read_to_string(path(folder)) {
+    match text_file::read(path(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HEADING.into()),
         text => text.map(|text| edit::join_sections(&with_usual_lines(&text))),
     }
@@ -129,7 +129,7 @@ pub(super) fn write(folder: &Path, text: &str) -> io::Result<()> {
     // If the file is a symbolic link, its target is written.
     let file = path(folder).canonicalize().unwrap_or_else(|_| path(folder));
     let content = text_file::content(text);
-    let old = fs::read_to_string(&file).unwrap_or_default();
+    let old = text_file::read(&file).unwrap_or_default();
     let is_same = text_file::content(&old) == content;
     if is_same && is_untouched(&file) {
         return Ok(());

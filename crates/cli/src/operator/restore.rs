@@ -10,6 +10,7 @@ use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
+use knhk_mesh::storage::text_file;
 use serde_json::{Value, json};
 
 use crate::control::{running, socket};
@@ -186,7 +187,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
 
 /// Names the files outside the data folder that the node had, and that no backup holds.
 fn what_is_missing(folder: &Path) -> Option<String> {
-    let Some(Ok(options)) = node_yaml::find(folder).map(std::fs::read_to_string) else {
+    let Some(Ok(options)) = node_yaml::find(folder).map(text_file::read) else {
         return Some("If the node ran with a configuration, add it to the start: -c FILE\n".into());
     };
     let missing = |key| {

@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
 use crate::failure::{Failure, Local, exit};
-use terminal::{escaped_lines, safe};
+use terminal::{continued, escaped_lines, safe};
 
 /// Writes to standard error.
 pub(crate) fn eprint(text: &str) {
@@ -39,8 +39,8 @@ pub(crate) fn failed(failure: &Failure, json: bool) -> ExitCode {
         _ if json => eprint(&format!("{}\n", json!({ "error": failure.to_json() }))),
         Some(text) => eprint(text),
         None => {
-            // The message may contain lines of a file.
-            let [message, help] = [&failure.message, &failure.help].map(|text| escaped_lines(text));
+            // The message may contain lines of a file, or of another member.
+            let (message, help) = (continued(&failure.message), escaped_lines(&failure.help));
             // Some messages of the library say what to do.
             let help = if help.is_empty() { help } else { format!("\n  help: {help}") };
             eprint(&format!("error: {message}{help}\n"));

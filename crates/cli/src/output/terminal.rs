@@ -22,6 +22,12 @@ pub(crate) fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
 }
 
+/// Like [`escaped_lines`], with a mark before each further line. So text of others in an error
+/// cannot pass for another error, or for advice.
+pub(crate) fn continued(text: &str) -> String {
+    escaped_lines(text).replace('\n', "\n  | ")
+}
+
 /// Like [`escaped`] for JSON text, with JSON's `\u` escapes, so that its value stays the same.
 pub(crate) fn escaped_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());

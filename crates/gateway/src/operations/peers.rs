@@ -233,7 +233,8 @@ impl From<FindError> for Error {
         let help = "list the nodes with `knhk-mesh peers`";
         match error {
             FindError::Ambiguous { .. } => Error::with_code(Code::Ambiguous, error, help),
-            FindError::AmbiguousAgent { ref addresses, .. } => {
+            FindError::AmbiguousAgent { ref addresses, .. }
+            | FindError::NodeOrAgent { ref addresses, .. } => {
                 let details = serde_json::json!({ "addresses": addresses });
                 Error::with_code(Code::Ambiguous, error, "see `knhk-mesh agents`").with(&details)
             }

@@ -73,8 +73,10 @@ async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {
         Err(ClaimError::Taken(by)) => {
             let claim = describe(*by, &call.node.names().await?);
             let path = claim.name.split_once('/').map_or(".", |(_, path)| path);
+            // Another member has chosen the path.
+            let shown = path.replace(char::is_control, "\u{fffd}");
             let message =
-                format!("{path} is reserved by {}, so nothing was reserved", claim.holder);
+                format!("{shown} is reserved by {}, so nothing was reserved", claim.holder);
             let mut details = json!(claim);
             details["path"] = path.into();
             let help = "work on other files, or wait for these with --wait";

@@ -45,8 +45,37 @@ pub(crate) enum Located {
     Unsure(Search),
 }
 
+/// What a search is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// The agents with the highest rank.
+    Best,
+    /// All agents that have the name of a member. There mostly are none, so that result is cached
+    /// too, and nodes whose index does not name one are asked only if `is_thorough`.
+    Namesakes { is_thorough: bool },
+}
+
+impl Goal {
+    fn cache_key(self, name: &str) -> String {
+        if self == Goal::Best { name.into() } else { format!("{name}@") }
+    }
+
+    fn select(
+        self,
+        own: Option<Location>,
+        others: &[Location],
+        limited: &BTreeSet<NodeId>,
+    ) -> Vec<Location> {
+        match self {
+            Goal::Best => best(own, others, limited),
+            Goal::Namesakes { .. } => own.into_iter().chain(others.iter().copied()).collect(),
+        }
+    }
+}
+
 pub(crate) struct Search {
     name: String,
+    goal: Goal,
     indexes: u64,
     own: Option<Location>,
     /// The other nodes that have only some rights.
@@ -88,7 +117,12 @@ impl Agents {
     }
 
     /// Looks for the agent `name` at `nodes`, which may include this one.
-    pub(crate) fn locate(&self, view: &NodeView<'_>, name: &str, nodes: &[NodeId]) -> Located {
+    pub(crate) fn locate(
+        &self,
+        view: &NodeView<'_>,
+        (name, goal): (&str, Goal),
+        nodes: &[NodeId],
+    ) -> Located {
         let (me, store) = (view.node.id(), view.node.store(Scope::Mesh));
         let own = nodes.contains(&me).then(|| self.standing(view, name)).flatten();
         let own = own.map(|standing| (me, standing));
@@ -102,15 +136,16 @@ impl Agents {
             .for_each(|node| (node, index(node).map(|record| record.head.hlc.0)).hash(&mut hasher));
         let indexes = hasher.finish();
         let cache = self.located.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, locations)) = cache.results.get(name)
+        if let Some((at, locations)) = cache.results.get(&goal.cache_key(name))
             && cache.indexes == indexes
             && at.elapsed() < CACHE_TTL
         {
-            return Located::At(best(own, locations, &limited));
+            return Located::At(goal.select(own, locations, &limited));
         }
+        drop(cache);
         let (found, large, unlikely) = Default::default();
         let mut search =
-            Search { name: name.into(), indexes, own, limited, found, large, unlikely };
+            Search { name: name.into(), goal, indexes, own, limited, found, large, unlikely };
         let mut dials = 0;
         for node in others() {
             let is_off = view
@@ -129,6 +164,12 @@ impl Agents {
             } else if is_linked && search.unlikely.len() < MAX_UNLIKELY && is_current() {
                 search.unlikely.push((node, true));
             }
+        }
+        if goal == (Goal::Namesakes { is_thorough: false }) {
+            search.unlikely.clear();
+        }
+        if search.large.is_empty() && search.unlikely.is_empty() {
+            return Located::At(search.conclude(self));
         }
         Located::Unsure(search)
     }
@@ -159,19 +200,24 @@ impl Search {
         let unlimited = self.found.iter().filter(|(node, _)| !self.limited.contains(node));
         let own = self.own.as_ref().map(|(_, standing)| standing);
         let mut all = unlimited.map(|(_, standing)| standing).chain(own);
-        if !all.any(|standing| rank(*standing) == 2) {
+        if self.goal != Goal::Best || !all.any(|standing| rank(*standing) == 2) {
             let unlikely = std::mem::take(&mut self.unlikely);
             self.ask(handle, unlikely).await;
         }
+        self.conclude(agents)
+    }
+
+    /// Caches and returns the result.
+    fn conclude(self, agents: &Agents) -> Vec<Location> {
         let others = Vec::from_iter(self.found);
-        let locations = best(self.own, &others, &self.limited);
+        let locations = self.goal.select(self.own, &others, &self.limited);
         // Misses are not cached, because the agent may appear at any moment.
-        if !locations.is_empty() {
+        if self.goal != Goal::Best || !locations.is_empty() {
             let mut cache = agents.located.lock().unwrap_or_else(PoisonError::into_inner);
             if cache.indexes != self.indexes || cache.results.len() >= MAX_CACHED {
                 *cache = Cache { indexes: self.indexes, ..Cache::default() };
             }
-            cache.results.insert(self.name, (Instant::now(), others));
+            cache.results.insert(self.goal.cache_key(&self.name), (Instant::now(), others));
         }
         locations
     }

@@ -29,7 +29,7 @@ use crate::protocol::{Agent, Filter, typed};
 pub(crate) use find::find;
 pub use find::{Found, FoundAgent};
 pub(crate) use known::names_at;
-pub(crate) use locate::{Located, Location, Search};
+pub(crate) use locate::{Goal, Located, Location, Search};
 #[cfg(test)]
 pub(crate) use table::index_of;
 pub(crate) use table::{Table, read_index};

@@ -8,9 +8,9 @@ use knhk_mesh_core::node::Node;
 
 use super::Mesh;
 use super::mail::SendError;
-use crate::agents::{Agents, Located, Location, Search};
+use crate::agents::{Agents, Goal, Located, Location, Search};
 use crate::error::Stopped;
-use crate::members::{FindError, MAX_LISTED, find, members};
+use crate::members::{FindError, MAX_LISTED, find, matches_any, members};
 use crate::node_task::NodeView;
 use crate::protocol::{AgentState, Standing};
 
@@ -27,8 +27,15 @@ pub struct Address {
 /// The result of resolving an address without asking other nodes.
 pub(super) enum Resolved {
     To(Address),
-    /// It is the name of an agent, and no single node is known to have that.
-    Agent(Located),
+    Open(Open),
+}
+
+/// A name without `@` whose meaning depends on the agents that have it.
+pub(super) enum Open {
+    /// A member has it.
+    Member(NodeId, Located),
+    /// No member has it. The second field is what it means if no agent has it either.
+    Agent(Located, Result<NodeId, FindError>),
 }
 
 impl Mesh {
@@ -39,7 +46,9 @@ impl Mesh {
     /// | a node, as in [`Mesh::find_node`] | that node itself |
     /// | `nearest:`, `nearest:REGION` | the other member with the shortest round trip now |
     /// | `agent@` and one of these | the agent there, which need not exist yet |
-    /// | a name that no node has | the one agent with this name, as in [`Mesh::find_agent`] |
+    /// | a name that no member has | the one agent with this name, as in [`Mesh::find_agent`] |
+    ///
+    /// The name of a member is ambiguous while an agent at another node has it too.
     ///
     /// # Errors
     /// Fails if `address` is not valid, or if it names no receiver or several.
@@ -48,8 +57,49 @@ impl Mesh {
         let resolved = self.handle().read_now(move |view| resolve(view, &agents, &text));
         match resolved.await.ok_or(FindError::Stopped(Stopped))?? {
             Resolved::To(address) => Ok(address),
-            Resolved::Agent(located) => Ok(self.the_one(address, located).await?.0),
+            Resolved::Open(open) => Ok(self.settle(address, open).await?),
         }
+    }
+
+    /// Finishes the resolution of `name`, for which other nodes may have to be asked.
+    pub(super) async fn settle(&self, name: &str, open: Open) -> Result<Address, FindError> {
+        let to_node = |node| Address { node, agent: String::new() };
+        match open {
+            Open::Agent(located, otherwise) => match self.the_one(name, located).await {
+                Err(FindError::UnknownAddress(_)) => otherwise.map(to_node),
+                found => found.map(|(address, _)| address),
+            },
+            Open::Member(node, located) => {
+                let mut namesakes = self.locations(located).await;
+                namesakes.retain(|(at, _)| *at != node);
+                if namesakes.is_empty() {
+                    return Ok(to_node(node));
+                }
+                let mut addresses = self.addresses_of(name, &namesakes).await?;
+                let label = self.names().await?.remove(&node).unwrap_or_default();
+                let own_name = label.split('~').next().unwrap_or_default();
+                addresses.push(format!("{own_name}~{}", node.short()));
+                Err(FindError::NodeOrAgent { text: name.into(), addresses })
+            }
+        }
+    }
+
+    async fn locations(&self, located: Located) -> Vec<Location> {
+        let finish = |search: Search| search.finish(&self.inner.agents, &self.inner.handle);
+        match located {
+            Located::At(locations) => locations,
+            Located::Unsure(search) => finish(search).await,
+        }
+    }
+
+    /// The first addresses of the agents called `name`, for an error.
+    async fn addresses_of(&self, name: &str, at: &[Location]) -> Result<Vec<String>, Stopped> {
+        let names = self.names().await?;
+        let nodes = at.iter().filter_map(|(node, _)| names.get(node));
+        let mut addresses: Vec<String> = nodes.map(|node| format!("{name}@{node}")).collect();
+        addresses.sort_unstable();
+        addresses.truncate(MAX_LISTED);
+        Ok(addresses)
     }
 
     /// Finds the agent with a name, or that at `agent@node`. Returns it with its state, which it
@@ -72,34 +122,26 @@ impl Mesh {
         }
         let (wanted, agents) = (name.to_owned(), self.inner.agents.clone());
         let located = self.handle().read_now(move |view| {
-            agents.locate(view, &wanted, &nodes.unwrap_or_else(|| member_ids(view.node)))
+            let nodes = nodes.unwrap_or_else(|| member_ids(view.node));
+            agents.locate(view, (&wanted, Goal::Best), &nodes)
         });
         self.the_one(name, located.await.ok_or(Stopped)?).await
     }
 
     /// Finishes the search for the agent `name`, which must be at exactly one node.
-    pub(super) async fn the_one(
+    async fn the_one(
         &self,
         name: &str,
         located: Located,
     ) -> Result<(Address, Option<AgentState>), FindError> {
-        let finish = |search: Search| search.finish(&self.inner.agents, &self.inner.handle);
-        let locations: Vec<Location> = match located {
-            Located::At(locations) => locations,
-            Located::Unsure(search) => finish(search).await,
-        };
+        let locations = self.locations(located).await;
         let address = |node| Address { node, agent: name.into() };
         match locations[..] {
             [] => Err(FindError::UnknownAddress(name.into())),
             [(node, Standing::Attached(state))] => Ok((address(node), Some(state))),
             [(node, Standing::Reading)] => Ok((address(node), None)),
             _ => {
-                let names = self.names().await?;
-                let nodes = locations.iter().filter_map(|(node, _)| names.get(node));
-                let mut addresses: Vec<String> =
-                    nodes.map(|node| format!("{name}@{node}")).collect();
-                addresses.sort_unstable();
-                addresses.truncate(MAX_LISTED);
+                let addresses = self.addresses_of(name, &locations).await?;
                 Err(FindError::AmbiguousAgent { text: name.into(), addresses })
             }
         }
@@ -121,16 +163,33 @@ pub(super) fn resolve(
         Some(region) => nearest(view.node, region).ok_or_else(|| FindError::Unknown(node.into())),
         None => node.parse().or_else(|_| find(view.node, node.into())),
     };
-    Ok(match found {
-        Err(FindError::Unknown(_)) if is_name(address) => {
-            match agents.locate(view, address, &member_ids(view.node)) {
-                Located::At(locations) if locations.len() == 1 => {
-                    Resolved::To(Address { node: locations[0].0, agent: address.into() })
+    if !is_name(address) || address.parse::<NodeId>().is_ok() {
+        return Ok(Resolved::To(Address { node: found?, agent: agent.into() }));
+    }
+    let members = members(view.node);
+    let ids: Vec<NodeId> = members.iter().map(|(id, _)| *id).collect();
+    let found = match found {
+        Ok(node) if ids.contains(&node) => {
+            // Such a member is the least trusted, so it is worth a request to each linked node.
+            let is_thorough = view.node.is_ephemeral(&node) || view.node.is_limited(&node);
+            let goal = Goal::Namesakes { is_thorough };
+            return Ok(match agents.locate(view, (address, goal), &ids) {
+                Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
+                    Resolved::To(Address { node, agent: String::new() })
                 }
-                located => Resolved::Agent(located),
-            }
+                located => Resolved::Open(Open::Member(node, located)),
+            });
         }
-        found => Resolved::To(Address { node: found?, agent: agent.into() }),
+        Err(FindError::Unknown(text)) => Err(FindError::UnknownAddress(text)),
+        Err(why) if matches_any(address, members) => return Err(why.into()),
+        // Nodes that have left do not count against an agent.
+        gone => gone,
+    };
+    Ok(match agents.locate(view, (address, Goal::Best), &ids) {
+        Located::At(locations) if locations.len() == 1 => {
+            Resolved::To(Address { node: locations[0].0, agent: address.into() })
+        }
+        located => Resolved::Open(Open::Agent(located, found)),
     })
 }
 

@@ -132,15 +132,15 @@ impl Mesh {
         let begun = self.handle().begin_question(question, move |view| {
             match resolve(view, &agents, &text) {
                 Ok(Resolved::To(to)) => Ok((to.node, to.agent)),
-                Ok(Resolved::Agent(located)) => Err(Ok(located)),
+                Ok(Resolved::Open(open)) => Err(Ok(open)),
                 Err(error) => Err(Err(error)),
             }
         });
         let (begun, wall, began) = begun.await.ok_or(Stopped)?;
         let (to, mut sending) = match begun {
             Begun::Sending(node, agent, sending) => (Address { node, agent }, sending),
-            Begun::Unresolved(located, question) => {
-                let (to, _) = self.the_one(address, located?).await.map_err(SendError::from)?;
+            Begun::Unresolved(open, question) => {
+                let to = self.settle(address, open?).await.map_err(SendError::from)?;
                 let outgoing =
                     Outgoing::question(Question { to_agent: to.agent.clone(), ..question });
                 let sending =

@@ -47,7 +47,7 @@ impl Files {
             let base = Path::new(&layer.name).with_file_name("").join(&layer.extends);
             files.name = base.display().to_string();
             let text = match files.layers.len() < MAX_LAYERS {
-                true => std::fs::read_to_string(&base).map_err(|error| error.to_string()),
+                true => text_file::read(&base).map_err(|error| error.to_string()),
                 false => Err(format!("a circle, or more than {MAX_LAYERS} files extend it")),
             };
             files.text = text.map_err(|why| layer.unreadable_base(&files.name, &why))?;

@@ -63,7 +63,7 @@ pub fn load(
 ) -> Result<NodeConfig, Diagnostics> {
     let Some(path) = path else { return combine(None, flags, environment) };
     let file = path.display().to_string();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = crate::fs::text_file::read(path).map_err(|error| {
         let problem = Diagnostic {
             code: "unreadable",
             origin: Origin::Default,

@@ -4,6 +4,8 @@ mod names;
 mod presence;
 
 pub use names::FindError;
-pub(crate) use names::{MAX_LISTED, all_labels, find, labels, members, require_version_of_all};
+pub(crate) use names::{
+    MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
+};
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{member_states, presence};

@@ -50,6 +50,14 @@ pub enum FindError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+    /// A member has this name, and so has an agent at another node.
+    #[error("{text:?} is the name of a node and of an agent: use {}", addresses.join(" or "))]
+    NodeOrAgent {
+        /// The name.
+        text: String,
+        /// The addresses of the agents, at most ten of them, and then that of the node.
+        addresses: Vec<String>,
+    },
 }
 
 /// Fails with the labels of the members that do not read the protocol version `needed`. They may
@@ -83,6 +91,11 @@ pub(crate) fn find(node: &Node, text: String) -> Result<NodeId, FindError> {
             Err(FindError::Ambiguous { text, nodes })
         }
     }
+}
+
+/// Whether `text` can mean one of `nodes`.
+pub(crate) fn matches_any(text: &str, nodes: Vec<Named>) -> bool {
+    !matching_in_any_case(text, nodes).is_empty()
 }
 
 /// The unique label of each node, also of those that have left: see [`Mesh::names`].

@@ -1,5 +1,6 @@
 //! Standing invitations, which any inviter can redeem (ADR 0079). Each is a key pair whose terms
-//! the operator or an admin has signed, so inviters need no state about it, unless it limits its uses.
+//! the operator or an admin has signed, so inviters need no state about it, except to count
+//! its uses if it limits them.
 //!
 //! ```text
 //!   operator's key ──signs──► voucher: the id of the invitation's key, and the terms

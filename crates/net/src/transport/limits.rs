@@ -33,6 +33,8 @@ use tokio::time::Instant;
 const MAX_SOURCES: usize = 4_096;
 /// The burst size for handshakes, as a time at the full rate.
 const HANDSHAKE_BURST: Duration = Duration::from_secs(2);
+/// An address may use the reserved half of the burst once it has been idle for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// The limits of one sender behind a relay: handshakes under way, and handshakes a second.
 const RELAYED_SENDER: (usize, u32) = (1, 2);
 /// The burst size for messages, as a time at the full rate.
@@ -171,8 +173,8 @@ impl Handshakes {
             let HandshakeLimits { under_way, .. } = self.limits;
             let takes_reserved_permit =
                 known.under_way > 0 && state.under_way >= under_way - under_way / 4;
-            let takes_reserved_token =
-                !known.rate.is_full(now) && !rate.is_full(now + HANDSHAKE_BURST / 2);
+            let is_active = known.rate.full_at(now) + IDLE_AFTER > now;
+            let takes_reserved_token = is_active && rate.full_at(now) > now + HANDSHAKE_BURST / 2;
             if takes_reserved_permit || takes_reserved_token {
                 return Err(HandshakeRefused::Busy);
             }
@@ -278,8 +280,9 @@ impl ReadRate {
 struct Bucket(Option<TokenBucket<Instant>>);
 
 impl Bucket {
-    fn is_full(self, at: Instant) -> bool {
-        self.0.is_none_or(|bucket| bucket.is_full(at))
+    /// When it is full again, or has been; `now` before its first use.
+    fn full_at(self, now: Instant) -> Instant {
+        self.0.map_or(now, |bucket| bucket.full_at())
     }
 
     /// Takes `tokens`. Each second adds `per_second` of them, and unused ones are kept for `burst`.
@@ -389,7 +392,7 @@ mod tests {
         for ms in 0..10_000 {
             let now = start + Duration::from_millis(ms);
             (0..10).for_each(|n| drop(begin(n, now)));
-            assert!(ms % 500 != 499 || begin(99, now).is_some(), "after {ms} ms");
+            assert!(ms % 2_000 != 1_999 || begin(99, now).is_some(), "after {ms} ms");
         }
     }
 

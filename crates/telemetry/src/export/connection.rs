@@ -21,6 +21,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use trace::v1::trace_service_client::TraceServiceClient;
 use trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 
+use knhk_mesh::storage::text_file;
+
 use super::failure::Failure;
 use crate::settings::{Protocol, Target};
 
@@ -52,7 +54,8 @@ struct Pem {
 impl Pem {
     fn read(target: &Target) -> Result<Self, String> {
         let read = |file: &Path| {
-            std::fs::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
+            text_file::read_bytes(file, text_file::MAX_BYTES)
+                .map_err(|error| format!("cannot read {}: {error}", file.display()))
         };
         let identity = match &target.identity {
             Some([certificate, key]) => Some([read(certificate)?, read(key)?]),

@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::WholeUnread;
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -132,7 +133,7 @@ async fn until_mail(link: Link, folder: &Path, agent: &str) -> Option<String> {
     fs::write(&waiter, &own).ok()?;
     let is_wanted = || {
         sessions::is_locked(&folder.join(agent))
-            && fs::read_to_string(&waiter).is_ok_and(|nonce| nonce == own)
+            && text_file::read(&waiter).is_ok_and(|nonce| nonce == own)
     };
     let count = tokio::select! {
         count = until_new(&link, &told) => count?,
@@ -150,7 +151,7 @@ async fn until_new(link: &Link, told: &Path) -> Option<usize> {
         Some((count, format!("{} {}", unread.messages.last()?.letter.id, unread.left)))
     };
     let is_new =
-        |(_, mark): &(usize, String)| !fs::read_to_string(told).is_ok_and(|last| last == *mark);
+        |(_, mark): &(usize, String)| !text_file::read(told).is_ok_and(|last| last == *mark);
     loop {
         // An error means that the node restarts.
         if link.until_unread().await.ok().and_then(mark).filter(is_new).is_none() {

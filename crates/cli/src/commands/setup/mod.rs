@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
 
+use knhk_mesh::storage::text_file;
+
 use super::absolute_path;
 use crate::failure::{Code, Failure, Local};
 use crate::output::stdout;
@@ -170,11 +172,14 @@ fn unusable(file: &Path, why: &dyn std::fmt::Display) -> Failure {
     Failure::new(Local::File, &message, "the file is unchanged: mend it, and run the command again")
 }
 
+/// The size limit of a coding agent's settings, which may hold its history.
+const MAX_SETTINGS_BYTES: u64 = 64 << 20;
+
 fn plan(
     file: &Path,
     edit: impl FnOnce(&str) -> Result<Option<Edit>, String>,
 ) -> Result<Option<Edit>, Failure> {
-    let text = match fs::read_to_string(file) {
+    let text = match text_file::read_up_to(file, MAX_SETTINGS_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text.map_err(|error| unusable(file, &error))?,
     };

@@ -13,7 +13,7 @@ use crate::control::payloads;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::whole;
 use crate::output::stdout;
-use crate::output::terminal::{escaped, escaped_json, escaped_lines};
+use crate::output::terminal::{continued, escaped, escaped_json};
 use crate::process::spawn;
 
 /// How many long results are fetched at a time.
@@ -77,8 +77,7 @@ fn json_line(object: &serde_json::Value) -> Vec<u8> {
 fn remark(id: &str, body: Option<String>, what: &str) -> String {
     let body =
         body.map(|body| format!(" ({})", shortened(&body, MAX_BODY_CHARS))).unwrap_or_default();
-    // Further lines are indented, so that the output of a task cannot pass for a remark.
-    format!("{}{body} {}\n", escaped(id), escaped_lines(what.trim_end()).replace('\n', "\n    "))
+    format!("{}{body} {}\n", escaped(id), continued(what.trim_end()))
 }
 
 /// The first line of an error, which has the cause, and its last lines.

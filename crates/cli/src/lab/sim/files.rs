@@ -1,8 +1,10 @@
 //! Reads and writes the files of `sim`.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
+
+use knhk_mesh::storage::text_file;
 
 use super::usage_failure;
 use crate::failure::{Failure, Local};
@@ -15,13 +17,7 @@ pub(super) fn read(path: &Path, help: &str) -> Result<String, Failure> {
     let wrong = |e: &dyn std::fmt::Display| {
         usage_failure(Local::Unreadable, &format!("{}: {e}", path.display()), help)
     };
-    let mut text = String::new();
-    let mut file = File::open(path).map_err(|e| wrong(&e))?.take(MAX_BYTES + 1);
-    let read = file.read_to_string(&mut text).map_err(|e| wrong(&e))?;
-    if read as u64 > MAX_BYTES {
-        return Err(wrong(&"larger than 64 MiB"));
-    }
-    Ok(text)
+    text_file::read_up_to(path, MAX_BYTES).map_err(|e| wrong(&e))
 }
 
 /// A file that is written under another name and then renamed. So an existing file is replaced only

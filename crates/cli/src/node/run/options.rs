@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use knhk_mesh::config_file::{self, FlagValue, NodeConfig, edit};
+use knhk_mesh::storage::text_file;
 
 use super::Run;
 use crate::control::socket;
@@ -29,7 +30,7 @@ pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
 /// the firewall would block.
 pub(super) fn has_own_port(config: &NodeConfig) -> bool {
     let is_automatic = |file| {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let text = text_file::read(file).unwrap_or_default();
         edit::is_automatic(&node_yaml::upgraded(&edit::join_sections(&text)), "network.port")
     };
     config.file_of("network.port_range").is_some()

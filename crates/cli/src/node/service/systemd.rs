@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use knhk_mesh::storage::text_file;
+
 use super::unit;
 use crate::failure::{Failure, Local};
 
@@ -42,7 +44,7 @@ impl Systemd {
         let files = entries.into_iter().flatten().flatten().map(|entry| entry.path());
         let is_unit = |name: String| name.starts_with("knhk-mesh") && name.ends_with(".service");
         files.filter(move |file| is_unit(name(file)) && file.is_file()).filter_map(|file| {
-            let heading = fs::read_to_string(&file).ok()?.split_inclusive('\n').next()?.into();
+            let heading = text_file::read(&file).ok()?.split_inclusive('\n').next()?.into();
             Some((file, heading))
         })
     }
