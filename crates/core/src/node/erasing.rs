@@ -1,7 +1,7 @@
 //! Erases the hidden values of authors that are gone, to free their memory. The node whose record
 //! hides such a value writes an erasure, and each replica drops the value for as long as it
-//! considers the author gone (ADR 0072). It archives the value first, in case the erasure is that of
-//! a liar. The erased values of a live member are only hidden, and it gives them up like others.
+//! considers the author gone (ADR 0072). It archives the value first, in case the erasure is that
+//! of a liar. The erased values of a live member are only hidden, and it gives them up like others.
 //!
 //! Live members keep hidden values for seven days, and a deletion keeps its slot that long. So a
 //! node that is short of slots erases these too, which frees up to 64 slots for one.

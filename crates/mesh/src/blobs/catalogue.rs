@@ -81,7 +81,7 @@ pub(crate) fn file_name(key: &[u8]) -> Option<&[u8]> {
 pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
     let (mut all, now) = (BTreeMap::new(), view.mesh_time());
     let mut note = |record: Record<'_>| {
-        if let Some(payload) = Payload::decode(record.head.kind, record.payload)
+        if let Ok(payload) = Payload::decode(record.head.kind, record.payload)
             && let (Some(_), Body::Lww(value)) = (file_name(payload.key), payload.body)
             && let Some((content, _)) = Content::decode(value).filter(|_| !record.expired(now))
         {
