@@ -154,3 +154,26 @@ def test_a_worker_that_fails_where_others_succeed_tells_of_its_pause(ada, mesh, 
             raise KeyError
         assert mesh.queues()[0].waiting
     assert caplog.text.count("pauses") == 1
+
+
+def test_a_worker_with_authors_takes_only_their_tasks(mesh, bob):
+    with sync.connect("ci", data_dir=bob.data_dir) as other:
+        other.add_task("q", "theirs", id="b")
+    mesh.add_task("q", "ours", id="a")
+    with mesh.take("q", authors=["ada"]) as task:
+        assert (task.id, task.author) == ("a", "coder@ada")
+    with pytest.raises(Empty), mesh.take("q", authors=["ada"], until_empty=True):
+        pass
+    with pytest.raises(MeshError, match="authors is empty"), mesh.take("q", authors=[]):
+        pass
+    theirs, ours = mesh.tasks("q")
+    assert (theirs.state, theirs.signed_by) == ("waiting", bob.json("status")["node"])
+    assert ours.signed_by == ours.result_signed_by != theirs.signed_by
+
+
+def test_a_file_under_the_name_of_a_long_body_or_result_does_not_replace_it(mesh):
+    mesh.add_task("q", "b" * 5_000, id="a")
+    mesh.put_file(mesh.tasks("q")[0].body_file, b"swapped")
+    assert drain(mesh) == ["a"]
+    mesh.put_file(mesh.tasks("q")[0].result_file, b"swapped")
+    assert mesh.results("q") == {"a": "b" * 5_000}

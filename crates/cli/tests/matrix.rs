@@ -55,7 +55,8 @@ const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
 const TASK: &str = "id number state body body_file after attempts max_attempts limit_ms holder \
-                    fence left_ms result result_file error priority author added_ms";
+                    fence left_ms result result_file error priority author added_ms \
+                    signed_by result_signed_by";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
 const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
@@ -102,6 +103,14 @@ const ROWS: &[Row] = &[
     row("leaders", "leaders --data-dir A", GROUP, "leaders init --data-dir A", 6, "conflict"),
     row("claim", "", "", "claim task --data-dir A", 2, "usage"),
     row("claims", "claims --data-dir A", CLAIM, "claims --data-dir DIR/none", 3, "unreachable"),
+    row(
+        "changes",
+        "changes --by a --data-dir A",
+        "node changes truncated leaders_error",
+        "changes --by nobody --data-dir A",
+        5,
+        "not_found",
+    ),
     row("reopen", "reopen other --data-dir A", "reopened", "reopen --data-dir A", 2, "usage"),
     row(
         "task-add",

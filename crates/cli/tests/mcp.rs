@@ -237,10 +237,13 @@ fn agents_do_tasks_and_a_cancelled_call_leaves_nothing_held_or_lost() {
     let added = adam.call("task_add", json!({ "queue": "q", "tasks": tasks }));
     assert_eq!(added, json!({ "ids": ["a", "b"] }));
     let take = json!({ "queue": "q", "wait_seconds": 20 });
+    let other = knhk_mesh::identity::NodeId([9; 32]).to_string();
+    assert_eq!(adam.call("task_take", json!({ "queue": "q", "authors": [other] }))["empty"], true);
     assert_eq!(adam.call("task_take", take.clone())["task"]["id"], "a");
     adam.cancel();
     let task = eve.call("task_take", take.clone())["task"].clone();
     assert_eq!((&task["attempt"], &task["untrusted"]["text"]), (&json!(1), &json!("one")));
+    assert_eq!(task["author"], adam.address());
     let finish = |id| json!({ "queue": "q", "id": id, "result": "fine" });
     assert_eq!(adam.call("task_finish", finish("a"))["error"]["code"], "not_found");
     assert_eq!(eve.call("task_finish", finish("a"))["done"], true);
@@ -302,6 +305,10 @@ fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
 
     let long = "x".repeat(20_000);
     eve.call("task_add", json!({ "queue": "q", "tasks": [{ "id": "a", "text": long }] }));
+    let body = eve.call("task_list", json!({ "queue": "q" }))["tasks"][0]["untrusted"].clone();
+    std::fs::write(at("shop/swapped"), "swapped").unwrap();
+    let put = eve.call("file_put", json!({ "name": body["text_file"], "path": "swapped" }));
+    assert_eq!(put.get("error"), None);
     assert_eq!(eve.call("task_take", json!({ "queue": "q" }))["task"]["untrusted"]["text"], long);
     eve.call("task_finish", json!({ "queue": "q", "id": "a", "result": long }));
     let shown = eve.call("task_list", json!({ "queue": "q", "id": "a" }));

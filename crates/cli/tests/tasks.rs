@@ -47,6 +47,32 @@ fn a_worker_keeps_results_and_errors_and_a_failure_reaches_the_dependents() {
 }
 
 #[test]
+fn a_worker_with_authors_leaves_the_tasks_of_others_and_a_swapped_file_is_not_read() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", &"long\n".repeat(1_000), "--id", "a"]);
+    let other = knhk_mesh::identity::NodeId([9; 32]).to_string();
+    assert!(work(&ada, &["--author", &other, "--until-empty"], "cat").finish().status.success());
+    assert_eq!(work(&ada, &["--author", "typo"], "cat").finish().status.code(), Some(5));
+    let task = ada.json(&["task", "show", "q", "a"]);
+    assert_eq!(
+        (&task["attempts"], &task["signed_by"]),
+        (&json!(0), &ada.json(&["status"])["node"])
+    );
+
+    let swapped = folder.write("swapped", "swapped");
+    let swap = |field: &str| {
+        let name = ada.json(&["task", "show", "q", "a"])[field].clone();
+        ada.tell(&["file", "put", name.as_str().unwrap(), &swapped]);
+    };
+    swap("body_file");
+    work(&ada, &["--author", &other, "--author", "ada", "--until-empty"], "cat").finish();
+    swap("result_file");
+    assert_eq!(ada.tell(&["task", "result", "q", "a"]), "long\n".repeat(1_000));
+    assert!(ada.tell(&["task", "list", "q"]).contains("1 of 3    ada     ada "));
+}
+
+#[test]
 fn commands_say_what_they_have_not_done() {
     let folder = Folder::new();
     let ada = leader(&folder);

@@ -140,3 +140,26 @@ fn a_member_with_limited_rights_joins_only_while_no_old_node_is_a_member() {
     ada.await_members(2);
     assert!(refusal(&ada.tell(&["invite"]), last_release, "late").contains("use the same version"));
 }
+
+#[test]
+#[ignore = "make compat"]
+fn the_unsigned_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrade() {
+    let folder = Folder::new();
+    let (ada, greeting) = start(&folder, "ada", &["up"], command);
+    ada.tell(&["task", "add", "q", "signed", "--id", "new"]);
+    let join = ["join", greeting["invitation"].as_str().unwrap()];
+    let (old, _) = start(&folder, "old", &join, last_release);
+    until("the leader", || old.ask(&["task", "list"]).status.success().then_some(()));
+    old.tell(&["work", "q", "--until-empty", "--", "cat"]);
+    old.tell(&["task", "add", "q", "unsigned", "--id", "old"]);
+    old.stop();
+    let (_upgraded, _) = start(&folder, "old", &["up"], command);
+    until("the upgrade", || ada.json(&["status"])["upgrade"].is_null().then_some(()));
+
+    assert_eq!(ada.tell(&["task", "result", "q", "new"]), "signed");
+    assert!(ada.tell(&["task", "show", "q", "new"]).contains("old (unsigned)"));
+    ada.tell(&["work", "q", "--author", "old", "--until-empty", "--", "false"]);
+    assert!(ada.tell(&["task", "show", "q", "old"]).contains("author    (unsigned)"));
+    ada.tell(&["work", "q", "--until-empty", "--", "cat"]);
+    assert_eq!(ada.tell(&["task", "result", "q", "old"]), "unsigned");
+}

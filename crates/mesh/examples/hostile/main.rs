@@ -1,12 +1,12 @@
 //! A hostile node against a real one, over real QUIC on loopback. Its side is written from
 //! docs/internals/wire.md: keys, certificates, batches, messages and signatures are of its own
-//! making. Three
-//! things are measured, each against what docs/internals/threats.md promises:
+//! making. These things are measured, each against what docs/internals/threats.md promises:
 //!
 //! ```text
 //!   allocate   what it makes the victim hold, counted by the victim's allocator
 //!   answer     bytes that the victim sends before it admitted anybody, for each that it got
 //!   compute    signatures, handshakes, answers and CPU of the victim
+//!   trust      what honest nodes show or run of a member and a leader that lie (real nodes)
 //! ```
 //!
 //! `cargo run --release -p knhk-mesh --example hostile -- [-o json] [part ...]`, on Linux;
@@ -21,6 +21,7 @@ mod compute;
 mod process;
 mod relay;
 mod tls;
+mod trust;
 mod wire;
 
 use std::process::ExitCode;
@@ -28,7 +29,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-const PARTS: [&str; 3] = ["allocate", "answer", "compute"];
+const PARTS: [&str; 4] = ["allocate", "answer", "compute", "trust"];
 /// The length of continuous attacks.
 const LENGTH: Duration = Duration::from_secs(5);
 /// Handshakes that are left half-way at once, in each row of `answer`.
@@ -105,6 +106,9 @@ async fn main() -> ExitCode {
     if chosen("compute") {
         rows.extend(compute_rows(secret, as_json.is_none()).await);
     }
+    if chosen("trust") {
+        rows.extend(trust_rows(as_json.is_none()).await);
+    }
     let above = rows.iter().filter(|row| !row.within()).count();
     if as_json.is_some() {
         let rows: Vec<Value> = rows.iter().map(Row::json).collect();
@@ -161,6 +165,26 @@ async fn answer_rows(secret: [u8; 32], shown: bool) -> Vec<Row> {
             more: json!({ "sent": counts.sent, "got": counts.got }),
         };
         keep(&mut rows, row, shown);
+    }
+    rows
+}
+
+async fn trust_rows(shown: bool) -> Vec<Row> {
+    let (folder, nodes) = (tempfile::tempdir().unwrap(), |_| knhk_mesh::Mesh::builder());
+    let of_member = trust::member_ignores_its_rights(&nodes, Some(folder.path())).await;
+    let mut rows = Vec::new();
+    for (who, attacks) in [("member", of_member), ("leader", trust::leader_lies(&nodes).await)] {
+        for attack in attacks {
+            let row = Row {
+                part: "trust",
+                name: format!("{who}: {}", attack.name),
+                measured: attack.accepted as f64,
+                bound: 0.0,
+                unit: "shown or run",
+                more: json!({}),
+            };
+            keep(&mut rows, row, shown);
+        }
     }
     rows
 }

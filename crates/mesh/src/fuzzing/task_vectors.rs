@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use knhk_mesh_core::identity::{Keypair, MeshId};
+
 use super::vectors::{Samples, batch, holder, name};
 use crate::leaders::table::Table;
 use crate::protocol::attempts::{Pause, Schedule, TakeRequest, WorkerRow};
+use crate::protocol::signatures::{Signature, sign_all};
 use crate::protocol::tasks::{
     Payload, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskSpec,
     TaskState,
@@ -129,6 +132,34 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
     let entries = vec![("orders_3", encode(&batch(commands))), ("merge", encode(&batch(merge)))];
     let tables = vec![("history", table.freeze().encode())];
     [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
+}
+
+/// Two signed tasks, of which one gets a signed result.
+pub(super) fn of_signatures() -> [(&'static str, Samples); 3] {
+    let [TaskOp::Submit(mut tasks), TaskOp::TakeAs(take)] = submit_and_take() else { panic!() };
+    for (spec, schedule) in &mut tasks {
+        schedule.signature = Some(Signature::for_task(&name("q"), spec, ("a", 0), None));
+    }
+    let result = Payload::File("f".into());
+    let signature = Signature::for_result(&[5; 32], &result, Some([6; 32]));
+    let mut ops = [
+        TaskOp::Submit(tasks),
+        TaskOp::TakeAs(TakeRequest { authors: vec![holder().node], ..take }),
+        TaskOp::Finish("a-1".into(), 1, result, signature),
+    ];
+    let mut pending: Vec<_> = ops.iter_mut().flat_map(TaskOp::own_signatures).collect();
+    sign_all(&mut pending, &MeshId([2; 32]), &Keypair::from_secret(&[3; 32]));
+    let commands =
+        ops.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
+    let mut table = Table::default();
+    table.is_open = true;
+    table.apply(Batch { after: 0, elapsed: TTL, commands: commands.to_vec() });
+    let sample = Request::Leader("eu".into(), Query::ReadQueue(name("q"), TaskQuery::SampleInFull));
+    [
+        ("request", vec![("sample_in_full", encode(&sample))]),
+        ("entry", vec![("signed", encode(&batch(commands.into())))]),
+        ("table", vec![("signed", table.freeze().encode())]),
+    ]
 }
 
 pub(super) fn all() -> [(&'static str, Samples); 4] {

@@ -289,6 +289,7 @@ fn samples() -> BTreeSet<String> {
         .into_iter()
         .chain(super::task_vectors::all())
         .chain(super::task_vectors::of_version_3())
+        .chain(super::task_vectors::of_signatures())
         .chain(of_copies())
     {
         for (name, bytes) in samples {

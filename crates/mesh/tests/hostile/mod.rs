@@ -15,6 +15,8 @@ mod process;
 mod relay;
 #[path = "../../examples/hostile/tls.rs"]
 mod tls;
+#[path = "../../examples/hostile/trust.rs"]
+mod trust;
 #[path = "../../examples/hostile/wire.rs"]
 pub(crate) mod wire;
 
@@ -23,7 +25,8 @@ use std::time::Duration;
 use allocate::{Member, Stranger};
 use answer::Way;
 use data_encoding::HEXLOWER;
-use knhk_mesh_testkit::keep_alive;
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh_testkit::{keep_alive, over};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the entry point of the child processes that the tests below attack"]
@@ -52,6 +55,20 @@ fn the_encoding_of_the_hostile_node_equals_the_documented_vectors() {
     let records = [vector("record 0"), vector("record 1")];
     assert_eq!(wire::record(16, stamp, b"k", b"v"), records[0]);
     assert_eq!(author.frame(stamp + 1, &records), vector("frame"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_honest_node_shows_what_a_member_does_without_the_right() {
+    let net = Network::in_memory(1);
+    let attacks = trust::member_ignores_its_rights(&|number| over(&net, number), None).await;
+    assert!(attacks.iter().all(|attack| attack.accepted == 0), "{attacks:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_honest_node_shows_or_runs_what_a_leader_invents_or_alters() {
+    let net = Network::in_memory(2);
+    let attacks = trust::leader_lies(&|number| over(&net, number)).await;
+    assert!(attacks.iter().all(|attack| attack.accepted == 0), "{attacks:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
