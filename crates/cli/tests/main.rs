@@ -57,5 +57,6 @@ mod tasks;
 mod telemetry;
 #[cfg(target_os = "linux")]
 mod three_machines;
+mod trust;
 #[cfg(target_os = "linux")]
 mod work;

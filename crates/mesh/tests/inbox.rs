@@ -141,7 +141,7 @@ async fn a_name_means_a_node_or_else_the_one_agent_that_has_it() {
     let unknown = FindError::UnknownAddress("eve".into());
     assert_eq!(ada.send("eve", "").await, Err(SendError::Node(unknown)));
 
-    let (eve, _namesake) = (attach(&bob, "eve"), attach(&bob, "cy"));
+    let (eve, _namesake) = (attach(&bob, "eve"), attach(&cy, "cy"));
     means(&ada, "eve", &bob, "eve").await;
     means(&ada, "cy", &cy, "").await;
     ada.send("eve", "hello").await.unwrap();

@@ -36,6 +36,7 @@ mod restart;
 mod rights;
 mod room;
 mod shared_state;
+mod shares;
 mod signatures;
 mod slow_lines;
 mod space;

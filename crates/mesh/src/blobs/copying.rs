@@ -104,7 +104,7 @@ impl Blobs {
             begun = begin().await;
         }
         while let Err(error) = &begun
-            && Box::pin(self.evict_hidden(content.size, error)).await
+            && Box::pin(self.evict_for_copy((content, share), error)).await
         {
             begun = begin().await;
         }

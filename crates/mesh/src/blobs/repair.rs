@@ -152,7 +152,7 @@ impl Blobs {
     }
 
     /// Like [`Blobs::sweep`], and also returns the hidden contents, the oldest first.
-    async fn sweep_and_list_hidden(
+    pub(super) async fn sweep_and_list_hidden(
         &self,
     ) -> Result<(Vec<(Content, Item, String)>, Vec<Content>), Stopped> {
         let Some(store) = self.store.clone() else { return Ok(Default::default()) };

@@ -10,8 +10,9 @@ use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 use super::{Blobs, catalogue};
+use crate::fs::blocking;
 use crate::protocol::files::{Content, MAX_FILE_SIZE, RANGE};
-use crate::storage::blob_store::{BlobStore, FILE_QUOTA, Share};
+use crate::storage::blob_store::{BlobStore, FILE_QUOTA, FileError, Share};
 
 /// The minimum time between two scans of the catalogue for the authors of stored files.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -45,6 +46,29 @@ impl ReadRates {
 }
 
 impl Blobs {
+    /// Removes hidden contents, because a copy of `content` for `share` was refused with `error`.
+    /// Returns whether that has freed any space.
+    pub(super) async fn evict_for_copy(
+        &self,
+        (content, share): (Content, Option<Share>),
+        error: &FileError,
+    ) -> bool {
+        let (Some(store), Some(share), FileError::Quota { .. } | FileError::TooMany(_)) =
+            (self.store.clone(), share, error)
+        else {
+            return self.evict_hidden(content.size, error).await;
+        };
+        let (used, (_, epoch)) = (store.used(), store.items());
+        let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
+        blocking(move || {
+            for evicted in store.to_evict(&content, share, &hidden) {
+                store.remove(&evicted, epoch);
+            }
+            store.used() < used
+        })
+        .await
+    }
+
     /// Counts the files that were here before this process against the shares of their authors.
     pub(super) async fn note_shares(&self, store: &BlobStore) -> Option<()> {
         {

@@ -357,6 +357,15 @@ mod tests {
     }
 
     #[test]
+    fn the_uses_of_a_standing_invitation_outlast_a_restart() {
+        let (mut all, terms) = (Invitations::default(), (node(9), 1, WallMs(u64::MAX)));
+        all.count_standing(terms, node(1), NOW).unwrap();
+        let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
+        assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
+        assert_eq!(all.count_standing(terms, node(1), NOW), Ok(()));
+    }
+
+    #[test]
     fn the_number_of_invitations_is_bounded_and_the_one_that_ends_first_goes() {
         let mut all = Invitations::default();
         let secret = |number: usize| (number as u128).to_le_bytes();

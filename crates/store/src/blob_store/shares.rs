@@ -5,7 +5,7 @@ use std::fs;
 
 use knhk_mesh_core::identity::NodeId;
 
-use super::{BlobStore, FileError, PART, State};
+use super::{BlobStore, FileError, Item, PART, State};
 use crate::protocol::files::Content;
 
 /// How much of the space for replicas the blobs of one member may take.
@@ -92,6 +92,34 @@ impl BlobStore {
         Ok(())
     }
 
+    /// Selects the blobs among `spare` whose removal lets `content` fit into `share`: first those
+    /// of its owner, then the others, each in their order. Selects none if it cannot fit.
+    pub fn to_evict(&self, content: &Content, share: Share, spare: &[Content]) -> Vec<Content> {
+        let state = self.lock();
+        let is_own = |item: &Item| item.share.is_some_and(|it| it.owner == share.owner);
+        let mut spare = Vec::from_iter(spare.iter().filter_map(|it| state.items.get_key_value(it)));
+        spare.sort_by_key(|(_, item)| !is_own(item));
+        let usage = state.usage.get(&share.owner).copied().unwrap_or_default();
+        let (count, max) = state.count(content.of_task);
+        // The totals of the owner and of all, with the new blob.
+        let mut bytes = [usage.bytes + content.size, state.used + content.size];
+        let mut items = [usage.items[usize::from(content.of_task)] + 1, count as u64 + 1];
+        let mut selected = Vec::new();
+        for (other, item) in spare {
+            selected.push(*other);
+            for at in usize::from(!is_own(item))..2 {
+                bytes[at] -= item.charged;
+                items[at] -= u64::from(other.of_task == content.of_task);
+            }
+            if share.allows(bytes[0], bytes[1], self.quota - self.quota / 10)
+                && share.allows(items[0], items[1], max as u64 / 10 * 9)
+            {
+                return selected;
+            }
+        }
+        Vec::new()
+    }
+
     /// Charges a partial copy that nobody is writing only for the bytes that have arrived. A
     /// damaged blob keeps its space, so that it can be repaired. Blocks.
     pub fn release_reservation(&self, content: &Content) {
@@ -143,6 +171,19 @@ mod tests {
             store.items().0.keys().for_each(|content| store.remove(content, u64::MAX));
             assert!(store.used() == 0 && store.lock().usage.is_empty());
         }
+    }
+
+    #[test]
+    fn spare_blobs_give_way_only_to_one_that_then_fits_and_its_owners_go_first() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = BlobStore::new(folder.path(), 1_000);
+        let spare = [content(1, 300), content(2, 200)];
+        store.reserve(spare[0], share(1, 2)).unwrap();
+        store.reserve(spare[1], share(2, 2)).unwrap();
+        let evicted = |size| store.to_evict(&content(3, size), share(2, 2).unwrap(), &spare);
+        assert_eq!(evicted(300), [spare[1]]);
+        assert_eq!(evicted(450), [spare[1], spare[0]]);
+        assert_eq!(evicted(451), []);
     }
 
     #[test]

@@ -30,7 +30,7 @@ const BUDGET: u64 = 1 << 20;
 
 /// The limits of visits. The inviter sees no addresses, and gives all guests of this relay the
 /// limit of one address. So one address may have only a few guests here.
-pub(super) fn limits() -> HandshakeLimits {
+pub(in super::super) fn limits() -> HandshakeLimits {
     HandshakeLimits { per_address: 4, per_second: 2, ..HandshakeLimits::default() }
 }
 

@@ -237,6 +237,18 @@ async fn a_stranger_reaches_only_an_inviter_and_only_with_a_few_packets() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn one_address_has_only_a_few_guests_at_a_relay() {
+    let visits = crate::transport::limits::Handshakes::new(super::super::relay::guest::limits());
+    let (start, mut guests) = (tokio::time::Instant::now(), 0);
+    // A handshake at the inviter may outlast its visit, until its timeout.
+    for ms in 0..3_000 {
+        let visit = visits.begin([10, 0, 0, 9].into(), true, start + Duration::from_millis(ms));
+        guests += usize::from(visit.is_ok());
+    }
+    assert!((4..HandshakeLimits::default().per_address).contains(&guests), "{guests}");
+}
+
 /// Puts packets into a channel.
 struct Tap(tokio::sync::mpsc::UnboundedSender<Bytes>);
 

@@ -1,0 +1,162 @@
+//! No member or agent takes what others need: a name, the room for files, or the large slots. And
+//! nothing of a region is stored outside it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use knhk_mesh::admission::Grant;
+use knhk_mesh::transport::memory::MemoryHub;
+use knhk_mesh::{Agent, AskError, FindError, Mesh, MeshBuilder, SendError, WriteError};
+use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn ephemeral(node: MeshBuilder, inviter: &Mesh) -> Mesh {
+    let invitation = inviter.invite_ephemeral(Grant::default()).await.unwrap();
+    node.invitation(invitation).join().await.unwrap()
+}
+
+/// Waits until all are members, and use the newest protocol version.
+async fn settle(nodes: &[Mesh]) {
+    for node in nodes {
+        eventually(|| async {
+            let members = node.member_states().await.unwrap();
+            members.iter().filter(|it| it.presence.name() == "here").count() == nodes.len()
+                && node.versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION
+        })
+        .await;
+    }
+    agree(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_name_of_both_a_node_and_an_agent_is_refused_until_the_node_has_left() {
+    let hub = MemoryHub::new();
+    let ada = on(&hub, 1).name("ada").found().join().await.unwrap();
+    let bob = invited(on(&hub, 2).name("bob"), &ada).await;
+    settle(&[ada.clone(), bob.clone()]).await;
+    // One agent is attached, and the other only reads its inbox.
+    let reviewer = ada.attach(Agent::new("reviewer", &[])).unwrap();
+    let _reader = ada.named("reader").inbox();
+    for (seed, node_name, name) in [(3, "Reviewer", "reviewer"), (4, "reader", "reader")] {
+        let ci = ephemeral(on(&hub, seed).name(node_name), &ada).await;
+        settle(&[ada.clone(), bob.clone(), ci.clone()]).await;
+        sleep(2 * SECOND).await;
+        let of_node = format!("{node_name}~{}", ci.node_id().short());
+        let addresses = vec![format!("{name}@ada"), of_node.clone()];
+        let both = SendError::Node(FindError::NodeOrAgent { text: name.into(), addresses });
+        for sender in [&ada, &bob] {
+            assert_eq!(sender.send(name, "secret").await, Err(both.clone()));
+            let asked = sender.ask(name, "secret?", 5 * SECOND).await;
+            assert!(matches!(asked, Err(AskError::Address(why)) if why == both));
+        }
+        bob.send(&of_node, "for the node").await.unwrap();
+        assert_eq!(ci.inbox().next().in_time().await.unwrap().payload, "for the node");
+        ci.leave().await;
+        eventually(|| async { bob.resolve(name).await.is_ok_and(|to| to.agent == name) }).await;
+    }
+    bob.send("reviewer", "secret").await.unwrap();
+    assert_eq!(reviewer.inbox().next().in_time().await.unwrap().payload, "secret");
+}
+
+/// Puts files of 10,000 bytes until one gets no copy, and returns how many got one.
+async fn fill(node: &Mesh, prefix: &str) -> usize {
+    for n in 0..10 {
+        let name = format!("{prefix}/{n}");
+        let content = name.bytes().cycle().take(10_000).collect::<Vec<u8>>();
+        let stored = node.put_file(&name, &content[..], None).await.unwrap();
+        if stored.shortfall.is_some_and(|why| why.contains("ada has no room")) {
+            return n;
+        }
+    }
+    10
+}
+
+#[tokio::test]
+async fn one_member_takes_only_its_share_of_the_room_for_files_also_after_a_restart() {
+    let folder = TempDir::new().unwrap();
+    let node = |name: &str| on_loopback().name(name).data_dir(folder.path().join(name));
+    let ada = node("ada").file_quota(100_000).found().join().await.unwrap();
+    settle(std::slice::from_ref(&ada)).await;
+    let ci = ephemeral(node("ci"), &ada).await;
+    settle(&[ada.clone(), ci.clone()]).await;
+    assert_eq!(fill(&ci, "first").await, 4);
+
+    ada.close().await;
+    let again = node("ada").file_quota(100_000).found().seed(ci.local_addr());
+    let ada = again.join().await.unwrap();
+    settle(&[ada.clone(), ci.clone()]).await;
+    assert_eq!(fill(&ci, "second").await, 0);
+    let bob = invited(node("bob").file_quota(30_000), &ada).await;
+    settle(&[ada.clone(), bob.clone(), ci]).await;
+    let stored = bob.put_file("of bob", &[1; 10_000][..], None).await.unwrap();
+    assert_eq!(stored.shortfall, None);
+    ada.put_file("of ada", &[2; 40_000][..], None).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_agent_leaves_large_slots_for_the_others() {
+    let node = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
+    let (greedy, large) = (node.named("greedy"), [7; 5_000]);
+    for n in 0..224 {
+        greedy.set(format!("greedy/{n}"), large).await.unwrap();
+    }
+    let refused = greedy.set("one more", large).await;
+    assert_eq!(refused, Err(WriteError::AgentShare { held: 224, slots: 256 }));
+    greedy.set("greedy/0", [8; 5_000]).await.unwrap();
+    greedy.set("small", "v").await.unwrap();
+    node.named("other").set("other", large).await.unwrap();
+    node.set("of the node", large).await.unwrap();
+    for n in 0..20 {
+        greedy.delete(format!("greedy/{n}")).await.unwrap();
+    }
+    sleep(2 * SECOND).await;
+    greedy.set("one more", large).await.unwrap();
+}
+
+/// Whether any file below `path` contains `text`.
+fn has(path: &Path, text: &str) -> bool {
+    let Ok(entries) = std::fs::read_dir(path) else {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        // Not `windows`, which is slow without optimisation.
+        return String::from_utf8_lossy(&bytes).contains(text);
+    };
+    entries.flatten().any(|entry| has(&entry.path(), text))
+}
+
+#[tokio::test]
+async fn nothing_of_a_region_is_on_the_disk_or_in_the_backup_of_another() {
+    let folder = TempDir::new().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let node = |name: &str| on_loopback().name(name).region(&name[..2]).data_dir(path(name));
+    let us = node("us").always_on(true).found().join().await.unwrap();
+    let (eu1, eu2) = (invited(node("eu1"), &us).await, invited(node("eu2"), &us).await);
+    let all = [us.clone(), eu1.clone(), eu2.clone()];
+    settle(&all).await;
+    let (region, mut topics) = (eu1.region(), eu2.region().subscribe("t").await.unwrap());
+    let mut of_us = us.region().subscribe("t").await.unwrap();
+    region.set("key-ONLY-EU", "value-ONLY-EU").await.unwrap();
+    let stored = region.put_file("name-ONLY-EU", &b"file-ONLY-EU"[..], None).await.unwrap();
+    assert!(!stored.file.holders.contains(&us.node_id()));
+    region.publish("t", "topic-ONLY-EU").await.unwrap();
+    region.send("eu2", "mail-ONLY-EU").await.unwrap();
+    assert!(topics.next().in_time().await.is_some());
+    eu2.until_unread().in_time().await.unwrap();
+    eu1.set("marker", "FOR-EVERYBODY").await.unwrap();
+    eventually(|| async { us.get("marker").await.unwrap().is_some() }).await;
+    assert!(tokio::time::timeout(Duration::ZERO, of_us.next()).await.is_err());
+
+    // Without a second holder in its region, a file has one copy.
+    eu2.close().await;
+    let alone = region.put_file("alone-ONLY-EU", &b"alone-ONLY-EU"[..], None).await.unwrap();
+    assert!(alone.shortfall.is_some());
+    us.back_up(path("us").join("backup")).await.unwrap();
+    eu1.close().await;
+    us.close().await;
+    assert!(has(&path("us"), "FOR-EVERYBODY") && !has(&path("us"), "ONLY-EU"));
+    for kind in ["value", "file", "mail"] {
+        assert!(has(&path("eu2"), &format!("{kind}-ONLY-EU")), "{kind}");
+    }
+}
