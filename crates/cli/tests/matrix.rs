@@ -105,7 +105,7 @@ const ROWS: &[Row] = &[
     row("claims", "claims --data-dir A", CLAIM, "claims --data-dir DIR/none", 3, "unreachable"),
     row(
         "changes",
-        "changes --by a --data-dir A",
+        "changes --by B --data-dir A",
         "node changes truncated leaders_error",
         "changes --by nobody --data-dir A",
         5,

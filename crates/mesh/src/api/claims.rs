@@ -92,13 +92,13 @@ impl Mesh {
     /// only if it checks fences.
     ///
     /// # Errors
-    /// [`ClaimError::NotRevocable`] if this node is no admin and lacks the operator's key, or if no
-    /// such node has the claim with this fence.
+    /// [`ClaimError::NotRevocable`] if this node is no admin and lacks the operator's key, or if
+    /// the holder is neither frozen nor denied. [`ClaimError::Taken`] if it has another fence.
     pub async fn revoke_claim(&self, name: &str, fence: u64) -> Result<(), ClaimError> {
         let (context, claim) = (&self.inner.leaders.context, self.name_of_claim(name));
         let op = context.revoke_op(&claim, fence).await?;
         match context.act_v2(claim, self.holder(0), op).await {
-            // It has expired meanwhile.
+            // It is free already.
             Ok(_) | Err(ClaimError::Lost) => {}
             Err(error) => return Err(error),
         }

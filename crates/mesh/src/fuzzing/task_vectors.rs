@@ -7,13 +7,15 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 use super::vectors::{Samples, batch, holder, name};
 use crate::leaders::table::Table;
 use crate::protocol::attempts::{Pause, Schedule, TakeRequest, WorkerRow};
+use crate::protocol::changes::{ChangesQuery, Exclusion};
 use crate::protocol::signatures::{Signature, sign_all};
 use crate::protocol::tasks::{
     Payload, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskSpec,
     TaskState,
 };
 use crate::protocol::{
-    Action, Answer, Batch, Command, Outcome, Query, Request, Rpc, TraceContext, encode,
+    Action, Answer, Batch, Command, Holder, Outcome, Query, Refusal, Request, Rpc, TraceContext,
+    encode,
 };
 
 const TTL: Duration = Duration::from_secs(30);
@@ -159,6 +161,38 @@ pub(super) fn of_signatures() -> [(&'static str, Samples); 3] {
         ("request", vec![("sample_in_full", encode(&sample))]),
         ("entry", vec![("signed", encode(&batch(commands.into())))]),
         ("table", vec![("signed", table.freeze().encode())]),
+    ]
+}
+
+/// A second node cancels a task, and is then frozen.
+pub(super) fn of_exclusions() -> [(&'static str, Samples); 4] {
+    let [submit, _] = submit_and_take();
+    let other = Holder { node: [9; 32], ..holder() };
+    let ops = [
+        (holder(), submit),
+        (other.clone(), TaskOp::Act("a-1".into(), TaskAction::Cancel)),
+        (other.clone(), TaskOp::ClearOwn),
+        (other, TaskOp::Revoke(1, vec![7; 64])),
+    ];
+    let requests = ops.map(|(holder, op)| TaskRequest { name: name("q"), holder, op });
+    let mut commands = vec![Command::WallClock(1_800_000_000_000)];
+    commands.extend(requests.map(Command::TaskRequest));
+    let nodes = [([8; 32], Exclusion::Final), ([9; 32], Exclusion::Reversible)];
+    commands.push(Command::Exclude(nodes.into()));
+    let mut table = Table::default();
+    table.is_open = true;
+    table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    let query =
+        TaskQuery::ChangesBy(ChangesQuery { node: [9; 32], since_ms: 1, before: None }.into());
+    let changes = Answer::TaskReply(table.task_query(&name("q"), &query, Duration::ZERO));
+    let refusals = [Refusal::MissingRight(1), Refusal::NotRevocable, Refusal::NoRegionLeaders];
+    let refusals = Answer::Outcomes(refusals.map(|it| Some(Outcome::Refused(it))).into());
+    let request = Request::Leader("eu".into(), Query::ReadQueue(name("q"), query));
+    [
+        ("request", vec![("changes_by", encode(&request))]),
+        ("answer", vec![("changes_by", encode(&changes)), ("refusals", encode(&refusals))]),
+        ("entry", vec![("exclude", encode(&batch(commands)))]),
+        ("table", vec![("exclusions", table.freeze().encode())]),
     ]
 }
 

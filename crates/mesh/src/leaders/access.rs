@@ -137,11 +137,11 @@ impl Voter {
         let statement = revocation(&settings.mesh, name, fence);
         let signed = settings.genesis.admission_key.zip(<[u8; 64]>::try_from(signature).ok());
         let is_operator = signed.is_some_and(|(key, bytes)| key.has_signed(&statement, &bytes));
-        // The fence keeps the request from any later holder.
+        // Without a holder, this is a repetition. The fence keeps it from any later one.
         let holder = self.log.state().table.holder_with(name, fence);
         let allowed = self.context.handle.read(move |view| {
             (is_operator || view.node.is_admin(&from))
-                && holder.is_some_and(|holder| view.node.is_excluded(&NodeId(holder)))
+                && holder.is_none_or(|holder| view.node.is_excluded(&NodeId(holder)))
         });
         allowed.await
     }

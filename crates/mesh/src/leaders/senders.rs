@@ -63,3 +63,91 @@ impl Leaders {
             || self.context.is_announced_in(group, from).unwrap_or(own.is_none())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use knhk_mesh_core::identity::Scope;
+    use openraft::Vote;
+    use openraft::raft::AppendEntriesRequest;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::admission::Grant;
+    use crate::protocol::{Announcement, RequestError, typed};
+    use crate::transport::memory::MemoryHub;
+    use crate::{Mesh, TransportKind};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    async fn member(hub: &MemoryHub, inviter: &Mesh) -> Mesh {
+        let node = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
+        let node = node.invitation(inviter.invite(Grant::default()).await.unwrap());
+        let node = node.join().await.unwrap();
+        sleep(5 * SECOND).await;
+        node
+    }
+
+    /// The only voter, and two learners.
+    async fn mesh(hub: &MemoryHub) -> [Mesh; 3] {
+        let ada = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
+        let ada = ada.always_on(true).found().join().await.unwrap();
+        let (bob, eve) = (member(hub, &ada).await, member(hub, &ada).await);
+        [ada, bob, eve]
+    }
+
+    async fn announce_itself(node: &Mesh) -> Announcement {
+        let context = &node.inner.leaders.context;
+        let (leader, voters) = (context.me, vec![(7, context.me)]);
+        let forged =
+            Announcement { term: (99, 7), leader, voters, ..context.announced("").unwrap() };
+        assert!(context.handle.announce_group(forged.clone(), |_, _| ()).await.unwrap().0);
+        sleep(5 * SECOND).await;
+        forged
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_is_no_voter_changes_no_log() {
+        let [ada, bob, eve] = mesh(&MemoryHub::default()).await;
+        let append = || AppendEntriesRequest {
+            vote: Vote::new_committed(99, 7),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let handle = &eve.inner.leaders.context.handle;
+        for node in [&bob, &ada] {
+            let (voter, to) = (node.inner.leaders.voter(Scope::Mesh).unwrap(), node.node_id().0);
+            let join = handle.ask(to, typed::join(voter.log.owner.group.clone()), SECOND).await;
+            let sent =
+                handle.ask(to, typed::append(append()).for_voter(voter.log.owner.id), SECOND);
+            let refused = Some(RequestError::Refused);
+            assert_eq!((join.err(), sent.await.err()), (refused, refused));
+        }
+        let voter = ada.inner.leaders.voter(Scope::Mesh).unwrap();
+        assert!(voter.has_quorum());
+        // Raft itself believes the message.
+        voter.on_rpc(Rpc::Append(append())).await.unwrap();
+        sleep(SECOND / 100).await;
+        assert!(!voter.has_quorum());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_announcement_of_a_member_that_is_no_voter_is_ignored_and_forgotten_at_a_freeze() {
+        let hub = MemoryHub::default();
+        let [ada, bob, eve] = mesh(&hub).await;
+        let forged = announce_itself(&eve).await;
+        let late = member(&hub, &ada).await;
+        for node in [&ada, &bob, &late] {
+            assert_eq!(node.leaders()[0].leader, ada.node_id());
+            node.claim("a", SECOND).await.unwrap().release().await.unwrap();
+        }
+        // A node that is made to believe it loses its leader.
+        bob.inner.leaders.context.learn(forged);
+        assert!(bob.claim("a", SECOND).await.is_err());
+        ada.freeze(eve.node_id(), None).await.unwrap();
+        sleep(SECOND).await;
+        bob.claim("a", SECOND).await.unwrap().release().await.unwrap();
+    }
+}

@@ -3,6 +3,7 @@
 mod attempts;
 mod cluster;
 mod copies;
+mod exclusion;
 mod histories;
 mod recovery;
 mod slow;

@@ -1,5 +1,6 @@
 //! The rules of queues, on a table without Raft.
 
+mod exclusion;
 mod fairness;
 
 use proptest::prelude::*;

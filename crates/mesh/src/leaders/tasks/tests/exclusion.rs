@@ -1,0 +1,252 @@
+//! Several nodes at one table: exclusions, shares, and the list of their changes.
+
+use super::*;
+use crate::protocol::changes::{ChangesQuery, Exclusion};
+use crate::protocol::{Action, ClaimState};
+
+const GOOD: u8 = 1;
+const BAD: u8 = 2;
+
+fn of_version_3() -> Bench {
+    let mut bench = Bench::with(Vec::new());
+    bench.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
+    bench
+}
+
+fn holder(node: u8, agent: &str) -> Holder {
+    Holder { node: [node; 32], agent: agent.into(), nonce: 0 }
+}
+
+impl Bench {
+    fn ask(&mut self, holder: Holder, name: &str, op: TaskOp) -> Outcome {
+        let name = Name { region: String::new(), text: name.into() };
+        let request = Command::TaskRequest(TaskRequest { name, holder, op });
+        self.apply(Duration::ZERO, vec![request]).remove(0)
+    }
+
+    fn by(&mut self, node: u8, op: TaskOp) -> Outcome {
+        self.ask(holder(node, ""), "q", op)
+    }
+
+    fn add(&mut self, node: u8, id: &str, after: &[&str]) -> Outcome {
+        self.by(node, TaskOp::Submit(vec![(spec(id, after), Schedule::default())]))
+    }
+
+    /// Takes the next task, and ends its attempt.
+    fn work(&mut self, node: u8, end: impl Fn(u64) -> TaskAction) {
+        if let Outcome::Task(TaskOutcome::Taken(task)) = self.by(node, TaskOp::Take(TTL)) {
+            self.by(node, TaskOp::Act(task.spec.id, end(task.fence)));
+        }
+    }
+
+    fn exclude(&mut self, nodes: &[(u8, Exclusion)]) {
+        let nodes = nodes.iter().map(|(node, how)| ([*node; 32], *how)).collect();
+        self.apply(Duration::ZERO, vec![Command::Exclude(nodes)]);
+    }
+
+    fn listed(&self) -> Vec<Task> {
+        let query = TaskQuery::TasksInFull(None, 0, false);
+        let TaskReply::Tasks(tasks) = self.0.task_query(&name(), &query, Duration::ZERO) else {
+            unreachable!()
+        };
+        tasks
+    }
+
+    /// Each task that readers see, with a `!` if it has a result.
+    fn shown(&self) -> String {
+        let mark = |task: &Task| if task.result.is_some() { "!" } else { "" };
+        let text = |task: &Task| format!("{}:{}{}", task.spec.id, task.state.name(), mark(task));
+        Vec::from_iter(self.listed().iter().map(text)).join(" ")
+    }
+}
+
+fn finish(fence: u64) -> TaskAction {
+    Finish(fence, "r".into())
+}
+
+/// The bad node has done everything that a node can do to tasks.
+fn damaged() -> Bench {
+    let mut bench = of_version_3();
+    for id in ["finished", "failed", "retried", "held", "cancelled"] {
+        let once = TaskSpec { max_attempts: 1, ..spec(id, &[]) };
+        bench.by(GOOD, TaskOp::Add(vec![once]));
+    }
+    bench.add(BAD, "own", &[]);
+    bench.add(GOOD, "after-own", &["own"]);
+    bench.add(GOOD, "after-finished", &["finished"]);
+    bench.work(BAD, finish);
+    bench.work(BAD, |fence| Fail(fence, "e".into()));
+    bench.by(GOOD, TaskOp::Act("retried".into(), Cancel));
+    bench.work(BAD, |fence| Renew(fence, TTL));
+    bench.by(BAD, TaskOp::Act("retried".into(), Retry));
+    bench.by(BAD, TaskOp::Act("cancelled".into(), Cancel));
+    bench
+}
+
+#[test]
+fn a_freeze_undoes_what_a_node_did_to_tasks_and_its_end_brings_that_back() {
+    let mut bench = damaged();
+    let before = bench.shown();
+    assert_eq!(
+        before,
+        "finished:done! failed:failed retried:waiting held:held cancelled:cancelled own:waiting \
+         after-own:waiting after-finished:waiting"
+    );
+    for _ in 0..2 {
+        bench.exclude(&[(BAD, Exclusion::Reversible)]);
+        assert_eq!(
+            bench.shown(),
+            "finished:failed failed:waiting retried:cancelled held:waiting cancelled:waiting \
+             after-own:failed after-finished:failed"
+        );
+        assert_eq!(bench.0.tasks.counts(&name()).total(), 7);
+        assert_eq!(bench.add(BAD, "more", &[]), Outcome::Elsewhere);
+        bench.exclude(&[]);
+        assert_eq!(bench.shown(), before.replace("held:held", "held:waiting"));
+        assert_eq!(bench.task("finished").error, "");
+    }
+    bench.exclude(&[(BAD, Exclusion::Final)]);
+    assert!(bench.0.tasks.queues[&name()].find("own").is_none());
+}
+
+#[test]
+fn what_others_do_during_a_freeze_stays() {
+    let mut bench = damaged();
+    bench.exclude(&[(BAD, Exclusion::Reversible)]);
+    bench.by(GOOD, TaskOp::Act("finished".into(), Retry));
+    bench.by(GOOD, TaskOp::Add(vec![TaskSpec { body: "good".into(), ..spec("own", &[]) }]));
+    (0..6).for_each(|_| bench.work(GOOD, |fence| Finish(fence, "good".into())));
+    bench.exclude(&[]);
+    for id in ["finished", "failed", "cancelled", "own", "after-finished"] {
+        assert_eq!((bench.task(id).state, &bench.task(id).result), (Done, &Some("good".into())));
+    }
+}
+
+#[test]
+fn a_sweep_goes_on_with_later_batches_and_in_a_recovered_group() {
+    let mut bench = of_version_3();
+    let many = (0..FORGOTTEN_AT_ONCE + 9).map(|n| spec(&n.to_string(), &[]));
+    bench.by(BAD, TaskOp::Add(many.collect()));
+    bench.exclude(&[(BAD, Exclusion::Reversible)]);
+    assert!(bench.0.tasks.is_sweeping());
+    bench.pass(Duration::ZERO);
+    assert!(!bench.0.tasks.is_sweeping() && bench.0.queues().next().is_none());
+    let mut recovered = Bench(Table::default());
+    recovered.apply(Duration::ZERO, bench.0.export_commands(None, 1));
+    assert!(recovered.0.tasks.exclusions.is_stale && recovered.take(1).is_none());
+    recovered.exclude(&[]);
+    recovered.pass(Duration::ZERO);
+    assert_eq!(recovered.0.tasks.counts(&name()).ready, FORGOTTEN_AT_ONCE as u64 + 9);
+}
+
+#[test]
+fn a_claim_that_a_frozen_node_has_reopened_is_done_again_and_its_changes_are_listed() {
+    let mut bench = damaged();
+    let claim = |node, action| Command::Claim(name(), holder(node, ""), action);
+    bench.apply(TTL / 2, vec![claim(GOOD, Action::Take(TTL)), claim(GOOD, Action::Done)]);
+    bench.by(BAD, TaskOp::Reopen);
+    let state = |bench: &Bench| bench.0.leases_of("").first().map(|lease| lease.state);
+    bench.exclude(&[(BAD, Exclusion::Reversible)]);
+    assert_eq!(state(&bench), Some(ClaimState::Done));
+    bench.exclude(&[]);
+    assert_eq!(state(&bench), None);
+    bench.apply(Duration::ZERO, vec![claim(BAD, Action::Take(TTL))]);
+    bench.by(BAD, TaskOp::Clear);
+    let since = |since_ms| {
+        let query =
+            TaskQuery::ChangesBy(ChangesQuery { node: [BAD; 32], since_ms, before: None }.into());
+        let TaskReply::Changes(page, false) = bench.0.task_query(&name(), &query, TTL) else {
+            unreachable!()
+        };
+        BTreeSet::from_iter(page.into_iter().map(|change| change.kind))
+    };
+    assert_eq!(since(1_000_001), [WorkKind::Cleared, WorkKind::Held, WorkKind::Reopened].into());
+    let earlier = [WorkKind::Added, WorkKind::Taken, WorkKind::Cancelled, WorkKind::Retried];
+    assert_eq!(&since(0) - &since(1_000_001), earlier.into());
+}
+
+#[test]
+fn an_agent_ends_only_its_own_attempts_and_learns_if_another_result_was_kept() {
+    let mut bench = of_version_3();
+    bench.add(GOOD, "a", &[]);
+    bench.ask(holder(GOOD, "reviewer"), "q", TaskOp::Take(TTL));
+    let mut act =
+        |agent, action| bench.ask(holder(GOOD, agent), "q", TaskOp::Act("a".into(), action));
+    for action in [finish(1), Fail(1, "e".into()), Release(1), Renew(1, TTL)] {
+        assert_eq!(act("coder", action), Outcome::Lost);
+    }
+    assert_eq!(act("", finish(1)), Outcome::Applied);
+    assert_eq!(act("reviewer", finish(1)), Outcome::Applied);
+    assert_eq!(act("reviewer", Finish(1, "other".into())), Outcome::Lost);
+}
+
+#[test]
+fn one_node_leaves_queues_and_bytes_for_the_others_and_displaces_only_its_own_results() {
+    let mut bench = of_version_3();
+    let add = |bench: &mut Bench, node, queue: &str, id: usize, bytes: usize| {
+        let task = TaskSpec { body: vec![0; bytes].into(), ..spec(&id.to_string(), &[]) };
+        bench.ask(holder(node, ""), queue, TaskOp::Add(vec![task])) != Outcome::Full
+    };
+    let queues = (0..).take_while(|n| add(&mut bench, BAD, &format!("q{n}"), 0, 0)).count();
+    assert_eq!(queues, MAX_QUEUES);
+    assert!(add(&mut bench, GOOD, "q", 0, 0));
+
+    let (mut bench, large) = (of_version_3(), 4 << 20);
+    bench.add(GOOD, "old", &[]);
+    bench.by(GOOD, TaskOp::Act("old".into(), Cancel));
+    let mut next = 0..;
+    for _ in 0..3 {
+        let ids =
+            Vec::from_iter(next.by_ref().take_while(|n| add(&mut bench, BAD, "q", *n, large)));
+        assert_eq!(ids.len(), 15);
+        ids.iter().for_each(|id| drop(bench.by(BAD, TaskOp::Act(id.to_string(), Cancel))));
+    }
+    assert!(bench.0.tasks.queues[&name()].find("0").is_none());
+    assert_eq!(bench.task("old").state, Cancelled);
+    let retry = |id: usize| bench.by(BAD, TaskOp::Act(id.to_string(), Retry));
+    assert_eq!((0..48).map(retry).filter(|it| *it == Outcome::Applied).count(), 15);
+    assert!(add(&mut bench, GOOD, "q", 99, large));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn no_task_of_an_excluded_node_is_shown_or_taken_and_a_snapshot_has_all_state(
+        steps in prop::collection::vec((0..14_u8, 1..4_u8, 0..5_u8, 0..5_u8), 0..90),
+    ) {
+        let mut bench = of_version_3();
+        for (kind, node, a, b) in steps {
+            let [id, other] = [a, b].map(|number| format!("t-{number}"));
+            let fence = bench.0.tasks.queue(&name()).and_then(|it| it.find(&id)).map(|it| it.fence);
+            match kind {
+                0 => drop(bench.add(node, &id, &[])),
+                1 => drop(bench.add(node, &id, &[&other])),
+                2 => drop(bench.add(node, &format!("sum{a}"), &["t"])),
+                3 => drop(bench.by(node, TaskOp::Take(TTL))),
+                4 | 5 => bench.work(node, finish),
+                6 => bench.work(node, |fence| Fail(fence, "e".into())),
+                7 => drop(bench.by(node, TaskOp::Act(id, Release(fence.unwrap_or(0))))),
+                8 => drop(bench.by(node, TaskOp::Act(id, Cancel))),
+                9 => drop(bench.by(node, TaskOp::Act(id, Retry))),
+                10 => bench.exclude(&[(node, Exclusion::Reversible), (a, Exclusion::Reversible)]),
+                11 if a == 0 => bench.exclude(&[(node, Exclusion::Final)]),
+                11 | 12 => bench.exclude(&[]),
+                _ => bench.pass(TTL / 2),
+            }
+            let copy = Table::decode(&bench.0.freeze().encode()).unwrap();
+            prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
+            let (listed, excluded) = (bench.listed(), &bench.0.tasks.exclusions.nodes);
+            prop_assert_eq!(listed.len() as u64, bench.0.tasks.counts(&name()).total());
+            for task in bench.0.tasks.queues.values().flat_map(|queue| queue.tasks.values()) {
+                let is_excluded = excluded.contains_key(&task.author().unwrap());
+                prop_assert_eq!(task.is_hidden(), is_excluded);
+                prop_assert!(task.state.is_finished() || !is_excluded);
+            }
+            for task in listed.iter().filter(|task| matches!(task.state, Held | Done)) {
+                prop_assert!(!excluded.contains_key(&task.holder.as_ref().unwrap().node));
+                prop_assert_eq!(task.result.is_some(), task.state == Done);
+            }
+        }
+    }
+}
