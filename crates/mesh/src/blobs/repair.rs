@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Phase;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,6 +41,8 @@ const UNNAMED_GRACE: Duration = Duration::from_secs(600);
 /// Limits on concurrent replications, and on the announcements written in one round.
 const MAX_REPLICATIONS: usize = 4;
 const MAX_ANNOUNCEMENTS: usize = 256;
+/// The limit on queued replications. Rounds can be seconds apart, so each queues more than can run.
+const MAX_QUEUED: usize = 512;
 
 /// What a round needs from the node, besides the names.
 struct Snapshot {
@@ -85,6 +88,7 @@ struct Repair {
     /// Each returns its content, and whether that has enough copies now.
     replications: JoinSet<(Content, bool)>,
     replicating: BTreeSet<Content>,
+    permits: Arc<Semaphore>,
     next_audit: Instant,
 }
 
@@ -98,6 +102,7 @@ pub(super) async fn run(blobs: Arc<Blobs>) -> Option<()> {
         retry_at: HashMap::new(),
         replications: JoinSet::new(),
         replicating: BTreeSet::new(),
+        permits: Arc::new(Semaphore::new(MAX_REPLICATIONS)),
         next_audit: Instant::now() + AUDIT_INTERVAL,
     };
     loop {
@@ -256,11 +261,16 @@ impl Repair {
         let wanted = COPIES - usize::from(view.is_lasting);
         if peers.iter().filter(counts).count() < wanted
             && peers.iter().any(|peer| peer.is_here)
-            && self.replications.len() < MAX_REPLICATIONS
+            && self.replications.len() < MAX_QUEUED
             && self.replicating.insert(content)
         {
-            let blobs = Arc::clone(&self.blobs);
+            let (blobs, permits) = (Arc::clone(&self.blobs), Arc::clone(&self.permits));
             self.replications.spawn(async move {
+                let _permit = permits.acquire().await;
+                // The file may have been removed while it was queued.
+                if !blobs.store.as_ref().is_some_and(|store| store.is_whole(&content)) {
+                    return (content, false);
+                }
                 let replicated = blobs.replicate(content, &name, wanted).await;
                 blobs.changed.notify_one();
                 (content, replicated.is_ok_and(|replicated| replicated.holders.len() >= wanted))
