@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use knhk_mesh::TraceContext;
@@ -21,8 +21,12 @@ use super::retry::Retry;
 use super::{connect, connect_long, running};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag, millis};
+use crate::output::eprint;
 use crate::output::terminal::escaped;
 use crate::process::BoxFuture;
+
+/// An election or a restart of the node is shorter than this.
+const REPORT_OUTAGE_AFTER: Duration = Duration::from_secs(5);
 
 /// The parent trace of this process, from `TRACEPARENT`. As with the HTTP header, an invalid value
 /// is ignored.
@@ -69,12 +73,20 @@ pub(crate) struct Link {
     scope: Scope,
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
+    /// Whether an outage is printed if there is no terminal for the progress bar.
+    reports_outages: bool,
 }
 
 impl Link {
     /// The link to the node at `socket`.
     pub(crate) fn at(socket: PathBuf, connection: &ConnectionFlags) -> Link {
-        Link { socket, connection: connection.clone(), agent: None, scope: Scope::Mesh, long: None }
+        let (connection, scope) = (connection.clone(), Scope::Mesh);
+        Link { socket, connection, agent: None, scope, long: None, reports_outages: false }
+    }
+
+    /// Sets whether [`Link::call_until_answered`] prints why it waits if its bar is hidden.
+    pub(crate) fn reporting_outages(self, reports_outages: bool) -> Link {
+        Link { reports_outages, ..self }
     }
 
     /// Makes this link and its clones share one long connection. If the node restarts during a
@@ -145,6 +157,7 @@ impl Link {
                 }
                 Retries::Forever(_) => Retry::forever(),
             };
+            let mut report_at = self.reports_outages.then(|| Instant::now() + REPORT_OUTAGE_AFTER);
             loop {
                 let why = match self.send_once(&operation).await {
                     Ok(answer) => return Ok(answer),
@@ -154,6 +167,10 @@ impl Link {
                     && why.is_transient()
                 {
                     bar.set_message(escaped(&why.message));
+                    if bar.is_hidden() && report_at.take_if(|at| *at <= Instant::now()).is_some() {
+                        let (message, help) = (escaped(&why.message), escaped(&why.help));
+                        eprint(&format!("waiting: {message}\n  help: {help}\n"));
+                    }
                 }
                 retry.after(why).await?;
             }

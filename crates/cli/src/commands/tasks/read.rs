@@ -159,7 +159,7 @@ fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
 
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
-    let link = Link::in_scope(&at)?.persistent();
+    let link = Link::in_scope(&at)?.persistent().reporting_outages(!json);
     let first = link.call_retrying(GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";

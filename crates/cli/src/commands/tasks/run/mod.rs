@@ -105,7 +105,7 @@ struct Job {
 pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     // No signal has a handler yet, so Ctrl-C ends the process while it reads and checks the list.
     let bodies = if run.resume.is_some() { Vec::new() } else { run.source.list(json)? };
-    let link = Link::in_scope(&run.at)?.persistent();
+    let link = Link::in_scope(&run.at)?.persistent().reporting_outages(!json);
     // A node that is down now is an error. Later, it is taken to be restarting.
     link.call_retrying(GetQueue::new(&run.queue)).await?;
     let (batch, tasks) = match &run.resume {
