@@ -78,6 +78,27 @@ async fn an_admin_replaces_the_founder_without_its_key() {
     assert_eq!(why, InvitationRefused::Used, "an invitation for admins admits one");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_retired_founder_that_returns_starts_no_group_and_says_why() {
+    let net = Network::in_memory(3);
+    let cloud = over(&net, 1).name("cloud").always_on(true).found().join().await.unwrap();
+    let ada = admin(over(&net, 2).name("ada"), &cloud).await;
+    agree(&[cloud.clone(), ada.clone()]).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    net.set_filter(|_, _| false);
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    ada.recover_leaders(None).await.unwrap();
+    ada.retire(cloud.node_id(), None).await.unwrap();
+
+    net.set_filter(|_, _| true);
+    eventually(|| async { cloud.is_retired().await.unwrap() }).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert!(matches!(cloud.recover_leaders(None).await, Err(FoundError::Retired)));
+    let obstacle = cloud.check_claims().await.unwrap().obstacle.unwrap();
+    assert!(obstacle.cause.contains("was retired"), "{obstacle}");
+    assert_eq!(ada.check_claims().await.unwrap().obstacle, None);
+}
+
 #[tokio::test]
 async fn a_node_that_was_dialled_by_its_inviter_starts_at_the_same_port() {
     let ada = on_loopback().found().join().await.unwrap();

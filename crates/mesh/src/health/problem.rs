@@ -68,7 +68,8 @@ pub enum Problem {
     /// No leader with a majority of the voters answers this node.
     #[error(
         "tasks and claims are stopped, because this node reaches no majority of the leaders. \
-         Start those that are asleep; `knhk-mesh leaders` names them"
+         Start those that are asleep; `knhk-mesh leaders` names them. If they are gone for good, \
+         run `knhk-mesh leaders recover`"
     )]
     NoMajority,
     /// A node speaks another version of the protocol, so that there can be no link with it.
@@ -327,7 +328,8 @@ pub enum Problem {
          results: {results}, done claims: {claims}). {}",
         match file {
             Some(file) => format!(
-                "{} lists them: add again what is still needed, and delete that file",
+                "{} lists them: add what is still needed with `knhk-mesh task add`, and delete \
+                 that file",
                 file.display()
             ),
             None => "Add again what is still needed; a restart ends this notice".into(),

@@ -145,6 +145,13 @@ impl Leaders {
 
     /// Why a request about the claims of `scope` has just found no leader.
     pub(crate) fn obstacle(&self, view: &NodeView<'_>, scope: Scope) -> Obstacle {
+        if view.node.is_retired(&view.node.id()) {
+            return Obstacle {
+                kind: ObstacleKind::VotersLost,
+                cause: "this node was retired, and is no member of the mesh".into(),
+                remedy: "run the command on a member, or join again with a new invitation".into(),
+            };
+        }
         let known = self.context.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
         let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {

@@ -74,6 +74,9 @@ impl Context {
         let poll_voters = async {
             loop {
                 sleep(self.settings.failover / 4).await;
+                if self.is_retired().await {
+                    return Err(self.no_answer(region));
+                }
                 self.leader_missed.notify_one();
             }
         };
@@ -91,7 +94,7 @@ impl Context {
             biased;
             answer = self.ask_leaders(region, query) => answer,
             () = too_late, if useful_for.is_some() => Err(self.no_answer(region)),
-            never = poll_voters => never,
+            retired = poll_voters => retired,
         }
     }
 

@@ -66,9 +66,17 @@ pub enum FoundError {
     /// Some members would not follow a group that an admin starts.
     #[error("older releases do not accept what an admin signs: {0}")]
     Version(#[from] VersionError),
+    /// This node was retired. Its group would compete with that of the members.
+    #[error("this node was retired, and is no member of the mesh")]
+    Retired,
 }
 
 impl Context {
+    /// Whether this node knows that it was retired.
+    pub(super) async fn is_retired(&self) -> bool {
+        self.handle.read(|view| view.node.is_retired(&view.node.id())).await == Some(true)
+    }
+
     pub(super) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
     }
@@ -110,6 +118,9 @@ impl Leaders {
     ) -> Result<(), FoundError> {
         let _alone = self.recoveries.running.lock().await;
         let epoch = self.last_epoch();
+        if self.context.is_retired().await {
+            return Err(FoundError::Retired);
+        }
         if self.context.claims_work(scope).await {
             // A leader still answers for a moment after it has lost its majority.
             tokio::time::sleep(self.context.settings.silence()).await;
@@ -153,6 +164,10 @@ impl Leaders {
             let source = RecoverySource::OtherRecovery(context.name_of(leader).await?);
             return Ok(Recovery::of(&Table::default(), source, Vec::new()));
         };
+        // A node that has just started learns of its retirement from the members that it asked.
+        if context.is_retired().await {
+            return Err(FoundError::Retired);
+        }
         let newest = self.newest_copy(scope, &offers).await?;
         let holder = newest.as_ref().map(|(_, holder)| *holder);
         if let Some(member) = self.voter_that_knows_more(scope, holder, &offers.unreached).await {

@@ -161,7 +161,7 @@ fn group(group: &Group) -> String {
     }
     if group.leader.is_none() {
         text += &format!(
-            "  Claims of {scope} are stopped until {} of these vote and can be reached.\n  \
+            "  Claims of {scope} are stopped until this node reaches {} of these voters.\n  \
              `knhk-mesh status` tells why. If they are gone for good, see `knhk-mesh leaders \
              recover`.\n",
             voters.len() / 2 + 1
