@@ -138,7 +138,7 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
     while let Some((id, fence)) = bench.take(1) {
         bench.act(&id, Finish(fence, vec![0; 1_000].into()));
     }
-    let Tasks { queues, totals } = &bench.0.tasks;
+    let Tasks { queues, totals, .. } = &bench.0.tasks;
     assert!(
         totals.open_bytes == 0 && totals.finished_bytes.iter().sum::<usize>() <= FINISHED_BYTES
     );
