@@ -104,3 +104,21 @@ def test_a_freeze_hides_what_a_member_wrote_until_it_is_taken_back(ada, bob):
         assert (mesh.get("plan"), mesh.status().frozen) == (None, ["bob"])
         assert mesh.unfreeze("bob")
         assert (mesh.get("plan"), mesh.status().frozen) == ("x", [])
+
+
+def test_the_changes_of_a_frozen_member_are_listed_and_its_claim_is_revoked(ada, bob):
+    bob.run("claim", "built", "--wait", "--", "true")
+    bob.run("task", "add", "q", "x", "--id", "t")
+    claim = [BINARY, "claim", "deploy", "--ttl", "1h", "--", "sh", "-c", "echo; sleep 60"]
+    with subprocess.Popen(claim, env=bob.env, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        holder.kill()
+    with environment(ada), connect() as mesh:
+        assert ada.run("reopen", "deploy", check=False).returncode == 9
+        mesh.freeze("bob")
+        listed = [(it.action, it.name, it.task) for it in mesh.changes("bob").changes]
+        assert listed == [("done", "built", None), ("held", "deploy", None), ("added", "q", "t")]
+        assert mesh.changes("bob", limit=1).truncated
+        assert "q t" in ada.run("changes", "--by", "bob", "--since", "1h").stdout
+        assert "may still be working" in ada.run("reopen", "deploy").stderr
+        assert [claim.name for claim in mesh.claims()] == ["built"]
