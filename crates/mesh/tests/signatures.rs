@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::tasks::lies::{FORGED, Lie};
 use knhk_mesh::tasks::{
-    NewTask, Next, Payload, Purpose, RejectionCause, TakeOptions, TaskError, TaskState,
+    NewTask, Next, Payload, Purpose, RejectionCause, TakeOptions, TaskError, TaskState, fits_name,
 };
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{FileError, Mesh};
@@ -112,6 +112,7 @@ async fn a_file_that_is_put_under_the_name_of_a_body_or_result_is_not_taken_for_
     for name in [Purpose::Body.file_name("q", &honest), format!("tasks/q/result-{sha256}")] {
         put(&name, &honest).await;
         assert_eq!(queue.read(&Payload::File(name.clone())).await.unwrap(), honest);
+        assert!(fits_name(&name, &honest) && !fits_name(&name, b"swapped"));
         put(&name, b"swapped").await;
         let read = queue.read(&Payload::File(name)).await;
         assert!(matches!(read, Err(TaskError::File(FileError::Replaced(_)))), "{read:?}");

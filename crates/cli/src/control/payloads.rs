@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use hyper::body::Bytes;
-use knhk_mesh::tasks::Purpose;
+use knhk_mesh::tasks::{Purpose, fits_name};
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
 use knhk_mesh_gateway::tasks::Task;
-use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -114,6 +113,7 @@ impl Payload {
         };
         let file = find(link, name, self.hash.as_deref()).await?;
         let bytes = read(link, &file, max_size).await?;
+        // A node of an older release does not check this.
         if fits_name(name, &bytes) { Ok(bytes) } else { Err(replaced(name)) }
     }
 }
@@ -122,21 +122,6 @@ fn replaced(name: &str) -> Failure {
     let message = format!("the file {name:?} has been replaced since its task got it");
     let help = "`knhk-mesh file list` shows who put it; add the task again with a new id";
     Failure::new(Code::Conflict, &message, help)
-}
-
-/// Whether `bytes` have the hash in the name `tasks/QUEUE/PURPOSE-HASH`, which a node of an older
-/// release does not check. Its Python client uses SHA-256. Other names fit all bytes.
-fn fits_name(name: &str, bytes: &[u8]) -> bool {
-    let in_name = || {
-        let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
-        let rest = rest.strip_prefix("body-").or_else(|| rest.strip_prefix("result-"))?;
-        let hash = data_encoding::HEXLOWER.decode(rest.split('-').next()?.as_bytes()).ok()?;
-        Some(hash).filter(|hash| [16, 32].contains(&hash.len()))
-    };
-    in_name().is_none_or(|hash| {
-        blake3::hash(bytes).as_bytes().starts_with(&hash)
-            || Sha256::digest(bytes).starts_with(&hash)
-    })
 }
 
 async fn find(link: &Link, name: &str, hash: Option<&str>) -> Result<File, Failure> {

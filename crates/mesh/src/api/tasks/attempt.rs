@@ -183,7 +183,7 @@ impl Queue {
     /// # Errors
     /// Fails like [`Queue::take_as`].
     pub async fn take_with(&self, options: TakeOptions) -> Result<Next, TaskError> {
-        let TakeOptions { wait, until_empty, ttl, .. } = options;
+        let TakeOptions { wait, until_empty, .. } = options;
         let end = Instant::now() + wait.min(FOREVER);
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it

@@ -41,7 +41,7 @@ use knhk_mesh_core::identity::NodeId;
 
 pub use attempt::{Attempt, Next, TakeOptions};
 pub use logs::{Log, LogChunk, Stream};
-pub use payloads::Purpose;
+pub use payloads::{Purpose, fits_name};
 pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
 use verify::Source;
 pub use verify::{Rejection, RejectionCause};

@@ -12,7 +12,7 @@ use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileReader, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::protocol::files::Content;
+use crate::protocol::files::{Content, StoredName};
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
 
@@ -59,6 +59,20 @@ pub(crate) fn hash_in_name(name: &str) -> Option<[u8; 16]> {
     let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
     let hex = rest.strip_prefix("body-").or_else(|| rest.strip_prefix("result-"))?;
     data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+}
+
+/// Whether `bytes` have the hash in the `name` of a long body or result. Other names fit all bytes.
+#[doc(hidden)]
+#[must_use]
+pub fn fits_name(name: &str, bytes: &[u8]) -> bool {
+    match (StoredName::parse(name), hash_in_name(name)) {
+        (Some(stored), _) => blake3::hash(bytes) == stored.hash,
+        (_, Some(half)) => {
+            blake3::hash(bytes).as_bytes().starts_with(&half)
+                || Sha256::digest(bytes).starts_with(&half)
+        }
+        _ => true,
+    }
 }
 
 /// Reads all of a file whose name does not have its BLAKE3 hash. The Python client of that version
