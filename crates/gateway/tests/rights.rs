@@ -95,6 +95,15 @@ fn every_verb(name: &str) -> Vec<String> {
     Verb::ALL.iter().map(|verb| format!("{verb}:{name}")).collect()
 }
 
+/// A member whose pass has only these rights.
+async fn limited(inviter: &Node, rights: &[String]) -> Node {
+    let rights = Rights::parse(rights, &[]).unwrap();
+    let invitation = inviter.mesh.invite_limited(Grant::default(), rights).await.unwrap();
+    let joined = on_loopback().name("ci").invitation(invitation).join().await.unwrap();
+    await_members(&joined, 2).await;
+    Node::of(started(joined).await)
+}
+
 /// Returns the error of a request, which is the same over HTTP and the long connection.
 async fn refusal(node: &Node, token: Option<&str>, request: &Request) -> Error {
     let mut http = Client::connect_with(&node.socket, token).await.unwrap();
@@ -140,6 +149,7 @@ async fn check_sample(ada: &Node, limited: &Node, request: &Request, right: &str
 /// A body with which an operation of the socket would act on the member `ada`, or on the mesh.
 fn admin_body(id: &str) -> Value {
     match id {
+        "freeze" => json!({ "frozen": true }),
         "retire" => json!({ "node": "ada" }),
         "create_token" => json!({ "agent": "eve", "allow": ["write:x"] }),
         "start_leaders" => json!({ "recover": true }),
@@ -150,11 +160,7 @@ fn admin_body(id: &str) -> Value {
 #[tokio::test]
 async fn every_operation_refuses_a_token_and_a_pass_without_its_right() {
     let ada = Node::founder().await;
-    let rights = Rights::parse(&every_verb("other"), &[]).unwrap();
-    let invitation = ada.mesh.invite_limited(Grant::default(), rights).await.unwrap();
-    let joined = on_loopback().name("ci").invitation(invitation).join().await.unwrap();
-    let limited = Node::of(started(joined).await);
-    await_members(&limited.mesh, 2).await;
+    let limited = limited(&ada, &every_verb("other")).await;
     let mut task = knhk_mesh::tasks::NewTask::new("of another author");
     task.id = Some("t".into());
     ada.mesh.queue("x").add_all(vec![task]).await.unwrap();
@@ -195,4 +201,17 @@ async fn every_operation_refuses_a_token_and_a_pass_without_its_right() {
         }
     }
     assert_eq!(limited.mesh.get("other").await.unwrap(), None, "a refused batch writes nothing");
+}
+
+#[tokio::test]
+async fn a_node_that_may_only_add_cancels_and_clears_its_own_tasks() {
+    let ada = Node::founder().await;
+    let ci = limited(&ada, &["add:q".into()]).await;
+    let mut client = ci.client().await;
+    let post = |path, body: Value| Request::new(Method::POST, path).json(&body);
+    ask(&mut client, post("/v1/queues/q", json!({ "tasks": [{ "id": "t" }] }))).await.unwrap();
+    ask(&mut client, post("/v1/tasks/q/t", json!({ "action": "cancel" }))).await.unwrap();
+    let clear = Request::new(Method::DELETE, "/v1/queues/q");
+    refusal(&ci, Some(&ci.token("eve", &["add:q"]).await), &clear).await;
+    assert_eq!(ask(&mut client, clear).await.unwrap()["removed"], 1);
 }

@@ -250,9 +250,15 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         answer: Cleared,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Right("manage:QUEUE", |op, may| may.require(Verb::Manage, &op.name)),
+        needs: Needs::Right("manage:QUEUE", may_clear),
         handler: clear_queue,
     }
+}
+
+/// For a node that may only add, the leaders clear its own tasks, whichever agent added them.
+fn may_clear(ClearQueue { name }: &ClearQueue, may: &Authority) -> Result<(), Error> {
+    let clears_own = may.token().is_none() && may.require(Verb::Add, name).is_ok();
+    if clears_own { Ok(()) } else { may.require(Verb::Manage, name) }
 }
 
 async fn clear_queue(ClearQueue { name }: ClearQueue, call: Call) -> Result<Cleared, Error> {
