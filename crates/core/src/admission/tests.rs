@@ -153,8 +153,12 @@ fn admins_appoint_admins_and_inviters_in_a_chain_of_bounded_length() {
     let inviter = Terms { region: region.clone(), inviter: true, until: NEVER, ..terms(2) };
     let own = Pass::by_inviter(&pair(14), admins(4), &MESH, inviter);
     let member = Terms { region, ..terms(3) };
-    let first = Pass::by_inviter(&pair(2), own.clone(), &MESH, member.clone());
-    let longest = Pass::sign(&pair(2), Some(own), &MESH, member, Some(&first));
+    let right = |(verb, len)| Right::new(verb, &"x".repeat(len)).unwrap();
+    let rights = [(Verb::Write, 255), (Verb::Pub, 255), (Verb::Add, 251)].map(right);
+    let limit =
+        |pass: Pass| pass.with_rights(Rights::only(rights.clone()).unwrap(), &pair(2), &MESH);
+    let first = limit(Pass::by_inviter(&pair(2), own.clone(), &MESH, member.clone()));
+    let longest = limit(Pass::sign(&pair(2), Some(own), &MESH, member, Some(&first)));
     assert_eq!(longest.encode().len(), Pass::MAX_LEN);
     assert_eq!(check(&longest, &MESH, 0), Ok(()));
     assert_eq!(Pass::decode(&longest.encode()).as_ref(), Ok(&longest));
