@@ -249,6 +249,10 @@ pub fn hosts(input: &[u8]) -> bool {
         assert!(line.hosts.len() <= 4 && line.hosts.iter().all(|host| host.port().is_some()));
         assert_eq!(line.to_string().parse().as_ref(), Ok(line));
     });
+    if let Some(rights) = knhk_mesh::fuzzing::rights_of_query(&format!("?allow={text}")) {
+        assert!(!rights.is_all());
+        assert_eq!(Rights::decode(&rights.encode()), Ok(rights));
+    }
     let (url, exceptions) = text.split_once('\n').unwrap_or((&text, ""));
     let proxy = Proxy::new(url, exceptions).inspect(|proxy| {
         assert!(!format!("{proxy:?}").contains('@'), "the password is shown");

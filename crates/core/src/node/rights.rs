@@ -111,3 +111,47 @@ impl Node {
         is_allowed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admission::{NEVER, Pass, Terms};
+    use crate::config::{Config, Settings};
+    use crate::frame::{Chain, Kind, RecordHead, sign_frame};
+    use crate::identity::{Genesis, Incarnation, Keypair, ScopeId, Signer as _};
+    use crate::membership::Member;
+    use crate::messages::{Input, Lane};
+    use crate::node::Restored;
+    use crate::node::writer::tests::Stalled;
+    use crate::time::{Hlc, Now, Time, WallMs};
+
+    #[test]
+    fn a_limited_member_cannot_pose_as_an_old_release() {
+        let [operator, own, other] = [9, 1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
+        let genesis = Genesis { admission_key: Some(operator.node_id()), ..Genesis::default() };
+        let config = Config { genesis, admission: Admission::Passes, ..Config::default() };
+        let settings = Settings::new(config).unwrap();
+        let (mesh, id) = (settings.mesh, other.node_id());
+        let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
+        let restored = Restored { new_key: true, ..Restored::default() };
+        let mut node = Node::new(settings, Box::new(own), &restored, 1, now);
+        let mut disk = Stalled::default();
+        node.handle(now, Input::LinkUp { node: id, dialled: true }, &mut disk);
+        let via = node.peer(&id).unwrap();
+        let mut chain = Chain::start(ScopeId::MESH, Incarnation(1), Default::default());
+        for (rights, protocol) in [(Rights::all(), 2), (Rights::none(), 3)] {
+            let terms =
+                Terms { node: id, region: None, inviter: false, may_lead: true, until: NEVER };
+            let pass = Pass::by_operator(&operator, &mesh, terms);
+            let proof = pass.with_rights(rights.clone(), &operator, &mesh).encode().into();
+            let (name, region) = ("ci".into(), "eu".into());
+            let member = Member { wire_version: 2, name, region, proof, ..Member::default() };
+            let head = RecordHead::new(Slot::MEMBER, Kind::MEMBER, Hlc::at(now.wall));
+            let frame = sign_frame(&mut chain, &[head.encode(&member.encode())], &mesh, &other);
+            node.handle(now, Input::Verified(via, Lane::Bulk, &frame), &mut disk);
+            assert_eq!(node.rights_of(&id), Some(rights));
+            let announced = node.announced_by_members().map(|(_, announced)| announced.protocol);
+            assert_eq!(announced.collect::<Vec<_>>(), [protocol]);
+        }
+    }
+}

@@ -103,7 +103,16 @@ impl Node {
     #[must_use]
     pub fn announced_by(&self, node: &NodeId) -> Option<Announced> {
         let live = self.store(Scope::Mesh).record(node, Slot::MEMBER)?;
-        Some(Announced::decode_with_member(live.record.payload).ok()?.1)
+        Some(self.corrected(node, Announced::decode_with_member(live.record.payload).ok()?.1))
+    }
+
+    /// Only version 3 reads a list of rights. So a limited member that announces an older version
+    /// lies, and must not hold up the others.
+    fn corrected(&self, node: &NodeId, mut announced: Announced) -> Announced {
+        if announced.protocol < 3 && self.is_limited(node) {
+            announced.protocol = 3;
+        }
+        announced
     }
 
     /// The other members and what they announce. Members that failed are included, because they may
@@ -118,7 +127,7 @@ impl Node {
                 && (self.registry.is_known(author)
                     || (!self.is_ephemeral(author)
                         && self.admits(author, &member, record.head.hlc.wall())));
-            is_member.then_some((*author, announced))
+            is_member.then(|| (*author, self.corrected(author, announced)))
         })
     }
 

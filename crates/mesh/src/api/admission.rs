@@ -15,7 +15,7 @@ use crate::admission::{
 use crate::error::Stopped;
 use crate::fs::key_file;
 use crate::host::Host;
-use crate::members::require_version_of_all;
+use crate::members::{require_version_of_all, require_version_of_others};
 use crate::transport::BindError;
 
 /// The kinds of members that a [`Grant`] cannot express.
@@ -190,7 +190,8 @@ impl Mesh {
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
         if denial.freezes() == Some(true) {
-            self.query(|view| require_version_of_all(view.node, 3))
+            let frozen = denial.node;
+            self.query(move |view| require_version_of_others(view.node, 3, &frozen))
                 .await
                 .map_err(|_| AdmissionError::Stopped)??;
         } else if denial.admin().is_some() {

@@ -9,7 +9,7 @@ use super::Mesh;
 use crate::admission::{AdmissionError, Denial};
 use crate::blobs::catalogue;
 use crate::error::{Stopped, VersionError};
-use crate::members::require_version_of_all;
+use crate::members::require_version_of_others;
 use crate::node_task::NodeView;
 use crate::protocol::files::is_reserved;
 
@@ -211,7 +211,7 @@ fn sign(
         return Err(FreezeError::Unknown(node));
     }
     if frozen {
-        require_version_of_all(view.node, 3)?;
+        require_version_of_others(view.node, 3, &node)?;
     } else if held.is_none() {
         return Ok(None);
     }

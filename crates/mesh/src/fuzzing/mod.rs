@@ -23,6 +23,12 @@ pub fn proxy_connects(answer: &[u8]) -> bool {
     crate::transport::quic::websocket::proxy::verdict(answer) == Some(Ok(()))
 }
 
+/// The rights that a certificate gives if its URI ends in `query`.
+#[must_use]
+pub fn rights_of_query(query: &str) -> Option<knhk_mesh_core::admission::Rights> {
+    crate::admission::rights_of_query(query)
+}
+
 /// The kinds of input, as `vectors.txt` calls them.
 pub const KINDS: [&str; 9] =
     ["request", "answer", "announcement", "index", "entry", "table", "snapshot", "owner", "vote"];

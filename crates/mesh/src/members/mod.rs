@@ -6,6 +6,7 @@ mod presence;
 pub use names::FindError;
 pub(crate) use names::{
     MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
+    require_version_of_others,
 };
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{member_states, presence};

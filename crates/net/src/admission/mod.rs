@@ -54,6 +54,7 @@ pub use invitations::{Invitations, MAX_USES};
 pub use inviters::{addresses_of_inviter, inviters};
 pub use line::port_of;
 pub use node_secret::FirstGroup;
+pub use rights::of_query as rights_of_query;
 pub use standing::{Application, Outlook};
 pub use trust::Trust;
 pub(crate) use trust::TrustSettings;

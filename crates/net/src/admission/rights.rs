@@ -60,7 +60,8 @@ pub(super) fn to_query(rights: &Rights) -> String {
 }
 
 /// Reads the end of a URI; `None` if it is neither empty nor a list of rights.
-pub(super) fn of_query(query: &str) -> Option<Rights> {
+#[must_use]
+pub fn of_query(query: &str) -> Option<Rights> {
     if query.is_empty() {
         return Some(Rights::all());
     }
@@ -75,7 +76,7 @@ fn unescape(text: &str) -> Option<String> {
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
         let (hex, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(hex, 16).ok()?);
+        bytes.push(u8::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'))?);
         bytes.extend_from_slice(rest.as_bytes());
     }
     String::from_utf8(bytes).ok()
@@ -92,8 +93,16 @@ mod tests {
         for rights in [odd, Rights::all(), Rights::none()] {
             assert_eq!(of_query(&to_query(&rights)), Some(rights));
         }
-        for query in ["?", "x", "?allow", "?deny=pub:x", "?allow=,", "?allow=pub:%4", "?allow=a:b"]
-        {
+        for query in [
+            "?",
+            "x",
+            "?allow",
+            "?deny=pub:x",
+            "?allow=,",
+            "?allow=pub:%4",
+            "?allow=pub:%+A",
+            "?allow=a:b",
+        ] {
             assert_eq!(of_query(query), None, "{query}");
         }
     }
