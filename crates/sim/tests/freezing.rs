@@ -374,3 +374,22 @@ fn retained_values_and_the_deletions_that_hide_them_give_way_when_room_is_needed
     world.freeze(0, world.id(1), true);
     assert_eq!(view(&world, 0).len(), Slot::SMALL.len(), "as many as there was room for");
 }
+
+/// Node 1 answers each key of node 0 with a large value, which expires and still hides the key.
+#[test]
+fn expired_large_values_that_hide_retained_ones_give_their_slots_back() {
+    let mut world = with_passes(2, 8);
+    (0..2).for_each(|i| world.node_mut(i).set_small_room(true));
+    for round in 0..12 {
+        for (i, len, ttl) in [(0, 1, None), (1, 2_000, Some(seconds(1)))] {
+            for k in (0..32).map(|n| format!("{round}-{n}")) {
+                world.write(i, &Op::Set { key: key(&k), value: vec![7; len].into(), ttl });
+            }
+            world.run_for(seconds(11));
+            let now = world.clock_of(i);
+            world.node_mut(i).slots_in_use(now, Scope::Mesh);
+            assert!(world.take_outcomes(i).iter().all(|(_, done)| done.is_ok()), "round {round}");
+        }
+    }
+    assert_eq!(view(&world, 0), View::new());
+}

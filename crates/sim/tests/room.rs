@@ -149,7 +149,11 @@ fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
         let all = world.node(1).store(Scope::Mesh).live_records(ValueKind::Lww, b"task-0");
         all.iter().any(|live| live.shows(world.clock().wall))
     };
-    world.run_for(RETENTION - seconds(100));
+    // A restart does not begin the seven days again.
+    world.run_for(seconds(24 * 3_600));
+    world.kill(0);
+    world.restart(0, true, &[1]);
+    world.run_for(RETENTION - seconds(24 * 3_600 + 100));
     assert!(retained(&world));
     world.run_for(seconds(7 * 3_600));
     assert!(!retained(&world));

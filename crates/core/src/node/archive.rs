@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use super::retention::NOTE_LEN;
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::CATALOGUE;
 use crate::frame::{Hash, Job, Unverified, verify};
@@ -60,7 +61,7 @@ impl Archive {
         }
     }
 
-    fn take(&mut self, cause: &NodeId) -> Vec<Bytes> {
+    pub(super) fn take(&mut self, cause: &NodeId) -> Vec<Bytes> {
         if self.messages.range((*cause, [0; 32])..=(*cause, [0xff; 32])).next().is_none() {
             return Vec::new();
         }
@@ -73,17 +74,22 @@ impl Archive {
 }
 
 impl Node {
-    /// The messages in the archive, the oldest first. The next start takes them with the records of
-    /// others.
+    /// The messages in the archive, the oldest first, and the notes about retained values. The next
+    /// start takes them with the records of others.
     pub fn archived(&self) -> impl Iterator<Item = Bytes> {
         let Archive { messages, by_age, .. } = &self.archive;
-        by_age.iter().filter_map(|(_, id)| Some(messages.get(id)?.0.clone()))
+        let notes = Scope::ALL.into_iter().flat_map(|scope| {
+            let slots = self.replicas[scope as usize].writer.slots.retained();
+            self.retention_notes(scope, &Vec::from_iter(slots))
+        });
+        by_age.iter().filter_map(|(_, id)| Some(messages.get(id)?.0.clone())).chain(notes)
     }
 
-    /// The size of the archive in bytes.
+    /// About the size of [`Node::archived`] in bytes.
     #[must_use]
-    pub const fn archived_bytes(&self) -> usize {
-        self.archive.size
+    pub fn archived_bytes(&self) -> usize {
+        let retained = self.replicas.iter().map(|replica| replica.writer.slots.retained().len());
+        self.archive.size + NOTE_LEN * retained.sum::<usize>()
     }
 
     /// The archived messages that may have records of the file catalogue. Their files have to stay.
@@ -115,6 +121,15 @@ impl Node {
     /// archive.
     pub(super) fn restore_archived(&mut self, now: Now, cause: &NodeId, sink: &mut impl Sink) {
         let messages = self.archive.take(cause);
+        self.merge_all_archived(now, &messages, sink);
+    }
+
+    pub(super) fn merge_all_archived(
+        &mut self,
+        now: Now,
+        messages: &[Bytes],
+        sink: &mut impl Sink,
+    ) {
         let (signed, proofs): (Vec<_>, Vec<_>) =
             messages.iter().partition(|bytes| crate::frame::Tag::of(bytes).is_some());
         for bytes in proofs {

@@ -124,7 +124,10 @@ impl Node {
         if !self.store(Scope::Mesh).is_news(denial) {
             return;
         }
+        let mut erased = Vec::new();
         if denial.admin().is_some() && denial.node != self.id() {
+            // The node's own records must not push what it has erased out of the archive.
+            erased = self.archive.take(&denial.node);
             self.archive_author(now, &denial.node);
         }
         let freezes = self.store(Scope::Mesh).freezes_revoked_by(denial);
@@ -162,17 +165,23 @@ impl Node {
             self.retirements_changed(now, &node, sink);
             self.member_changed(now, &node, sink);
         }
+        self.merge_all_archived(now, &erased, sink);
         for node in [denial.node].iter().chain(&revoked).filter(|_| !denial.is_of_itself()) {
-            self.restore_archived(now, node, sink);
-            self.update_access(now, node, sink);
-            if *node != self.id() {
-                self.update_held_mail(node, sink);
-            }
+            self.denial_changed(now, node, sink);
         }
         for (node, was_frozen) in were_frozen {
             if was_frozen != self.is_frozen(&node) {
                 self.freeze_changed(now, &node, sink);
             }
+        }
+    }
+
+    /// Brings back or hides what depends on whether `node` is denied.
+    fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+        self.restore_archived(now, node, sink);
+        self.update_access(now, node, sink);
+        if *node != self.id() {
+            self.update_held_mail(node, sink);
         }
     }
 

@@ -159,7 +159,10 @@ impl Node {
         // Sign first: erasures still waiting for their frame would be replaced instead of extended.
         self.sign_all(now, sink);
         let (writer, ctx) = self.writer_and_context(now, scope);
-        let is_short = writer.slots.are_scarce(ctx) && self.mesh_version() >= 3;
+        // A member of protocol version 2 would show the values again.
+        let is_short = writer.slots.are_scarce(ctx)
+            && self.mesh_version() >= 3
+            && self.announced_by_members().all(|(_, announced)| announced.protocol >= 3);
         let mut hidden = self.erasable(now, scope, is_short).into_iter();
         let hlc = self.writer.clock.stamp(self.mesh_time(now), Hlc::default());
         let (writer, ctx) = self.writer_and_context(now, scope);
@@ -193,7 +196,7 @@ impl Node {
         let counting = contested(store, &me, now).into_iter().filter(|entry| store.counts(*entry));
         for own in counting.filter_map(|entry| store.live_record(entry)) {
             let frees_slot = is_short && !own.shows(wall);
-            let all: Vec<_> = rivals(store, &own).collect();
+            let all: Vec<_> = rivals(store, &own, me).collect();
             reads += all.len();
             let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
             for (slot, theirs) in &all {
@@ -229,11 +232,14 @@ impl Node {
     }
 }
 
-/// The records that affect the subject of `live`.
+/// The records that affect the subject of `live`. The erasures of other nodes than `me` are
+/// disregarded, because those nodes may be frozen later.
 fn rivals<'a>(
     store: &'a Store,
     live: &LiveRecord<'a>,
+    me: NodeId,
 ) -> impl Iterator<Item = (SlotId, LiveRecord<'a>)> + use<'a> {
-    let entries = live.subject().into_iter().flat_map(|subject| store.entries_about(subject));
+    let entries = live.subject().into_iter().flat_map(|subject| store.stored_about(subject));
+    let entries = entries.filter(move |it| store.is_allowed(*it) && !store.is_erased_by(*it, &me));
     entries.filter_map(|entry| store.slot_and_record(entry))
 }

@@ -39,6 +39,7 @@ mod recovery;
 mod regional;
 mod requests;
 mod restore;
+mod retention;
 mod retirement;
 mod rights;
 mod saved_topics;

@@ -71,7 +71,10 @@ impl Node {
                 _ => {}
             }
             let message = Unverified::read(bytes);
-            let Ok(message) = message else { continue };
+            let Ok(message) = message else {
+                self.restore_retention(bytes);
+                continue;
+            };
             let header = Arc::clone(message.header());
             if header.fields.author == self.id() {
                 continue;

@@ -118,8 +118,9 @@ impl Node {
         let is_wide = !self.has_small_room()
             && (self.replicas[scope as usize].writer.slots.uses_wide_slots()
                 || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
+        let retains = self.mesh_version() >= 3;
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        (writer, SlotContext { store, me, now, is_wide })
+        (writer, SlotContext { store, me, now, is_wide, retains })
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that
@@ -139,9 +140,8 @@ impl Node {
             return counted;
         }
         writer.search(ctx);
-        if writer.slots.are_scarce(ctx) {
-            writer.search_soon(now);
-        }
+        // An erasure may free the slots of deletions.
+        writer.search_soon(now);
         count(writer)
     }
 

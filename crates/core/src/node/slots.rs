@@ -38,8 +38,8 @@ pub(super) const HIDING: WallMs = WallMs(u64::MAX);
 /// The end time of a record that is itself hidden: its slot can be reused at once.
 pub(super) const HIDDEN: WallMs = WallMs(0);
 /// The end times of values that other nodes hide, which are retained in case those are frozen or
-/// denied. The offset from the start is the monotonic time at which this node noticed that, in
-/// milliseconds: the timestamps of the others prove nothing.
+/// denied. The offset from the start is the mesh time at which this node noticed that: the
+/// timestamps of the others prove nothing.
 const RETAINED: Range<u64> = 1 << 62..1 << 63;
 
 /// How many slots of one size class are in use: [`Node::slots_in_use`](super::Node::slots_in_use).
@@ -116,6 +116,9 @@ pub(super) struct SlotContext<'a> {
     pub(super) now: Now,
     /// Whether all members accept the slots of protocol version 2.
     pub(super) is_wide: bool,
+    /// Whether values that others hide are retained. Before protocol version 3, the others could
+    /// not free the slots of their deletions meanwhile.
+    pub(super) retains: bool,
 }
 
 impl SlotContext<'_> {
@@ -140,6 +143,8 @@ pub(super) struct Slots {
     pub(super) settled: WallMs,
     /// `None` until the first search.
     pub(super) searched: Option<Time>,
+    /// The retained slots whose times are not on disk yet.
+    pub(super) newly_retained: Vec<SlotId>,
 }
 
 impl Slots {
@@ -198,11 +203,22 @@ impl Slots {
 
     /// Marks the value in `slot` as retained, unless it is already. Returns for how long it has
     /// been.
-    pub(super) fn retain(&mut self, slot: SlotId, now: Time) -> Duration {
-        let now = RETAINED.start + now.since(Time::ZERO).as_millis() as u64;
-        let since = self.ends.get(&slot).map(|end| end.0).filter(|end| RETAINED.contains(end));
-        self.set_end(slot, Some(WallMs(since.unwrap_or(now))));
-        Duration::from_millis(now.saturating_sub(since.unwrap_or(now)))
+    pub(super) fn retain(&mut self, slot: SlotId, now: WallMs) -> Duration {
+        let since = self.retained_since(slot).unwrap_or_else(|| {
+            self.set_retained(slot, now);
+            self.newly_retained.push(slot);
+            now
+        });
+        Duration::from_millis(now.0.saturating_sub(since.0))
+    }
+
+    pub(super) fn retained_since(&self, slot: SlotId) -> Option<WallMs> {
+        let end = self.ends.get(&slot).filter(|end| RETAINED.contains(&end.0))?;
+        Some(WallMs(end.0 - RETAINED.start))
+    }
+
+    pub(super) fn set_retained(&mut self, slot: SlotId, since: WallMs) {
+        self.set_end(slot, Some(WallMs(RETAINED.start + since.0.min(RETAINED.start - 1))));
     }
 
     fn retained_in(&self, pool: Pool) -> impl Iterator<Item = (WallMs, SlotId)> {
@@ -214,10 +230,12 @@ impl Slots {
         Pool::ALL.into_iter().flat_map(|pool| self.retained_in(pool)).map(|it| it.1).collect()
     }
 
-    /// Whether three quarters of the small slots are in use.
+    /// Whether three quarters of the slots for any size of values are in use.
     pub(super) fn are_scarce(&self, ctx: SlotContext<'_>) -> bool {
-        let SlotUse { used, slots } = self.in_use(Pool::SMALL, ctx);
-        4 * used >= 3 * slots
+        let classes = [Pool::SMALL, &[Pool::Medium], Pool::LARGE].into_iter();
+        classes
+            .map(|pools| self.in_use(pools, ctx))
+            .any(|it| it.used > 0 && 4 * it.used >= 3 * it.slots)
     }
 
     pub(super) fn in_use(&self, pools: &[Pool], ctx: SlotContext<'_>) -> SlotUse {
@@ -434,7 +452,7 @@ impl ScopeWriter {
         // A freeze or an unfreeze may leave a deletion as the only record that hides a value.
         let stored = store.stored_about(subject).inspect(|_| *reads += 1);
         let mut others = stored
-            .filter(|entry| store.counts_when_unfrozen(*entry))
+            .filter(|entry| store.may_count(*entry) && !store.is_erased_by(*entry, &ctx.me))
             .filter_map(|entry| store.live_record(entry))
             .filter(|live| live.author != ctx.me && live.shows(wall));
         others.any(|other| is_needed(own, &[other], wall)) || is_needed(own, &records, wall)

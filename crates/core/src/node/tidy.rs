@@ -113,7 +113,7 @@ impl ScopeWriter {
             }
             match self.use_of(ctx, slot, &own, &mut reads) {
                 Use::Shown => continue,
-                Use::HiddenByOthers if self.slots.retain(slot, now.mono) < RETENTION => {}
+                Use::HiddenByOthers if self.slots.retain(slot, now.wall) < RETENTION => {}
                 Use::HiddenByOthers => self.tidy.hidden.push(slot),
                 Use::None => {
                     self.slots.set_end(slot, Some(HIDDEN));
@@ -144,7 +144,8 @@ impl ScopeWriter {
             return Use::Shown;
         }
         records.retain(|live| live.author == ctx.me);
-        if is_needed(own, &records, ctx.now.wall) { Use::HiddenByOthers } else { Use::None }
+        let is_retained = ctx.retains && is_needed(own, &records, ctx.now.wall);
+        if is_retained { Use::HiddenByOthers } else { Use::None }
     }
 
     /// Replaces the record in `slot` with one that has no value.
@@ -183,7 +184,7 @@ impl ScopeWriter {
         }
     }
 
-    fn drop_hidden_values(&mut self, ctx: SlotContext<'_>) {
+    fn drop_hidden_values(&mut self, ctx: SlotContext<'_>, is_time_confirmed: bool) {
         let (batch_size, pause) = DROP_BATCH;
         self.tidy.resume = ctx.now.mono + pause;
         let mut reads = 0;
@@ -195,7 +196,9 @@ impl ScopeWriter {
             let own = self.own_record(ctx, slot).filter(|own| own.shows(ctx.now.wall));
             let is_over = match own.map(|own| self.use_of(ctx, slot, &own, &mut reads)) {
                 Some(Use::None) => true,
-                Some(Use::HiddenByOthers) => self.slots.retain(slot, ctx.now.mono) >= RETENTION,
+                Some(Use::HiddenByOthers) => {
+                    self.slots.retain(slot, ctx.now.wall) >= RETENTION && is_time_confirmed
+                }
                 Some(Use::Shown) | None => false,
             };
             if is_over {
@@ -208,7 +211,9 @@ impl ScopeWriter {
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
         let is_excluded = self.own_exclusion().is_some();
-        if self.may_drop_expired(now, scope) {
+        self.keep_retention(scope, sink);
+        let is_time_confirmed = self.may_drop_expired(now, scope);
+        if is_time_confirmed {
             let mesh_time = self.mesh_time(now);
             self.replicas[scope as usize].writer.collect_expired(mesh_time);
         }
@@ -243,7 +248,7 @@ impl Node {
             writer.search(ctx);
         }
         let (writer, ctx) = self.writer_and_context(now, scope);
-        writer.drop_hidden_values(ctx);
+        writer.drop_hidden_values(ctx, is_time_confirmed);
         writer.drop_expired_values(ctx);
         self.sign_all(now, sink);
     }
@@ -269,7 +274,8 @@ impl Node {
         let me = self.id();
         let now = Now { wall: self.mesh_time(now), ..now };
         for Replica { store, writer, .. } in &mut self.replicas {
-            let entries = store.entries_by(&me).into_iter();
+            // An erasure would not name the new record, and its peers have accepted the old one.
+            let entries = store.entries_by(&me).into_iter().filter(|it| !store.is_erased(*it));
             let mut own: Vec<_> =
                 entries.filter_map(|entry| store.slot_and_record(entry)).collect();
             own.sort_by_key(|(_, own)| own.record.head.hlc);

@@ -75,28 +75,30 @@ pub(crate) fn file_name(key: &[u8]) -> Option<&[u8]> {
     key.strip_prefix(CATALOGUE)?.strip_prefix(NAMES)
 }
 
-/// The contents that any stored or archived record names, also one that other nodes hide or that
-/// the view ignores, each with the time of its latest such record. A freeze, an unfreeze or a
+/// The contents that any stored or archived record names, also one that other nodes hide or whose
+/// author is frozen, each with the time at which the name last changed. A freeze, an unfreeze or a
 /// denial can bring these names back. A node's own deletion replaces its record, and leaves none.
 pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
     let (mut all, now) = (BTreeMap::new(), view.mesh_time());
-    let mut note = |record: Record<'_>| {
+    let mut note = |record: Record<'_>, changed: WallMs| {
         if let Ok(payload) = Payload::decode(record.head.kind, record.payload)
             && let (Some(_), Body::Lww(value)) = (file_name(payload.key), payload.body)
             && let Some((content, _)) = Content::decode(value).filter(|_| !record.expired(now))
         {
             let at = all.entry(content).or_insert(WallMs(0));
-            *at = record.head.hlc.wall().max(*at);
+            *at = changed.max(*at);
         }
     };
     let prefix = [CATALOGUE, NAMES].concat();
     for store in Scope::ALL.map(|scope| view.node.store(scope)) {
         for (key, kind) in store.stored_keys_after(&prefix, &[]) {
-            store.stored_records(kind, key.as_bytes()).into_iter().for_each(|it| note(it.record));
+            let records = store.restorable_records(kind, key.as_bytes());
+            let changed = records.iter().map(|live| live.record.head.hlc.wall()).max();
+            records.iter().for_each(|live| note(live.record, changed.unwrap_or(now)));
         }
     }
     for message in view.node.archived_catalogue() {
-        message.records().for_each(|(_, record)| note(record));
+        message.records().for_each(|(_, record)| note(record, record.head.hlc.wall()));
     }
     all
 }

@@ -74,7 +74,12 @@ pub(crate) fn require_version_of_others(
     except: &NodeId,
 ) -> Result<(), VersionError> {
     let labels = labels(&members(node));
-    let others = node.announced_by_members().filter(|(id, _)| id != except);
+    // Two members that announce an old version in a newer mesh must not shield each other.
+    let is_behind = node.announced_by(except).is_some_and(|told| told.protocol < needed);
+    if is_behind && *except != node.id() && node.mesh_version() >= needed {
+        return Ok(());
+    }
+    let others = node.announced_by_members().filter(|(id, _)| id != except && !node.is_frozen(id));
     let outdated = others.filter(|(_, told)| told.protocol < needed);
     let label = |(id, _)| labels.get(&id).cloned().unwrap_or_else(|| NodeId::short(&id));
     let mut machines: Vec<String> = outdated.map(label).collect();

@@ -119,7 +119,7 @@ impl Host {
             store.export(&store.entries_of_others(&self.node.id()), usize::MAX).messages
         };
         let records = Scope::ALL.into_iter().flat_map(export);
-        records.chain(self.node.besides_records()).collect()
+        records.chain(self.node.besides_records()).chain(self.node.archived()).collect()
     }
 
     /// Whether the node signed this record. Records that a later one in the same frame replaced are

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Age, Entry, EntryIx, Kind, NodeId, OnChange, Record, Slot, SlotId, Store};
+use super::{Age, Entry, EntryIx, Kind, NONE, NodeId, OnChange, Record, Slot, SlotId, Store};
 use crate::codec::{Reader, Writer};
 use crate::identity::{Incarnation, Seq};
 use crate::time::Hlc;
@@ -82,13 +82,15 @@ fn erasure_in(entry: &Entry) -> Option<(Erasure, Hlc)> {
 impl Store {
     pub(super) fn link_erasure(&mut self, ix: EntryIx) {
         if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
-            self.erasures.insert((erasure.author, erasure.group, ix));
+            let eraser = self.entries[ix as usize].author;
+            self.erasures.insert((erasure.author, erasure.group, eraser, ix));
         }
     }
 
     pub(super) fn unlink_erasure(&mut self, ix: EntryIx) {
         if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
-            self.erasures.remove(&(erasure.author, erasure.group, ix));
+            let eraser = self.entries[ix as usize].author;
+            self.erasures.remove(&(erasure.author, erasure.group, eraser, ix));
         }
     }
 
@@ -98,7 +100,7 @@ impl Store {
 
     /// The erasures that name records of `author`.
     pub(crate) fn erasures_of(&self, author: &NodeId) -> impl Iterator<Item = EntryIx> + use<'_> {
-        let all = (*author, 0, 0)..=(*author, u32::MAX, EntryIx::MAX);
+        let all = (*author, 0, 0, 0)..=(*author, u32::MAX, u32::MAX, EntryIx::MAX);
         self.erasures.range(all).map(|&(.., ix)| ix)
     }
 
@@ -109,7 +111,7 @@ impl Store {
         slot: SlotId,
     ) -> impl Iterator<Item = EntryIx> + use<'_> {
         let group = Erasure::group_of(slot);
-        let near = (*author, group, 0)..=(*author, group, EntryIx::MAX);
+        let near = (*author, group, 0, 0)..=(*author, group, u32::MAX, EntryIx::MAX);
         self.erasures.range(near).map(|&(.., ix)| ix)
     }
 
@@ -146,15 +148,35 @@ impl Store {
 
     /// Whether an erasure makes the record of this entry void.
     pub(crate) fn is_erased(&self, ix: EntryIx) -> bool {
-        if self.erasures.is_empty() {
-            return false;
-        }
+        self.has_erasures() && self.is_erased_by_any(ix, 0, NONE - 1)
+    }
+
+    /// Whether an erasure of `eraser` makes the record of this entry void.
+    pub(crate) fn is_erased_by(&self, ix: EntryIx, eraser: &NodeId) -> bool {
+        self.has_erasures()
+            && self.find_author(eraser).is_some_and(|it| self.is_erased_by_any(ix, it, it))
+    }
+
+    /// Checks the erasures of the authors from `first` to `last`. Those of one that may not write
+    /// the key are skipped in one step, so that they cannot slow reads down.
+    fn is_erased_by_any(&self, ix: EntryIx, mut first: u32, last: u32) -> bool {
         let entry = &self.entries[ix as usize];
         let Some(author) = self.authors.get(entry.author as usize) else { return false };
-        let near = self.erasures_near(author.id(), entry.slot_id());
-        let allowed = near.filter(|&erasure| self.may_erase(erasure, ix));
-        let mut decoded = allowed.filter_map(|erasure| erasure_in(&self.entries[erasure as usize]));
-        decoded.any(|(erasure, written)| self.names(&erasure, written, ix))
+        let (id, group) = (*author.id(), Erasure::group_of(entry.slot_id()));
+        let by = |from, to| self.erasures.range((id, group, from, 0)..=(id, group, to, NONE));
+        let names = |&(.., erasure): &(NodeId, u32, u32, EntryIx)| {
+            let decoded = erasure_in(&self.entries[erasure as usize]);
+            decoded.is_some_and(|(erasure, written)| self.names(&erasure, written, ix))
+        };
+        while first <= last
+            && let Some(&(.., eraser, erasure)) = by(first, last).next()
+        {
+            if self.may_erase(erasure, ix) && by(eraser, eraser).any(names) {
+                return true;
+            }
+            first = eraser + 1;
+        }
+        false
     }
 
     /// Drops a record that [`Store::voided_by`] has just returned.

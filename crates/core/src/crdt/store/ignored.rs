@@ -74,21 +74,23 @@ impl Store {
         self.access(author).is_none_or(|(id, access)| access.allows(id, key))
     }
 
+    /// Whether the author of this entry may write its key, and is not frozen.
+    pub(crate) fn is_allowed(&self, ix: EntryIx) -> bool {
+        self.entries.get(ix as usize).is_some_and(|entry: &Entry| {
+            self.restricted.is_empty() || self.allows(entry.author, entry.key().map(|key| key.1))
+        })
+    }
+
     /// Whether the view reads the record of this entry.
     #[must_use]
     pub fn counts(&self, ix: EntryIx) -> bool {
-        let is_allowed = |entry: &Entry| {
-            self.restricted.is_empty() || self.allows(entry.author, entry.key().map(|key| key.1))
-        };
-        self.entries.get(ix as usize).is_some_and(is_allowed) && !self.is_erased(ix)
+        self.is_allowed(ix) && !self.is_erased(ix)
     }
 
-    /// Whether the view would read the record of this entry if its author were not frozen.
-    pub(crate) fn counts_when_unfrozen(&self, ix: EntryIx) -> bool {
-        match self.access(self.entries[ix as usize].author) {
-            Some((_, Access::Frozen)) => !self.is_erased(ix),
-            _ => self.counts(ix),
-        }
+    /// Whether the view reads the record of this entry, or may do so after a freeze or an unfreeze.
+    pub(crate) fn may_count(&self, ix: EntryIx) -> bool {
+        matches!(self.access(self.entries[ix as usize].author), Some((_, Access::Frozen)))
+            || self.is_allowed(ix)
     }
 
     /// Whether a record of this key counts.
@@ -105,10 +107,10 @@ impl Store {
         keys.for_each(|(kind, key)| on(kind, key));
     }
 
-    /// All stored records of one key, also those that the view ignores.
+    /// The records of one key that the view reads, or may read after a freeze or an unfreeze.
     #[must_use]
-    pub fn stored_records(&self, kind: ValueKind, key: &[u8]) -> Vec<LiveRecord<'_>> {
+    pub fn restorable_records(&self, kind: ValueKind, key: &[u8]) -> Vec<LiveRecord<'_>> {
         let entries = self.stored_about(super::Subject { kind, key, member: None });
-        entries.filter_map(|ix| self.live_record(ix)).collect()
+        entries.filter(|&ix| self.may_count(ix)).filter_map(|ix| self.live_record(ix)).collect()
     }
 }

@@ -71,8 +71,8 @@ pub struct Store {
     denials: BTreeMap<NodeId, (RangeInclusive<Incarnation>, EntryIx)>,
     /// The nodes that denied themselves when they left, and when.
     left: BTreeSet<(WallMs, NodeId)>,
-    /// The erasures, as (erased author, slot group, entry).
-    erasures: BTreeSet<(NodeId, u32, EntryIx)>,
+    /// The erasures, as (erased author, slot group, eraser, entry).
+    erasures: BTreeSet<(NodeId, u32, u32, EntryIx)>,
     /// The latest freeze or unfreeze and its entry, by node and admin.
     freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
     /// The authors of which the view may ignore records (see [`ignored`]).
