@@ -83,7 +83,8 @@ mod tests {
             let restored = Restored { others, new_key: true, ..Restored::default() };
             let settings = Settings::new(Config::default()).unwrap();
             let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
-            let node = Node::new(settings, Box::new(Keypair::from_secret(&[1; 32])), &restored, 1, now);
+            let key = Box::new(Keypair::from_secret(&[1; 32]));
+            let node = Node::new(settings, key, &restored, 1, now);
             prop_assert_eq!(node.archived().count(), 0);
         }
     }
