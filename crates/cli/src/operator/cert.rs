@@ -101,7 +101,9 @@ pub(crate) fn run(cert: &Cert, json: bool) -> Result<(), Failure> {
             issue(dir, &subject, *days, out, false)?;
             if !subject.2.is_all() && !json {
                 eprint(
-                    "Only members of release 0.1.2 or later accept a certificate with rights.\n",
+                    "Only members of release 0.1.2 or later accept a certificate with rights.\nIf \
+                     this key had more rights before, use a new key: the node could go on using \
+                     them, and what it wrote with them would be hidden.\n",
                 );
             }
             show(out, json)

@@ -415,6 +415,10 @@ impl Trust {
         else {
             return Err(InvitationRefused::Ended);
         };
+        // A frozen node is cut off, and so would miss revocations and denials.
+        if self.lock().frozen.contains_key(&self.own) {
+            return Err(InvitationRefused::Ended);
+        }
         let lasts = if ephemeral { Pass::LASTS_EPHEMERAL } else { Pass::LASTS }.as_millis() as u64;
         let until = if inviter { NEVER } else { WallMs(self.now().0.saturating_add(lasts)) };
         let terms = Terms { node, region, inviter, may_lead, until };

@@ -17,7 +17,8 @@ use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::node::run::start::no_answer;
-use crate::output::stdout;
+use crate::output::formatting::rights_in_words;
+use crate::output::{eprint, stdout};
 
 /// How long the node may take to reach a member.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,6 +44,10 @@ pub(super) async fn running_node(
     }
     if invitation.is_limited() && whole.rights.is_none() {
         return Err(Failure::new(Local::Admission, &AdmissionError::WiderRights, ""));
+    }
+    if let Some(rights) = whole.rights.as_ref().filter(|_| !json) {
+        let rights = rights_in_words(rights);
+        progress.suspend(|| eprint(&format!("The running node keeps its rights: {rights}\n")));
     }
     let before = whole.status;
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
