@@ -20,6 +20,7 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
     let (ada, _) = member(&folder, "ada", "ada", &["up"]);
     let (bob, first) = joined(&folder, "bob", "bob", &ada);
     bob.tell(&["set", "result", "42"]);
+    bob.tell(&["token", "create", "eve"]);
     let said = bob.tell(&["leave"]);
     assert!(said.contains("bob has left") && said.contains("1 record."), "{said}");
     assert_eq!(bob.exit_code(), Some(0));
@@ -31,6 +32,7 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
 
     let (bob, second) = joined(&folder, "bob", "bob", &ada);
     assert_ne!(first["node"], second["node"]);
+    assert_eq!(bob.tell(&["token", "list"]), "", "tokens end with their membership");
     ada.stop();
     until("bob is alone", || (bob.json(&["status"])["links"] == 0).then_some(()));
     bob.tell(&["set", "later", "43"]);

@@ -361,12 +361,25 @@ fn a_session_has_only_its_rights_and_their_tools_until_its_token_is_revoked() {
     let mut reader = Client::start(&ada.data, &["--name", "reader", "--role", "reader"]);
     assert_eq!(tool_names(&mut reader), "whoami agents read note_get note_list task_list file_get");
     assert_eq!(reader.address(), "reader@ada");
+    let saved = reader.call("file_get", json!({ "name": "f", "path": "f" }));
+    assert_eq!(saved["error"]["code"], "denied");
     reader.server.close_stdin();
     reader.end();
     assert_eq!(ada.json(&["token", "list"]), json!([]));
 
     let rights = ["--name", "eve", "--role", "worker:lint", "--allow", "write:lint/*"];
-    let mut eve = Client::start(&ada.data, &rights);
+    let mut mcp = ada.command(&["mcp", "--author", "ada"]);
+    mcp.args(rights).current_dir(folder.root());
+    let mut eve = Client::of(mcp);
+    folder.write("Makefile", "all:");
+    let file = |path| json!({ "name": "lint/f", "path": path });
+    assert_eq!(eve.call("file_put", file("Makefile"))["saved"], true);
+    assert_eq!(eve.call("file_get", file("Makefile"))["error"]["code"], "denied");
+    assert_eq!(eve.call("file_get", file("copy"))["saved"], true);
+    let other = printed(&format!("keygen -o json --identity {}", folder.at("other.key")));
+    let other = other.parse::<Value>().unwrap()["node"].clone();
+    let wider = eve.call("task_take", json!({ "queue": "lint", "authors": [other] }));
+    assert_eq!(wider["error"]["code"], "denied", "{wider}");
     let tools = "whoami agents inbox reply read note_get note_set note_list task_take task_finish \
                  task_list file_put file_get";
     assert_eq!(tool_names(&mut eve), tools);

@@ -16,9 +16,19 @@ const LEFT_MARKER: &str = "left";
 const HANDOVER_FAILURE: &str = "not-handed-over";
 pub(crate) const START_AGAIN: &str =
     "start it again within ten minutes, while another member is here";
+/// The file with the hashes of agent tokens.
+pub(crate) const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// Name prefixes of the files that belong to one node key.
-const IDENTITY_FILES: [&str; 7] =
-    ["state.", "others.", "leaders", "peers", "invitations", "membership", KEY_FILE];
+const IDENTITY_FILES: [&str; 8] = [
+    "state.",
+    "others.",
+    "leaders",
+    "peers",
+    "invitations",
+    "membership",
+    AGENT_TOKENS_FILE,
+    KEY_FILE,
+];
 
 /// Writes or removes the marker that the node of `folder` has left its mesh.
 pub(crate) fn mark(folder: Option<&Path>, is_gone: bool) {

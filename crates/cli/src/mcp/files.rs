@@ -198,8 +198,17 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
         }
         return Ok(page.into_answer("files"));
     }
+    if session.access.only_looks() {
+        let message = "this agent can only look, so it cannot save files";
+        return Err(Failure::new(Code::Denied, &message, "leave out `path` to list them"));
+    }
     let file = transfer::find_as_typed(link, &name).await?;
     let (folder, last) = locate(&path, true)?;
+    let exists = rustix::fs::statat(&folder, &last, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    if exists && !session.access.own.is_all() {
+        let message = format!("{path:?} exists, and an agent with limited rights replaces no file");
+        return Err(Failure::new(Code::Denied, &message, "choose a new path"));
+    }
     if let Ok(old) = open(&folder, &last) {
         without_secrets(link, &path, old).await?;
     }

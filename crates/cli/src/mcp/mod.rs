@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use knhk_mesh::Rights;
 use knhk_mesh::config::is_name;
 use rmcp::model::{
@@ -71,6 +72,9 @@ pub(crate) struct Mcp {
     /// Something that the agent can do, by which others find it; can be repeated
     #[arg(long = "skill", value_name = "SKILL", value_parser = name)]
     skills: Vec<String>,
+    /// Take only tasks that this node has signed: its id or its name; can be repeated
+    #[arg(long = "author", value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    authors: Vec<String>,
     #[command(flatten)]
     rights: AgentRights,
     #[command(flatten)]

@@ -11,7 +11,7 @@ use knhk_mesh::{AgentState, Rights};
 use knhk_mesh_gateway::agents::{Agent, Attach};
 use knhk_mesh_gateway::operations::AttachAgent;
 use serde_json::{Value as Json, json};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -51,6 +51,10 @@ pub(super) struct Session {
     /// The name that the agent would have if no other session had it.
     pub(super) wanted: String,
     pub(super) skills: Vec<String>,
+    /// The only nodes whose tasks the agent takes; all if this is empty.
+    pub(super) authors: Vec<String>,
+    /// Their ids, which are looked up once, because another node can take a name later.
+    pub(super) author_ids: OnceCell<Option<String>>,
     background: Mutex<JoinSet<()>>,
     _lock_of_name: File,
 }
@@ -89,6 +93,8 @@ impl Session {
             name,
             wanted,
             skills: options.skills.clone(),
+            authors: options.authors.clone(),
+            author_ids: OnceCell::new(),
             background: Mutex::default(),
             _lock_of_name: lock,
         });

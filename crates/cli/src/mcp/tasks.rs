@@ -180,6 +180,20 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     Ok(answer)
 }
 
+/// The ids of the authors to take tasks from. A call can narrow `--author`, but not widen it.
+async fn allowed_authors(session: &Session, wanted: &[String]) -> Result<Option<String>, Failure> {
+    let look_up = || worker::ids_of_authors(&session.link, &session.authors);
+    let allowed = session.author_ids.get_or_try_init(look_up).await?;
+    let wanted = worker::ids_of_authors(&session.link, wanted).await?;
+    if let (Some(wanted), Some(allowed)) = (&wanted, allowed)
+        && !wanted.split(',').all(|id| allowed.split(',').any(|other| other == id))
+    {
+        let message = format!("this agent takes only tasks of {}", session.authors.join(", "));
+        return Err(Failure::new(Code::Denied, &message, "leave out `authors`"));
+    }
+    Ok(wanted.or_else(|| allowed.clone()))
+}
+
 async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
     let Take { queue, wait_seconds, authors } = take;
     if session.tasks.held().len() >= MAX_HELD {
@@ -187,7 +201,7 @@ async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
         return Err(Failure::new(Code::QuotaExceeded, &message, "finish one first"));
     }
     let (mut worker, end) = (Worker::new(&session.link, &queue, TTL), wait_deadline(wait_seconds));
-    worker.authors = worker::ids_of_authors(&session.link, &authors).await?;
+    worker.authors = allowed_authors(&session, &authors).await?;
     let unwanted = worker.clone();
     session.undo.on_cancel(id, |session| async move {
         lock(&session.tasks.0).retain(|_, held| held.worker.nonce != unwanted.nonce);

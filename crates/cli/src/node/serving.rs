@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::fixed_access::FixedAccess;
 use super::log::{Log, text};
+use crate::control::former_member::AGENT_TOKENS_FILE;
 use crate::control::known_folders;
 use crate::control::socket::Socket;
 use crate::failure::{Failure, Local};
@@ -20,8 +21,6 @@ use crate::process::boxed;
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
-/// The file in the data folder with the hashes of agent tokens.
-const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// File descriptors that are reserved for short connections, TCP links and the data folder.
 const RESERVED_FILES: usize = 1_024;
 /// This many agents can connect, however low the limit of open files is.

@@ -5,8 +5,8 @@ use knhk_mesh::tasks::{LogChunk, Stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::tasks::{LEADER_ERRORS, queue_and_id, task_schema, with_advice};
-use crate::error::{Code, Error};
+use super::tasks::{LEADER_ERRORS, check_holder, queue_and_id, task_schema, with_advice};
+use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::Data;
 
@@ -71,15 +71,8 @@ operation! {
 
 async fn append_log(AppendLog { task, append }: AppendLog, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
+    check_holder(&call, (queue, id), append.fence).await?;
     let queue = call.node.queue(queue);
-    if let Some(token) = call.may.token() {
-        let task = with_advice(&call, queue.get(id).await).await?;
-        let holder = (task.node, task.agent.as_str(), task.fence);
-        if holder != (Some(call.node.node_id()), token.agent.as_str(), append.fence) {
-            let message = format!("{} does not have the attempt with this fence", token.agent);
-            return Err(Error::with_code(Code::Lost, message, "write only to your own attempts"));
-        }
-    }
     for (stream, chunk) in [(Stream::Stdout, append.stdout), (Stream::Stderr, append.stderr)] {
         let Chunk { offset, data } = chunk.unwrap_or_else(|| Chunk::new(0, &[]));
         let bytes = data.bytes().ok_or_else(|| Error::usage("the base64 is not valid"))?;

@@ -398,12 +398,26 @@ async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
     if is_own { Ok(()) } else { call.may.require(Verb::Manage, queue) }
 }
 
+/// With a token, the last attempt of the task has to have `fence`, and be that of its agent.
+pub(super) async fn check_holder(call: &Call, task: (&str, &str), fence: u64) -> Result<(), Error> {
+    let Some(token) = call.may.token() else { return Ok(()) };
+    let task = with_advice(call, call.node.queue(task.0).get(task.1).await).await?;
+    if (task.node, &task.agent, task.fence) == (Some(call.node.node_id()), &token.agent, fence) {
+        return Ok(());
+    }
+    let message = format!("{} does not have the attempt with this fence", token.agent);
+    Err(Error::with_code(Code::Lost, message, "stop the work, and take the next task"))
+}
+
 async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
     let TaskAct { action, fence, ttl_ms, result, result_file, error } = act;
     let result = payload(result, result_file)?;
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
         check_author(&call, queue, id).await?;
+    } else if call.may.token().is_some() && call.node.versions().await?.mesh < 3 {
+        // Only from version 3 on do the leaders tell the agents of a node apart.
+        check_holder(&call, (queue, id), fence).await?;
     }
     let action = match action {
         TaskVerb::Renew => TaskAction::Renew(fence, ttl(ttl_ms)),
