@@ -22,7 +22,8 @@ pub struct MadeChange {
     /// `value`, `file`, `task` or `claim`.
     pub kind: String,
     /// For a value or a file, `written` or `deleted`. For a task, `added`, `taken`, `finished`,
-    /// `failed`, `cancelled`, `retried` or `cleared`. For a claim, `held`, `done` or `reopened`.
+    /// `failed`, `cancelled`, `retried`, `cleared` or `merged` from a backup. For a claim, `held`,
+    /// `done` or `reopened`.
     pub action: String,
     /// The key, or the name of the file, the queue or the claim.
     pub name: Data,
@@ -30,7 +31,7 @@ pub struct MadeChange {
     pub task: Option<String>,
     /// The fence of the attempt or the claim.
     pub fence: Option<u64>,
-    /// How many tasks were cleared.
+    /// How many tasks were cleared or merged.
     pub count: Option<u64>,
     /// The agent; null for the node itself.
     pub agent: Option<String>,

@@ -27,7 +27,8 @@ pub struct NodeChange {
     /// `value`, `file`, `task` or `claim`.
     pub kind: &'static str,
     /// For a value or a file, `written` or `deleted`. For a task, `added`, `taken`, `finished`,
-    /// `failed`, `cancelled`, `retried` or `cleared`. For a claim, `held`, `done` or `reopened`.
+    /// `failed`, `cancelled`, `retried`, `cleared` or `merged` from a backup. For a claim, `held`,
+    /// `done` or `reopened`.
     pub action: &'static str,
     /// The key, or the name of the file, the queue or the claim.
     pub name: Bytes,
@@ -35,7 +36,7 @@ pub struct NodeChange {
     pub task: Option<String>,
     /// The fence of the attempt or the claim.
     pub fence: Option<u64>,
-    /// How many tasks were cleared.
+    /// How many tasks were cleared or merged.
     pub count: Option<u64>,
     /// The agent; empty for the node itself.
     pub agent: String,
@@ -69,7 +70,7 @@ impl NodeChange {
         scope: Scope,
         WorkChange { at_ms, name, id, kind, number, agent }: WorkChange,
     ) -> Self {
-        let is_cleared = kind == WorkKind::Cleared;
+        let has_count = matches!(kind, WorkKind::Cleared | WorkKind::Merged);
         let (kind, action) = match kind {
             WorkKind::Added => ("task", "added"),
             WorkKind::Taken => ("task", "taken"),
@@ -78,6 +79,7 @@ impl NodeChange {
             WorkKind::Cancelled => ("task", "cancelled"),
             WorkKind::Retried => ("task", "retried"),
             WorkKind::Cleared => ("task", "cleared"),
+            WorkKind::Merged => ("task", "merged"),
             WorkKind::Held => ("claim", "held"),
             WorkKind::Done => ("claim", "done"),
             WorkKind::Reopened => ("claim", "reopened"),
@@ -90,8 +92,8 @@ impl NodeChange {
             // Language models read these, so a leader must not be able to inject free text.
             task: Some(id).filter(|id| check_id(id).is_ok()),
             agent: if is_name(&agent) { agent } else { String::new() },
-            fence: (number > 0 && !is_cleared).then_some(number),
-            count: is_cleared.then_some(number),
+            fence: (number > 0 && !has_count).then_some(number),
+            count: has_count.then_some(number),
             at: (at_ms > 0).then_some(WallMs(at_ms)),
         }
     }

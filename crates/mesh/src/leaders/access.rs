@@ -8,9 +8,12 @@ use knhk_mesh_core::messages::sink::Caller;
 use super::Context;
 use super::voter::Voter;
 use crate::error::Stopped;
+use crate::protocol::copies::Origin;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
 use crate::protocol::{Action, ClaimError, Name, Outcome, Refusal, encode};
 
+/// For how long after a recovery any member that may lead can merge the tasks of its backup.
+const MERGE_WITHIN_MS: u64 = 24 * 3_600 * 1_000;
 const REVOKE_DOMAIN: &[u8] = b"knhk-mesh revoke v1\0";
 
 /// What becomes of a request that does not enter the log. With `None`, its sender tries again.
@@ -49,6 +52,9 @@ pub(super) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
         }
         Refusal::NotRevocable => ClaimError::NotRevocable,
         Refusal::NoRegionLeaders => ClaimError::NoRegionLeaders,
+        Refusal::NotMergeable => ClaimError::Invalid(
+            "only a voter or an admin merges a backup, except for a day after a recovery",
+        ),
     }
 }
 
@@ -103,7 +109,24 @@ impl Voter {
                 return Err(Some(Outcome::Refused(Refusal::NotRevocable)));
             }
         }
+        if matches!(request.op, TaskOp::Merge(_)) && !self.may_merge(from.node).await.ok_or(None)? {
+            return Err(Some(Outcome::Refused(Refusal::NotMergeable)));
+        }
         self.keep_in_region(from, request).await
+    }
+
+    /// Merged tasks keep the authors and the states that the sender names, so it has to be trusted.
+    async fn may_merge(&self, from: NodeId) -> Option<bool> {
+        let age = |origin: Origin| self.context.clock.now().0.saturating_sub(origin.founded_ms);
+        let is_recent = self.trailer().origin.is_some_and(|origin| age(origin) < MERGE_WITHIN_MS);
+        if (is_recent && self.log.owner.group.epoch > 0)
+            || self.seats().values().any(|voter| *voter == from.0)
+        {
+            return Some(true);
+        }
+        // A follower's refusal would be final, although it may lack the newest voters.
+        self.is_current().then_some(())?;
+        self.context.handle.read(move |view| view.node.is_admin(&from)).await
     }
 
     /// Whether the request can be limited to tasks that its sender has added; `None` if this

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use knhk_mesh_core::node::Node;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::Verdict;
 use super::lock;
@@ -117,7 +117,9 @@ impl Voter {
         if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
-        let (mut changes, end) = (self.raft.metrics(), Instant::now() + LONG_POLL);
+        let is_scan = matches!(task_query, TaskQuery::ChangesBy(_));
+        let _alone = if is_scan { Some(self.scanning.lock().await) } else { None };
+        let (mut changes, began) = (self.raft.metrics(), Instant::now());
         loop {
             if !self.is_current() {
                 return None;
@@ -137,6 +139,10 @@ impl Voter {
                     _ => state.table.task_query(name, task_query, elapsed),
                 }
             };
+            if is_scan {
+                // A scan blocks the log, so scans get at most a third of the time.
+                sleep(2 * began.elapsed()).await;
+            }
             if let TaskReply::AllCounts(.., epoch) = &mut reply {
                 // After a recovery at the same node, the answer may come before the announcement.
                 *epoch = self.log.owner.group.epoch;
@@ -147,7 +153,9 @@ impl Voter {
                 }
                 _ => false,
             };
-            if !goes_on || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
+            if !goes_on
+                || !matches!(timeout_at(began + LONG_POLL, changes.changed()).await, Ok(Ok(())))
+            {
                 return Some(Answer::TaskReply(reply));
             }
         }

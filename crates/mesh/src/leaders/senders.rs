@@ -75,7 +75,8 @@ mod tests {
 
     use super::*;
     use crate::admission::Grant;
-    use crate::protocol::{Announcement, RequestError, typed};
+    use crate::protocol::tasks::{TaskOp, TaskRequest};
+    use crate::protocol::{Announcement, Holder, Name, RequestError, typed};
     use crate::transport::memory::MemoryHub;
     use crate::{Mesh, TransportKind};
 
@@ -125,6 +126,10 @@ mod tests {
             let refused = Some(RequestError::Refused);
             assert_eq!((join.err(), sent.await.err()), (refused, refused));
         }
+        let (name, op) = (Name { region: String::new(), text: "q".into() }, TaskOp::Merge(vec![]));
+        let holder = Holder { node: eve.node_id().0, agent: String::new(), nonce: 0 };
+        let merged = eve.inner.leaders.context.request(TaskRequest { name, holder, op }).await;
+        assert!(merged.unwrap_err().to_string().starts_with("only a voter or an admin merges"));
         let voter = ada.inner.leaders.voter(Scope::Mesh).unwrap();
         assert!(voter.has_quorum());
         // Raft itself believes the message.

@@ -56,6 +56,8 @@ pub(super) struct Voter {
     pub(super) recruiter: Mutex<Option<NodeKey>>,
     /// Whether the members of the group, or its candidates, have been in several regions.
     pub(super) spans_regions: AtomicBool,
+    /// Held by a query that reads the whole table.
+    pub(super) scanning: tokio::sync::Mutex<()>,
 }
 
 struct Timers {
@@ -121,7 +123,7 @@ impl Voter {
             resigned: None,
             rng: Rng::new(context.random()),
         });
-        let (postponed, workers, learners, recruiter, spans_regions) = Default::default();
+        let (postponed, workers, learners, recruiter, spans_regions, scanning) = Default::default();
         let voter = Voter {
             context,
             raft,
@@ -135,6 +137,7 @@ impl Voter {
             catch_up,
             recruiter,
             spans_regions,
+            scanning,
         };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))

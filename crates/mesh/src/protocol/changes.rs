@@ -27,7 +27,7 @@ pub(crate) type Excluded = BTreeMap<NodeKey, Exclusion>;
 pub(crate) struct Marks {
     /// Its author is excluded. A hidden task is always in a finished state.
     pub(crate) is_hidden: bool,
-    /// It was cancelled only to hide it.
+    /// It was cancelled only to hide it, or had failed because of a dependency.
     pub(crate) was_open: bool,
     /// The last node that cancelled or retried it, the state before that node did so, and the fence
     /// at that time.
@@ -50,6 +50,7 @@ pub(crate) enum WorkKind {
     Held,
     Done,
     Reopened,
+    Merged,
 }
 
 /// A change to a task or a claim. A greater one is newer.
@@ -62,7 +63,7 @@ pub(crate) struct WorkChange {
     /// The id of the task, if it is about one.
     pub(crate) id: String,
     pub(crate) kind: WorkKind,
-    /// The number of tasks that were cleared, or the fence of the attempt or the claim.
+    /// The number of tasks that were cleared or merged, or the fence of the attempt or the claim.
     pub(crate) number: u64,
     pub(crate) agent: String,
 }

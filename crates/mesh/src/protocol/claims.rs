@@ -208,6 +208,8 @@ pub(crate) enum Refusal {
     NotRevocable,
     /// The region has no group, and no member that could start one.
     NoRegionLeaders,
+    /// The sender may not merge a backup into this group.
+    NotMergeable,
 }
 
 /// An entry of the log.

@@ -189,6 +189,12 @@ impl Task {
         self.details.marks = (marks != Marks::default()).then(|| Box::new(marks));
     }
 
+    /// Whether it counts against the capacity for finished tasks. One that was only hidden keeps
+    /// its room among the others, so that a freeze displaces no results.
+    pub(crate) fn counts_as_finished(&self) -> bool {
+        self.state.is_finished() && !self.details.marks.as_ref().is_some_and(|marks| marks.was_open)
+    }
+
     /// Whether its author is frozen or denied.
     pub(crate) fn is_hidden(&self) -> bool {
         self.details.marks.as_ref().is_some_and(|marks| marks.is_hidden)
@@ -290,7 +296,7 @@ pub(crate) enum TaskOp {
     /// Keeps the output of the attempt with this fence at the task with this id.
     Log(String, u64, Box<Logs>),
     /// Adds the tasks of a backup that the queue lacks, and finishes those that are further there.
-    /// Only a node that may lead can ask for it.
+    /// Only a node that may lead can ask for it, and most of them only after a recovery.
     Merge(Vec<Task>),
     /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
     Finish(String, u64, Payload, Box<Signature>),

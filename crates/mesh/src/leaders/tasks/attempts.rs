@@ -203,8 +203,11 @@ impl QueueMut<'_> {
         Outcome::Applied
     }
 
-    /// The lease, the backoff or the delay of a task is over.
+    /// The lease, the backoff or the delay of a task is over, or the retention of a hidden one.
     pub(super) fn on_timer(&mut self, number: u64) {
+        if self.queue.tasks.get(&number).is_some_and(|task| task.is_hidden()) {
+            return self.remove(number);
+        }
         match self.queue.tasks.get(&number).map(|task| (task.state, task.due == Some(task.ends))) {
             Some((Held, true)) => {
                 self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());

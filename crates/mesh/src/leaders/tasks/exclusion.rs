@@ -18,13 +18,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::queue_mut::QueueMut;
-use super::{FORGOTTEN_AT_ONCE, Tasks};
+use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
 use crate::protocol::attempts::AttemptEnd;
 use crate::protocol::changes::{Excluded, Exclusion};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey, Outcome};
 
+/// A task that was cancelled or has failed longer ago does not run again by itself. It may be out of
+/// date, and the node may have been honest then.
+const REVIVED_WITHIN: Duration = Duration::from_secs(24 * 3_600);
 const WITHHELD: &str = "its result is withheld, because its worker was frozen or denied";
 
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
@@ -96,8 +99,9 @@ impl QueueMut<'_> {
     /// Cancelling the task stops its worker, and fails the tasks that wait for it.
     fn hide(&mut self, number: u64) -> Option<()> {
         let task = self.task(number).filter(|task| !task.is_hidden())?;
-        let was_open = !task.state.is_finished();
-        if was_open {
+        // The sweep may have cancelled one of its dependencies first.
+        let was_open = !task.state.is_finished() || task.details.blocked_by.is_some();
+        if !task.state.is_finished() {
             self.set_state(number, Cancelled, None);
         }
         self.change(number, |task| {
@@ -108,8 +112,7 @@ impl QueueMut<'_> {
 
     fn show(&mut self, number: u64) -> Option<()> {
         let task = self.task(number).filter(|task| task.is_hidden())?;
-        // The sweep may have cancelled one of its dependencies first.
-        let waits = task.marks().was_open || task.details.blocked_by.is_some();
+        let waits = task.marks().was_open;
         self.change(number, |task| {
             task.change_marks(|marks| (marks.is_hidden, marks.was_open) = (false, false));
         });
@@ -138,6 +141,10 @@ impl QueueMut<'_> {
             (Failed, Some(by), None) if !has_result => (by, Waiting),
             _ => return None,
         };
+        let kept_for = task.due.unwrap_or_default().saturating_sub(self.clock);
+        if state == Waiting && kept_for < RETENTION - REVIVED_WITHIN {
+            return None;
+        }
         let undone = (by, task.state, task.attempts);
         self.set_state(number, state, (state == Waiting).then_some(0));
         self.change(number, |task| {

@@ -1,5 +1,5 @@
-//! Who cancelled, retried or cleared tasks, or reopened claims. Other changes are read from the
-//! tasks and the claims themselves.
+//! Who cancelled, retried, cleared or merged tasks, or reopened claims. Other changes are read from
+//! the tasks and the claims themselves.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -184,8 +184,11 @@ impl Tasks {
         outcome
     }
 
-    /// The entry for the journal, if `op` cancels or retries a task and is no repetition.
+    /// The entry for the journal, if `op` merges tasks, or cancels or retries one for the first time.
     fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<(WorkKind, String, u64)> {
+        if let TaskOp::Merge(tasks) = op {
+            return Some((WorkKind::Merged, String::new(), tasks.len() as u64));
+        }
         let TaskOp::Act(id, action @ (TaskAction::Cancel | TaskAction::Retry)) = op else {
             return None;
         };

@@ -58,7 +58,7 @@ impl QueueMut<'_> {
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
         set(&mut queue.by_state[task.state as usize], task.number, is_in && !task.is_hidden());
-        let timers = if task.state.is_finished() {
+        let timers = if task.counts_as_finished() {
             let of = usize::from(task.state != Done);
             count(&mut totals.finished_bytes[of]);
             &mut totals.finished[of]
@@ -140,12 +140,6 @@ impl QueueMut<'_> {
         mut tasks: Vec<(TaskSpec, Schedule)>,
         version: u8,
     ) -> Outcome {
-        // An excluded node does not keep an id from the others.
-        for (spec, _) in &tasks {
-            if let Some(hidden) = self.queue.find(&spec.id).filter(|known| known.is_hidden()) {
-                self.remove(hidden.number);
-            }
-        }
         let novelties = self.compare(&tasks, version);
         let outcome = Outcome::Task(match version {
             2 => TaskOutcome::Added(
@@ -166,6 +160,10 @@ impl QueueMut<'_> {
             return Outcome::Full;
         }
         for (spec, schedule) in tasks {
+            // An excluded node does not keep an id from the others.
+            if let Some(hidden) = self.queue.find(&spec.id) {
+                self.remove(hidden.number);
+            }
             let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
             let task = self.new_task(number, spec, schedule, by);
@@ -178,7 +176,7 @@ impl QueueMut<'_> {
     fn compare(&self, tasks: &[(TaskSpec, Schedule)], version: u8) -> Vec<Novelty> {
         let mut earlier = BTreeMap::new();
         let novelties = tasks.iter().map(|(TaskSpec { id, body, .. }, _)| {
-            let known = self.queue.find(id).map(|task| &task.spec.body);
+            let known = self.queue.find_shown(id).map(|task| &task.spec.body);
             match known.or_else(|| earlier.get(id).copied()) {
                 None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
                 Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {

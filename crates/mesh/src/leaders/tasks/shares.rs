@@ -34,7 +34,7 @@ impl QueueMut<'_> {
         let here = self.queue.shares.entry(author).or_default();
         count(&mut here.tasks, 1);
         count(&mut share.queues, usize::from(here.tasks == usize::from(is_in)));
-        if task.state.is_finished() {
+        if task.counts_as_finished() {
             let of = usize::from(task.state != TaskState::Done);
             count(&mut share.finished_bytes[of], size);
             if let Some(due) = task.due {
@@ -98,9 +98,11 @@ impl Tasks {
         }
     }
 
-    /// The oldest task of the kind `of` among those of the author that has the most.
+    /// The oldest task of the kind `of`: of the author that has more than half, or else of all.
     pub(super) fn next_to_evict(&self, of: usize) -> Option<Timer> {
-        let shares = self.totals.shares.values().filter(|share| !share.finished[of].is_empty());
-        shares.max_by_key(|share| share.finished_bytes[of])?.finished[of].first().cloned()
+        let half = self.totals.finished_bytes[of] / 2;
+        let largest = self.totals.shares.values().find(|share| share.finished_bytes[of] > half);
+        let own = largest.and_then(|share| share.finished[of].first());
+        own.or(self.totals.finished[of].first()).cloned()
     }
 }

@@ -123,6 +123,17 @@ fn what_others_do_during_a_freeze_stays() {
 }
 
 #[test]
+fn a_freeze_revives_no_old_task_and_hidden_ones_keep_their_room_for_seven_days() {
+    let mut bench = damaged();
+    bench.pass(RETENTION / 3);
+    bench.exclude(&[(BAD, Exclusion::Reversible)]);
+    assert_eq!(["failed", "cancelled"].map(|id| bench.task(id).state), [Failed, Cancelled]);
+    assert!(bench.task("own").is_hidden() && !bench.task("own").counts_as_finished());
+    bench.pass(RETENTION);
+    assert!(bench.0.tasks.queues[&name()].find("own").is_none());
+}
+
+#[test]
 fn a_sweep_goes_on_with_later_batches_and_in_a_recovered_group() {
     let mut bench = of_version_3();
     let many = (0..FORGOTTEN_AT_ONCE + 9).map(|n| spec(&n.to_string(), &[]));
