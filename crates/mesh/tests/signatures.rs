@@ -97,7 +97,7 @@ async fn where_unsigned_tasks_can_be_honest_they_run_but_have_no_author() {
 #[tokio::test]
 async fn a_file_that_is_put_under_the_name_of_a_body_or_result_is_not_taken_for_it() {
     let folder = TempDir::new().unwrap();
-    let ada = on_loopback().data_dir(folder.path()).found().join().await.unwrap();
+    let ada = on_loopback().data_dir(folder.path().join("ada")).found().join().await.unwrap();
     let (queue, honest) = (ada.queue("q"), vec![7; 5_000]);
     let put = async |name: &str, bytes: &[u8]| drop(ada.put_file(name, bytes, None).await.unwrap());
 
@@ -123,8 +123,22 @@ async fn a_file_that_is_put_under_the_name_of_a_body_or_result_is_not_taken_for_
     queue.add(NewTask::new(file.clone()).id("named").attempts(1)).await.unwrap();
     attempt.finish(file).await.unwrap();
     assert_eq!(queue.get("stored").await.unwrap().state, TaskState::Done);
-    put("ordinary", b"swapped").await;
-    let (next, done) = tokio::join!(queue.take_with(TakeOptions::new(1, 1)), queue.get("stored"));
+    put("ordinary", b"updated by its signer").await;
+    let result = queue.get("stored").await.unwrap().result.unwrap();
+    assert_eq!(queue.read(&result).await.unwrap(), b"updated by its signer");
+
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let ci = on_loopback().data_dir(folder.path().join("ci")).invitation(invitation);
+    let ci = ci.join().await.unwrap();
+    agree(&[ada.clone(), ci.clone()]).await;
+    ci.put_file("ordinary", &b"swapped"[..], None).await.unwrap();
+    eventually(|| async { ada.files("ordinary").await.unwrap()[0].size == 7 }).await;
+    let (next, done, read) = tokio::join!(
+        queue.take_with(TakeOptions::new(1, 1)),
+        queue.get("stored"),
+        queue.read(&result),
+    );
+    assert!(matches!(read, Err(TaskError::File(FileError::Replaced(_)))), "{read:?}");
     let Next::Rejected(_, why) = next.unwrap() else { panic!("the worker got the swapped body") };
     assert_eq!(why.cause, RejectionCause::FileReplaced);
     assert_eq!(done.unwrap().rejected.unwrap().cause, RejectionCause::FileReplaced);

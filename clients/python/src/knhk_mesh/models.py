@@ -158,7 +158,7 @@ class Task(BaseModel):
     """The id of the node of `author`. Both are None if the task is unsigned."""
     result_signed_by: str | None = None
     body_hash: str | None = None
-    """If `body_file` is an ordinary file: the hash that it had when the task was signed."""
+    """If `body_file` is an ordinary file: the hash that it has to have."""
     result_hash: str | None = None
     rejected: str | None = None
     """`task` or `result`, if that is not genuine. It is left out then, and `error` says why."""

@@ -80,7 +80,7 @@ pub struct Task {
     pub signed_by: Option<String>,
     /// The same for its result.
     pub result_signed_by: Option<String>,
-    /// If `body_file` is an ordinary file: the hash that it had when the task was signed.
+    /// If `body_file` is an ordinary file: the hash that it has to have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body_hash: Option<String>,
     /// The same for `result_file`.

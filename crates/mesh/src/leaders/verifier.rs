@@ -18,7 +18,7 @@ use crate::protocol::{Answer, Name, encode};
 const CACHED: usize = 14_000;
 /// How long a check waits for a member record or the name of a file. Those travel by gossip, and
 /// so may come after their task.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Readers wait for gossip once in this time, so that a long list does not wait for each page.
 const WAIT_EVERY: Duration = Duration::from_secs(10);
 
@@ -53,6 +53,8 @@ pub(crate) struct Verifier {
     roots: Mutex<Cache<()>>,
     /// The hashes of the attempts of this node, by their queue, task and fence.
     attempts: Mutex<Cache<Hash>>,
+    /// The hash that each ordinary file had to have in the last task that named it.
+    files: Mutex<Cache<Option<Hash>>>,
     /// When readers last began to wait for gossip.
     waited_at: Mutex<Option<Instant>>,
     tamper: Mutex<Option<Tamper>>,
@@ -64,6 +66,10 @@ fn root_key(signer: &NodeId, root: &Hash) -> Hash {
 
 fn attempt_key(queue: &Name, id: &str, fence: u64) -> Hash {
     blake3::hash(&encode(&(queue, id, fence))).into()
+}
+
+fn file_key(region: &str, name: &str) -> Hash {
+    blake3::hash(&encode(&(region, name))).into()
 }
 
 impl Verifier {
@@ -104,6 +110,14 @@ impl Verifier {
         lock(&self.attempts).get(&attempt_key(queue, id, fence))
     }
 
+    pub(crate) fn expect_file(&self, region: &str, name: &str, hash: Option<Hash>) {
+        lock(&self.files).insert(file_key(region, name), hash);
+    }
+
+    pub(crate) fn expected_file(&self, region: &str, name: &str) -> Option<Hash> {
+        lock(&self.files).get(&file_key(region, name))?
+    }
+
     /// Until when a check that has failed now waits for gossip.
     pub(crate) fn gossip_deadline(&self, is_for_worker: bool) -> Instant {
         let (now, waited_at) = (Instant::now(), &mut lock(&self.waited_at));
@@ -123,20 +137,27 @@ impl Verifier {
 }
 
 /// Whether tasks and results without a signature can be honest: the mesh began before signatures,
-/// or a member with all rights says in its own record that it runs or ran such a release.
+/// or one of the [`older_members`] is not excluded.
 pub(crate) fn accepts_unsigned(node: &Node) -> bool {
-    let may_have_added = |author: &NodeId| {
-        node.announced_by(author).is_some_and(|announced| announced.was_below_version_3())
-            && node.rights_of(author).is_some_and(|rights| rights.is_all())
-            && !node.is_excluded(author)
-    };
-    !node.began_with_version_3() || node.store(Scope::Mesh).authors().any(may_have_added)
+    !node.began_with_version_3() || older_members(node).any(|member| !node.is_excluded(member))
 }
 
-/// Whether `signer`, of which no pass is known, may be a former member whose records were dropped.
-pub(crate) fn may_be_forgotten(node: &Node, signer: &NodeId) -> bool {
-    let store = node.store(Scope::Mesh);
+/// The members with all rights whose own records say that they run or ran a release without
+/// signatures. They may have left.
+pub(crate) fn older_members(node: &Node) -> impl Iterator<Item = &NodeId> {
+    node.store(Scope::Mesh).authors().filter(|author| {
+        node.announced_by(author).is_some_and(|announced| announced.was_below_version_3())
+            && node.rights_of(author).is_some_and(|rights| rights.is_all())
+    })
+}
+
+/// Whether the operator or an admin has had the records of `signer` dropped, and its pass with them.
+pub(crate) fn is_forgotten(node: &Node, signer: &NodeId) -> bool {
     // Any key can deny itself.
-    store.denial_of(signer).is_some_and(|denial| !denial.is_of_itself())
-        || store.forgets_before().is_some()
+    node.store(Scope::Mesh).denial_of(signer).is_some_and(|denial| !denial.is_of_itself())
+}
+
+/// Whether so many members have left that the passes of the first ones may have been dropped.
+pub(crate) fn may_have_dropped_passes(node: &Node) -> bool {
+    node.store(Scope::Mesh).forgets_before().is_some()
 }

@@ -63,8 +63,8 @@ pub enum FileError {
     /// The node stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    /// The file of a task is named after its hash, and has other bytes.
-    #[error("the file {0:?} has been replaced: its bytes do not match the hash in its name")]
+    /// The file of a task does not have the hash that is in its name, or that was signed.
+    #[error("the file {0:?} has been replaced since its task got it")]
     Replaced(String),
 }
 

@@ -12,6 +12,7 @@ use crate::api::Mesh;
 use crate::api::files::{FileInfo, FileReader, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
+use crate::leaders::verifier::GOSSIP_TIMEOUT;
 use crate::protocol::files::{Content, StoredName};
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
@@ -141,20 +142,33 @@ impl Mesh {
 
 impl Queue {
     /// The bytes of a body or a result, also of a long one, which are checked against their hash.
+    /// For an ordinary file, that is the signed hash in the last task that this node has returned
+    /// with its name.
     ///
     /// # Errors
-    /// [`TaskError::File`] if they are gone, or if no node that holds them answers.
+    /// [`TaskError::File`] if they are gone or replaced, or if no node that holds them answers.
     pub async fn read(&self, payload: &Payload) -> Result<Vec<u8>, TaskError> {
         let name = match payload {
             Payload::Bytes(bytes) => return Ok(bytes.clone()),
             Payload::File(name) => name,
         };
+        let signed = self.verifier().expected_file(&self.name.region, name);
         let (mut bytes, mut backoff, began) = (Vec::new(), BACKOFF, Instant::now());
-        while let Err(error) = self.mesh.get_file(name, &mut bytes).await {
-            if began.elapsed() >= NAME_TIMEOUT || !matches!(error, FileError::NotFound(_)) {
+        let mut file = loop {
+            let (error, timeout) = match self.mesh.open_file(name).await {
+                Ok(file) if signed.is_none_or(|hash| hash == file.info().hash) => break file,
+                // It may still be an earlier file of this name.
+                Ok(_) => (FileError::Replaced(name.clone()), GOSSIP_TIMEOUT),
+                Err(error @ FileError::NotFound(_)) => (error, NAME_TIMEOUT),
+                Err(error) => return Err(error.into()),
+            };
+            if began.elapsed() >= timeout {
                 return Err(error.into());
             }
             sleep(backoff.next_delay()).await;
+        };
+        while let Some(piece) = file.next().await? {
+            bytes.extend_from_slice(&piece);
         }
         Ok(bytes)
     }

@@ -137,7 +137,8 @@ pub struct TaskInfo {
     pub is_signed: bool,
     /// Whether it has a result that [`TaskInfo::node`] has signed.
     pub is_result_signed: bool,
-    /// If the body names an ordinary file: the BLAKE3 hash that it had when the task was signed.
+    /// If the body names an ordinary file: the BLAKE3 hash that was signed, or that of a newer
+    /// file of the signer.
     pub body_hash: Option<[u8; 32]>,
     /// The same for the result.
     pub result_hash: Option<[u8; 32]>,

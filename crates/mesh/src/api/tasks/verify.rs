@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::admission::{MissingRight, Verb};
@@ -12,13 +13,16 @@ use knhk_mesh_core::node::Node;
 use tokio::time::{Instant, sleep};
 
 use super::{BACKOFF, Payload, Queue, TaskAction, TaskError, TaskInfo, TaskState};
+use crate::api::files::FileInfo;
 use crate::blobs::catalogue;
 use crate::error::Stopped;
-use crate::leaders::verifier::{Verifier, accepts_unsigned, may_be_forgotten};
+use crate::leaders::verifier::{
+    Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
+};
 use crate::protocol::attempts::{Details, Schedule};
 use crate::protocol::signatures::{Signature, hash_of_attempt, hash_of_dependencies};
 use crate::protocol::tasks::{Task, TaskOp, TaskSpec};
-use crate::protocol::{ClaimError, Outcome};
+use crate::protocol::{ClaimError, NodeKey, Outcome};
 
 /// Why a node does not accept a task, or its result, as genuine.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,6 +51,9 @@ pub enum RejectionCause {
     /// It has no signature, although no member runs or ran a release without them.
     #[error("it has no signature, and all members sign: the leader or its sender has forged it")]
     Unsigned,
+    /// It has no signature, and the members of older releases, such as this one, are frozen.
+    #[error("it has no signature, and the member of an older release, {}, is frozen", .0.short())]
+    OlderMemberFrozen(NodeId),
     /// This node knows no pass or certificate of its signer.
     #[error("this node does not know its signer {} as a member", .0.short())]
     UnknownSigner(NodeId),
@@ -56,7 +63,7 @@ pub enum RejectionCause {
     /// Its author or worker may not add to this queue, or work on it.
     #[error("it comes from {}, and {}", .0.short(), .1)]
     MissingRight(NodeId, MissingRight),
-    /// It names a file that has other bytes now than when it was signed.
+    /// It names a file that another node than its signer has replaced.
     #[error("its file has been replaced since it was signed")]
     FileReplaced,
     /// The leader gave it to a worker that [takes only tasks of others](Queue::only_from).
@@ -72,7 +79,8 @@ impl RejectionCause {
 
     /// Whether the task may be good later or for another worker, so that it loses no attempt.
     pub(super) const fn spares_task(&self) -> bool {
-        matches!(self, Self::UnknownSigner(_) | Self::Excluded(_) | Self::OtherAuthor)
+        use RejectionCause::{Excluded, OlderMemberFrozen, OtherAuthor, UnknownSigner};
+        matches!(self, UnknownSigner(_) | Excluded(_) | OlderMemberFrozen(_) | OtherAuthor)
     }
 }
 
@@ -98,7 +106,8 @@ struct Origin {
 type Verdict = Result<bool, RejectionCause>;
 
 impl Origin {
-    fn judge(self, node: &Node, queue: &str) -> Verdict {
+    /// `worker` has the authors that a worker has named, and is `None` for a reader.
+    fn judge(self, node: &Node, queue: &str, worker: Option<&[NodeKey]>) -> Verdict {
         if let Some(id) = self.node {
             if node.is_excluded(&id) {
                 return Err(RejectionCause::Excluded(id));
@@ -107,12 +116,27 @@ impl Origin {
             match node.rights_of(&id).map(|rights| rights.require(verb, queue)) {
                 Some(Err(missing)) => return Err(RejectionCause::MissingRight(id, missing)),
                 Some(Ok(())) if self.is_signed => return Ok(true),
-                None if self.is_signed && may_be_forgotten(node, &id) => return Ok(false),
-                None if self.is_signed => return Err(RejectionCause::UnknownSigner(id)),
+                None if self.is_signed => return judge_unknown(node, id, worker),
                 _ => {}
             }
         }
-        if accepts_unsigned(node) { Ok(false) } else { Err(RejectionCause::Unsigned) }
+        if accepts_unsigned(node) {
+            return Ok(false);
+        }
+        let frozen = older_members(node).copied().find(|member| node.is_frozen(member));
+        Err(frozen.map_or(RejectionCause::Unsigned, RejectionCause::OlderMemberFrozen))
+    }
+}
+
+/// Judges a valid signature by a key without a known pass. A former member's counts as none, unless
+/// a worker has named it.
+fn judge_unknown(node: &Node, signer: NodeId, worker: Option<&[NodeKey]>) -> Verdict {
+    let is_named = worker.is_some_and(|authors| authors.contains(&signer.0));
+    // An invented key looks like that of a member whose pass was dropped.
+    let may_be_anybody = || worker.is_none() || is_named || accepts_unsigned(node);
+    match is_forgotten(node, &signer) || (may_have_dropped_passes(node) && may_be_anybody()) {
+        true => Ok(is_named),
+        false => Err(RejectionCause::UnknownSigner(signer)),
     }
 }
 
@@ -124,11 +148,15 @@ impl Queue {
         &self.mesh.inner.leaders.context.verifier
     }
 
-    /// The hash that `payload` has now, if it names a file that can be replaced.
-    async fn hash_of_file(&self, payload: &Payload) -> Option<Hash> {
+    /// The file that `payload` names, if it is one that can be replaced.
+    async fn ordinary_file(&self, payload: &Payload) -> Option<FileInfo> {
         let (Payload::File(name), None) = (payload, payload.stored()) else { return None };
         let key = catalogue::key_of(name).ok()?;
-        Some(Box::pin(self.mesh.file_at(name, key)).await.ok()?.hash)
+        Box::pin(self.mesh.file_at(name, key)).await.ok()
+    }
+
+    async fn hash_of_file(&self, payload: &Payload) -> Option<Hash> {
+        Some(self.ordinary_file(payload).await?.hash)
     }
 
     /// Prepares the signatures of new tasks. The batcher completes them.
@@ -206,42 +234,65 @@ impl Queue {
         (of_task, of_result)
     }
 
-    /// Whether the file that the caller is about to read differs from the one that was signed.
-    async fn is_file_replaced(&self, task: &Task, source: Source) -> bool {
-        let (payload, signature) = match source {
-            Source::Take => (Some(&task.spec.body), &task.details.signature),
-            Source::Get => (task.result.as_ref(), &task.details.result_signature),
-            _ => return false,
-        };
-        match (payload, signature.as_ref().and_then(|signature| signature.file)) {
-            (Some(payload), Some(signed)) => {
-                self.hash_of_file(payload).await.is_some_and(|now| now != signed)
+    /// Whether the files of the body and of the result differ from those that were signed. If the
+    /// signer has put a newer one itself, the hash in the signature is changed to that one's.
+    async fn replaced_files(&self, task: &mut Task) -> [bool; 2] {
+        let Details { author, added_ms, signature, result_signature, .. } = &mut task.details;
+        let both = [
+            (Some(&task.spec.body), signature, author.as_ref().map(|by| by.0)),
+            (task.result.as_ref(), result_signature, task.holder.as_ref().map(|by| by.node)),
+        ];
+        let mut are_replaced = [false; 2];
+        for (at, (payload, signature, signer)) in both.into_iter().enumerate() {
+            let signed = signature.as_mut().and_then(|signature| signature.file.as_mut());
+            let (Some(payload), Some(signed)) = (payload, signed) else { continue };
+            let Some(file) = self.ordinary_file(payload).await else { continue };
+            if signer == Some(file.author.0) && file.written.0 > *added_ms {
+                *signed = file.hash;
             }
-            _ => false,
+            are_replaced[at] = *signed != file.hash;
+        }
+        are_replaced
+    }
+
+    /// Notes the hashes that [`Queue::read`] has to find.
+    fn expect_files(&self, task: &TaskInfo) {
+        let both = [(Some(&task.body), task.body_hash), (task.result.as_ref(), task.result_hash)];
+        for (payload, hash) in both {
+            if let Some(Payload::File(name)) = payload.filter(|it| it.stored().is_none()) {
+                self.verifier().expect_file(&self.name.region, name, hash);
+            }
         }
     }
 
     /// For each task, whether it and its result count as signed.
     async fn verdicts(
         &self,
-        tasks: &[Task],
+        tasks: &mut [Task],
         origins: &[Origins],
         source: Source,
     ) -> Result<Vec<[Verdict; 2]>, ClaimError> {
         let distinct = origins.iter().flat_map(|(task, result)| [*task, result.flatten()]);
         let (distinct, queue) = (BTreeSet::from_iter(distinct.flatten()), self.name.text.clone());
+        let worker = (source == Source::Take).then(|| Arc::clone(&self.authors));
         let judged = self.mesh.handle().read_now(move |view| {
-            BTreeMap::from_iter(distinct.into_iter().map(|it| (it, it.judge(view.node, &queue))))
+            let judge = |origin: Origin| origin.judge(view.node, &queue, worker.as_deref());
+            BTreeMap::from_iter(distinct.into_iter().map(|it| (it, judge(it))))
         });
         let judged = judged.await.ok_or(Stopped)?;
         let verdict = |origin: Option<Origin>| {
             origin.and_then(|it| judged.get(&it).cloned()).unwrap_or(Err(RejectionCause::Forged))
         };
         let mut all = Vec::with_capacity(tasks.len());
-        for (task, (of_task, of_result)) in tasks.iter().zip(origins) {
+        for (task, (of_task, of_result)) in tasks.iter_mut().zip(origins) {
             let mut both = [verdict(*of_task), of_result.map_or(Ok(false), verdict)];
-            if both.iter().all(Result::is_ok) && self.is_file_replaced(task, source).await {
-                both[usize::from(source == Source::Get)] = Err(RejectionCause::FileReplaced);
+            // Only the file that the caller is about to read counts.
+            let at = usize::from(source == Source::Get);
+            if both.iter().all(Result::is_ok)
+                && self.replaced_files(task).await[at]
+                && matches!(source, Source::Take | Source::Get)
+            {
+                both[at] = Err(RejectionCause::FileReplaced);
             }
             all.push(both);
         }
@@ -251,14 +302,14 @@ impl Queue {
     /// Checks tasks that a leader has sent, and removes from them what is rejected.
     pub(super) fn verified(
         &self,
-        tasks: Vec<Task>,
+        mut tasks: Vec<Task>,
         source: Source,
     ) -> BoxFuture<'_, Result<Vec<TaskInfo>, ClaimError>> {
         Box::pin(async move {
             let origins: Vec<_> = tasks.iter().map(|task| self.origins(task, source)).collect();
             let (mut deadline, mut backoff) = (None, BACKOFF);
             let verdicts = loop {
-                let verdicts = self.verdicts(&tasks, &origins, source).await?;
+                let verdicts = self.verdicts(&mut tasks, &origins, source).await?;
                 let may_be_lag = verdicts
                     .iter()
                     .flatten()
@@ -278,7 +329,9 @@ impl Queue {
                     if source == Source::Sample {
                         task.shorten();
                     }
-                    shown(task, of_task, of_result)
+                    let task = shown(task, of_task, of_result);
+                    self.expect_files(&task);
+                    task
                 });
             Ok(checked.collect())
         })
