@@ -137,11 +137,11 @@ async fn the_operators_key_revokes_the_denials_and_passes_of_an_admin() {
     let revocation = Denial::sign(&key, &cloud.mesh_id(), eve.node_id(), WallMs(1));
     assert!(cloud.deny(revocation.clone()).await.unwrap());
     assert!(cloud.deny(later).await.is_err());
-    await_members(&cloud, 2).await;
+    assert!(cloud.get("by-bob").await.unwrap().is_some(), "it is back from the archive");
+    await_members(&cloud, 3).await;
     let address = bob.local_addr();
     bob.close().await;
     let bob = started(victim().bind(address).join().await.unwrap()).await;
-    eventually(|| async { cloud.get("by-bob").await.unwrap().is_some() }).await;
     agree(&[&cloud, &bob, &guest].map(Mesh::clone)).await;
     assert_eq!(cloud.admins().await.unwrap(), [bob.node_id()]);
 

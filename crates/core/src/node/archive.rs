@@ -61,7 +61,7 @@ impl Archive {
         }
     }
 
-    pub(super) fn take(&mut self, cause: &NodeId) -> Vec<Bytes> {
+    fn take(&mut self, cause: &NodeId) -> Vec<Bytes> {
         if self.messages.range((*cause, [0; 32])..=(*cause, [0xff; 32])).next().is_none() {
             return Vec::new();
         }
@@ -77,24 +77,27 @@ impl Node {
     /// The messages in the archive, the oldest first, and the notes about retained values. The next
     /// start takes them with the records of others.
     pub fn archived(&self) -> impl Iterator<Item = Bytes> {
-        let Archive { messages, by_age, .. } = &self.archive;
+        let archived = self.archive.iter().flat_map(|archive| {
+            archive.by_age.iter().filter_map(|(_, id)| Some(archive.messages.get(id)?.0.clone()))
+        });
         let notes = Scope::ALL.into_iter().flat_map(|scope| {
             let slots = self.replicas[scope as usize].writer.slots.retained();
             self.retention_notes(scope, &Vec::from_iter(slots))
         });
-        by_age.iter().filter_map(|(_, id)| Some(messages.get(id)?.0.clone())).chain(notes)
+        archived.chain(notes)
     }
 
     /// About the size of [`Node::archived`] in bytes.
     #[must_use]
     pub fn archived_bytes(&self) -> usize {
         let retained = self.replicas.iter().map(|replica| replica.writer.slots.retained().len());
-        self.archive.size + NOTE_LEN * retained.sum::<usize>()
+        self.archive.as_ref().map_or(0, |archive| archive.size) + NOTE_LEN * retained.sum::<usize>()
     }
 
     /// The archived messages that may have records of the file catalogue. Their files have to stay.
     pub fn archived_catalogue(&self) -> impl Iterator<Item = Unverified> {
-        let named = self.archive.messages.values().filter(|(_, names_file)| *names_file);
+        let all = self.archive.iter().flat_map(|archive| archive.messages.values());
+        let named = all.filter(|(_, names_file)| *names_file);
         named.filter_map(|(bytes, _)| Unverified::read(bytes).ok())
     }
 
@@ -106,21 +109,26 @@ impl Node {
         });
         // The proof comes last, so that it is the last to go when room is needed.
         for message in records.chain(self.proof_of(node)).collect::<Vec<_>>() {
-            self.archive.add(now.mono, *node, &message);
+            self.archive.get_or_insert_default().add(now.mono, *node, &message);
         }
     }
 
     /// Archives a message of `author` that is void, if the operator's key can revoke the denial.
     pub(super) fn archive_if_revocable(&mut self, now: Now, author: &NodeId, message: &[u8]) {
         if self.store(Scope::Mesh).denial_of(author).is_some_and(|it| it.admin().is_some()) {
-            self.archive.add(now.mono, *author, message);
+            self.archive.get_or_insert_default().add(now.mono, *author, message);
         }
+    }
+
+    /// Removes the messages that were archived because of `cause`, and returns them.
+    pub(super) fn take_archived(&mut self, cause: &NodeId) -> Vec<Bytes> {
+        self.archive.as_mut().map(|archive| archive.take(cause)).unwrap_or_default()
     }
 
     /// Merges again what was archived because of `cause`. What is still void returns to the
     /// archive.
     pub(super) fn restore_archived(&mut self, now: Now, cause: &NodeId, sink: &mut impl Sink) {
-        let messages = self.archive.take(cause);
+        let messages = self.take_archived(cause);
         self.merge_all_archived(now, &messages, sink);
     }
 

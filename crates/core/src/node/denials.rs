@@ -127,7 +127,7 @@ impl Node {
         let mut erased = Vec::new();
         if denial.admin().is_some() && denial.node != self.id() {
             // The node's own records must not push what it has erased out of the archive.
-            erased = self.archive.take(&denial.node);
+            erased = self.take_archived(&denial.node);
             self.archive_author(now, &denial.node);
         }
         let freezes = self.store(Scope::Mesh).freezes_revoked_by(denial);

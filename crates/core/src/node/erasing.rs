@@ -50,7 +50,7 @@ impl Node {
         for entry in store.voided_by(erasure).map(|(_, void)| void).unwrap_or_default() {
             // One message for each record, so that the archive recognizes a repetition.
             for message in store.export(&[entry], usize::MAX).messages {
-                self.archive.add(now.mono, eraser, &message);
+                self.archive.get_or_insert_default().add(now.mono, eraser, &message);
             }
             store.erase(entry, &mut |kind, key| on(scope, kind, key));
         }

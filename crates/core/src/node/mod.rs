@@ -130,7 +130,7 @@ pub struct Node {
     writer: Writer,
     outgoing: Outgoing,
     send_budget: SendBudget,
-    recovery: Option<Recovery>,
+    recovery: Option<Box<Recovery>>,
     mail: Mailbox,
     hierarchy: Hierarchy,
     /// The latest timestamp among the records of others that were on disk at the start.
@@ -155,7 +155,8 @@ pub struct Node {
     retirements: Retirements,
     limited: slot_limits::Limited,
     swept: erasing::Swept,
-    archive: archive::Archive,
+    /// `None` until the first message.
+    archive: Option<Box<archive::Archive>>,
 }
 
 /// Everything that a node has for one scope: the records and topic messages, their gossip, and its
@@ -208,7 +209,7 @@ impl Node {
         node.phase = Phase::Starting;
         if lost || restored.outdated {
             node.phase = Phase::Recovering;
-            node.recovery = Some(Recovery::default());
+            node.recovery = Some(Box::default());
         }
         if node.is_denied(&me) {
             (node.phase, node.recovery) = (Phase::Denied, None);
@@ -283,7 +284,7 @@ impl Node {
             retirements: Retirements::default(),
             limited: slot_limits::Limited::default(),
             swept: erasing::Swept::default(),
-            archive: archive::Archive::default(),
+            archive: None,
             settings,
             signer,
             registry,
@@ -441,7 +442,7 @@ impl Node {
         let ready = self.replicas.iter().filter(|_| self.phase == Phase::Ready);
         let slots = ready.filter_map(|replica| replica.writer.tidy.next_timeout());
         let delayed = self.delayed.iter().map(|delayed| delayed.due);
-        let recovery = self.recovery.as_ref().and_then(Recovery::next_timeout);
+        let recovery = self.recovery.as_deref().and_then(Recovery::next_timeout);
         let start = self.writer.next_timeout(self.phase).into_iter();
         let start = start.chain(self.writer.twin.next_timeout());
         let others = self
@@ -465,7 +466,7 @@ impl Node {
         self.mail_timeout(now, sink);
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
-        self.archive.expire(now.mono);
+        self.archive.iter_mut().for_each(|archive| archive.expire(now.mono));
         self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
         for scope in Scope::ALL {
             self.tidy_timeout(now, scope, sink);

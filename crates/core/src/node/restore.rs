@@ -128,7 +128,7 @@ impl Node {
                 }
             }
         }
-        self.archive = super::archive::Archive::default();
+        self.archive = None;
         sink.drop_kept();
         self.besides_records().iter().for_each(|message| sink.keep(message));
     }

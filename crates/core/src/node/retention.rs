@@ -45,7 +45,7 @@ impl Node {
 
     /// Keeps the times of the values that have become retained since the last call.
     pub(super) fn keep_retention(&mut self, scope: Scope, sink: &mut impl Sink) {
-        let slots = core::mem::take(&mut self.replicas[scope as usize].writer.slots.newly_retained);
+        let slots = self.replicas[scope as usize].writer.slots.take_newly_retained();
         if !slots.is_empty() {
             self.retention_notes(scope, &slots).iter().for_each(|note| sink.keep(note));
         }

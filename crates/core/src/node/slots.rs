@@ -143,8 +143,8 @@ pub(super) struct Slots {
     pub(super) settled: WallMs,
     /// `None` until the first search.
     pub(super) searched: Option<Time>,
-    /// The retained slots whose times are not on disk yet.
-    pub(super) newly_retained: Vec<SlotId>,
+    /// The earliest time of a retained slot that is not on disk yet.
+    unsaved: Option<WallMs>,
 }
 
 impl Slots {
@@ -206,7 +206,7 @@ impl Slots {
     pub(super) fn retain(&mut self, slot: SlotId, now: WallMs) -> Duration {
         let since = self.retained_since(slot).unwrap_or_else(|| {
             self.set_retained(slot, now);
-            self.newly_retained.push(slot);
+            self.unsaved = Some(self.unsaved.map_or(now, |first| first.min(now)));
             now
         });
         Duration::from_millis(now.0.saturating_sub(since.0))
@@ -223,6 +223,14 @@ impl Slots {
 
     fn retained_in(&self, pool: Pool) -> impl Iterator<Item = (WallMs, SlotId)> {
         self.ending(pool, WallMs(RETAINED.start), WallMs(RETAINED.end))
+    }
+
+    /// The slots that have become retained since the last call.
+    pub(super) fn take_newly_retained(&mut self) -> Vec<SlotId> {
+        let Some(since) = self.unsaved.take() else { return Vec::new() };
+        let from = WallMs(RETAINED.start.saturating_add(since.0).min(RETAINED.end));
+        let new = Pool::ALL.into_iter().flat_map(|it| self.ending(it, from, WallMs(RETAINED.end)));
+        new.map(|(_, slot)| slot).collect()
     }
 
     /// The slots with retained values.

@@ -248,9 +248,9 @@ async fn deleted_replaced_and_expired_files_free_the_disk_of_every_holder() {
 #[tokio::test]
 async fn a_file_that_another_node_deleted_stays_until_its_space_is_needed() {
     let site = Site::new();
-    let node = |name| site.node(name).file_quota(10 * RANGE as u64);
+    let node = |name| site.node(name).file_quota(20 * RANGE as u64);
     let [ada, bob] = mesh([node("ada"), node("bob")]).await;
-    let [old, newer, last] = [1, 2, 3].map(|seed| bytes(4 * RANGE, seed));
+    let [old, newer, last] = [1, 2, 3].map(|seed| bytes(5 * RANGE, seed));
     for (name, content) in [("old", &old), ("newer", &newer)] {
         assert_eq!(put(&ada, name, content).await, None);
         bob.delete_file(name).await.unwrap();
@@ -258,7 +258,10 @@ async fn a_file_that_another_node_deleted_stays_until_its_space_is_needed() {
     }
     assert_eq!(put(&ada, "last", &last).await, None);
     site.has("bob", &newer).await;
-    assert_eq!(site.held("bob").len(), 2);
+    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 2));
+    assert_eq!(put(&ada, "too much", &bytes(6 * RANGE, 4)).await, None);
+    site.has("ada", &newer).await;
+    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 2));
 }
 
 #[tokio::test]

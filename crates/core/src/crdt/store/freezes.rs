@@ -9,9 +9,13 @@ use crate::admission::Denial;
 use crate::digest::{Position, author_salt};
 use crate::rng::mix;
 
+fn key_of(freeze: &Denial) -> (NodeId, Option<NodeId>) {
+    (freeze.node, freeze.signer())
+}
+
 impl Store {
     pub(super) fn is_newer_freeze(&self, freeze: &Denial) -> bool {
-        let held = self.freezes.get(&(freeze.node, freeze.signer()));
+        let held = self.restrictions.as_ref().and_then(|it| it.freezes.get(&key_of(freeze)));
         held.is_none_or(|(held, _)| held.freeze_rank() < freeze.freeze_rank())
     }
 
@@ -23,12 +27,16 @@ impl Store {
         let id = Sha256::digest(&bytes).into();
         let content = Content::Freeze(Box::new((at, bytes)));
         let entry = self.add_marker(NONE, NONE, Slot::DENIAL, id, content);
-        self.freezes.insert((freeze.node, freeze.signer()), (freeze.clone(), entry));
+        self.restrictions
+            .get_or_insert_default()
+            .freezes
+            .insert(key_of(freeze), (freeze.clone(), entry));
         entry
     }
 
     pub(super) fn remove_freeze(&mut self, freeze: &Denial) {
-        if let Some((_, entry)) = self.freezes.remove(&(freeze.node, freeze.signer())) {
+        let held = self.restrictions.as_mut().and_then(|it| it.freezes.remove(&key_of(freeze)));
+        if let Some((_, entry)) = held {
             self.remove_entry(entry, &mut |_, _| ());
         }
     }
@@ -40,13 +48,14 @@ impl Store {
 
     /// All freezes and unfreezes, sorted by node. Some may be overruled.
     pub fn freezes(&self) -> impl Iterator<Item = &Denial> {
-        self.freezes.values().map(|(freeze, _)| freeze)
+        self.restrictions.iter().flat_map(|it| it.freezes.values()).map(|(freeze, _)| freeze)
     }
 
     /// The freeze or unfreeze of `node` that is in force.
     #[must_use]
     pub fn freeze_of(&self, node: &NodeId) -> Option<&Denial> {
-        let later = self.freezes.range((*node, None)..).map(|(_, (freeze, _))| freeze);
+        let freezes = &self.restrictions.as_ref()?.freezes;
+        let later = freezes.range((*node, None)..).map(|(_, (freeze, _))| freeze);
         later.take_while(|freeze| freeze.node == *node).max_by_key(|freeze| freeze.freeze_rank())
     }
 }

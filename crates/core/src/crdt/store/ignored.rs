@@ -2,9 +2,20 @@
 //! frozen author, and those that an erasure names. They are stored and replicated like the others,
 //! so that replicas have equal digests whatever they know about the author.
 
+use std::collections::BTreeMap;
+
 use super::{Entry, EntryIx, NodeId, OnChange, Store, ValueKind};
-use crate::admission::Rights;
+use crate::admission::{Denial, Rights};
 use crate::crdt::LiveRecord;
+
+/// What makes the view ignore records of an author.
+#[derive(Default)]
+pub(super) struct Restrictions {
+    /// The latest freeze or unfreeze and its entry, by node and admin.
+    pub(super) freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
+    /// The authors whose access is not [`Access::ALL`].
+    access: BTreeMap<NodeId, Access>,
+}
 
 /// Which records of an author count. The node derives it from the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,8 +45,10 @@ impl Store {
     /// Sets the access of `author`, which is [`Access::ALL`] at first. Returns whether it changed.
     pub(crate) fn set_access(&mut self, author: &NodeId, access: Access, on: OnChange<'_>) -> bool {
         let before = match access == Access::ALL {
-            true => self.restricted.remove(author),
-            false => self.restricted.insert(*author, access.clone()),
+            true => self.restrictions.as_mut().and_then(|it| it.access.remove(author)),
+            false => {
+                self.restrictions.get_or_insert_default().access.insert(*author, access.clone())
+            }
         };
         let before = before.unwrap_or(Access::ALL);
         if before == access {
@@ -56,16 +69,18 @@ impl Store {
 
     /// Forgets the access of the authors without records.
     pub(crate) fn forget_unused_access(&mut self) {
-        let mut restricted = core::mem::take(&mut self.restricted);
-        restricted.retain(|author, _| self.find_author(author).is_some());
-        self.restricted = restricted;
+        let Some(mut restrictions) = self.restrictions.take() else { return };
+        restrictions.access.retain(|author, _| self.find_author(author).is_some());
+        self.restrictions = Some(restrictions);
+    }
+
+    /// The authors whose access is restricted; `None` if there are none.
+    fn restricted(&self) -> Option<&BTreeMap<NodeId, Access>> {
+        self.restrictions.as_ref().map(|it| &it.access).filter(|all| !all.is_empty())
     }
 
     fn access(&self, author: u32) -> Option<(&NodeId, &Access)> {
-        if self.restricted.is_empty() {
-            return None;
-        }
-        self.restricted.get_key_value(self.authors.get(author as usize)?.id())
+        self.restricted()?.get_key_value(self.authors.get(author as usize)?.id())
     }
 
     /// Whether a write of `author` to `key` counts.
@@ -77,7 +92,7 @@ impl Store {
     /// Whether the author of this entry may write its key, and is not frozen.
     pub(crate) fn is_allowed(&self, ix: EntryIx) -> bool {
         self.entries.get(ix as usize).is_some_and(|entry: &Entry| {
-            self.restricted.is_empty() || self.allows(entry.author, entry.key().map(|key| key.1))
+            self.restricted().is_none() || self.allows(entry.author, entry.key().map(|key| key.1))
         })
     }
 
@@ -96,7 +111,7 @@ impl Store {
     /// Whether a record of this key counts.
     pub(super) fn has_counting_record(&self, kind: ValueKind, key: &[u8]) -> bool {
         let subject = super::Subject { kind, key, member: None };
-        (self.restricted.is_empty() && !self.has_erasures())
+        (self.restricted().is_none() && !self.has_erasures())
             || self.entries_about(subject).next().is_some()
     }
 

@@ -33,7 +33,6 @@ use std::sync::Arc;
 
 use slab::Slab;
 
-use crate::admission::Denial;
 use crate::config::Settings;
 use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
@@ -73,10 +72,8 @@ pub struct Store {
     left: BTreeSet<(WallMs, NodeId)>,
     /// The erasures, as (erased author, slot group, eraser, entry).
     erasures: BTreeSet<(NodeId, u32, u32, EntryIx)>,
-    /// The latest freeze or unfreeze and its entry, by node and admin.
-    freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
-    /// The authors of which the view may ignore records (see [`ignored`]).
-    restricted: BTreeMap<NodeId, Access>,
+    /// `None` until the first one, because a simulation has many stores without any.
+    restrictions: Option<Box<ignored::Restrictions>>,
     root: Option<Root>,
 }
 
@@ -154,8 +151,7 @@ impl Store {
             denials: BTreeMap::new(),
             left: BTreeSet::new(),
             erasures: BTreeSet::new(),
-            freezes: BTreeMap::new(),
-            restricted: BTreeMap::new(),
+            restrictions: None,
             root: None,
         }
     }
