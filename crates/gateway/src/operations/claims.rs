@@ -381,6 +381,10 @@ async fn start_leaders(
     StartLeaders { how }: StartLeaders,
     call: Call,
 ) -> Result<Vec<Group>, Error> {
+    if !call.node.rights().is_all() {
+        let message = "a member with limited rights never leads";
+        return Err(Error::with_code(Code::Denied, message, "run the command on another node"));
+    }
     let Founding { recover, key } = how;
     let key = key.map(|file| key_file::load(&file)).transpose();
     let key =
