@@ -200,7 +200,7 @@ fn the_node_and_its_peers_are_described() {
         let status = a.json(&["status"]);
         (status["clock_skew_ms"].is_i64() && status["converged"] == true).then_some(status)
     });
-    has_names(&status, &format!("{names} refused paths reach copies admin admins"));
+    has_names(&status, &format!("{names} refused paths reach copies admin admins frozen rights"));
     has_names(&status["refused"], "links messages");
     assert_eq!((&status["storage"], &status["storage_error"]), (&"ok".into(), &Value::Null));
     assert_eq!((&status["state"], &status["members"]), (&"ready".into(), &2.into()));
@@ -217,7 +217,7 @@ fn the_node_and_its_peers_are_described() {
     has_names(
         peer,
         "name node address region state rtt_ms reputation link release protocol mesh_version path \
-         relay admin",
+         relay admin frozen rights",
     );
     assert_eq!((&peer["path"], &peer["relay"]), (&"direct".into(), &Value::Null));
     assert_eq!(status["paths"][peer["name"].as_str().unwrap()]["path"], "direct");
@@ -241,7 +241,7 @@ fn the_node_and_its_peers_are_described() {
     has_names(
         &ping,
         "name node address region state rtt_ms reputation link release protocol mesh_version path \
-         relay admin",
+         relay admin frozen rights",
     );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
     let pinged = a.tell(&["ping", &id[..8]]);

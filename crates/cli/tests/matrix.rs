@@ -41,16 +41,17 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       converged lag_ms root records clock_skew_ms partition partition_mode \
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
-                      releases upgrade health ephemeral admin admins paths reach copies";
+                      releases upgrade health ephemeral admin admins paths reach copies frozen \
+                      rights";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
 const MEMBER: &str = "name node mesh addresses invitation invitation_addresses advice inviters \
-                      page absent_namesakes retired ephemeral admin";
+                      page absent_namesakes retired ephemeral admin rights";
 const PEER: &str = "name node address region state rtt_ms reputation link release protocol \
-                    mesh_version admin path relay";
+                    mesh_version admin path relay frozen rights";
 const AGENT: &str = "address node region skills state note";
 const GROUP: &str = "region epoch term leader voters silent";
 const CLAIM: &str = "name state holder node fence left_ms";
@@ -58,7 +59,7 @@ const TASK: &str = "id number state body body_file after attempts max_attempts l
                     fence left_ms result result_file error priority author added_ms \
                     signed_by result_signed_by";
 const SENT: &str = "id to to_name agent at_ms state";
-const CERTIFICATE: &str = "kind subject issuer key mesh node not_before not_after state";
+const CERTIFICATE: &str = "kind subject issuer key mesh node rights not_before not_after state";
 const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
                    converged convergence_ms rounds copies_per_agent bytes_per_agent_per_s \
                    cpu_ms_per_update rss_bytes";
@@ -260,7 +261,7 @@ const ROWS: &[Row] = &[
     row(
         "fleet-invite",
         "fleet invite DIR/fleet-1",
-        "invitation id until_ms",
+        "invitation id until_ms rights",
         "fleet invite DIR",
         5,
         "not_found",

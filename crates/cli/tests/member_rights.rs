@@ -28,6 +28,7 @@ fn a_worker_stores_long_results_and_logs_and_does_nothing_else() {
     let line = ada.tell(&["invite", "--role", "worker:lint"]);
     let (ci, greeting) = start("ci", &["join", line.trim()]);
     assert_eq!(greeting["rights"], json!(["work:lint"]));
+    assert!(greeting["invitation"].is_null(), "it does not pass its invitation on");
     ada.await_members(2);
     assert_eq!(ada.json(&["peers"])[0]["rights"], json!(["work:lint"]));
     assert!(ada.tell(&["peers"]).contains(" work:lint "));
@@ -41,7 +42,8 @@ fn a_worker_stores_long_results_and_logs_and_does_nothing_else() {
     lacks(&ci, &["ask", "boss@ada", "x"], "send:boss");
 
     ada.tell(&["task", "add", "lint", "body", "--id", "one"]);
-    ci.tell(&["work", "lint", "--drain", "--", "sh", "-c", "seq 20000; seq 9000 >&2"]);
+    let (data, script) = (folder.at("ci"), "seq 20000; seq 9000 >&2");
+    ci.tell(&["work", "lint", "--until-empty", "--data-dir", &data, "--", "sh", "-c", script]);
     assert_eq!(ada.tell(&["task", "result", "lint", "one"]).lines().count(), 20_000);
     until("the log", || {
         let logs = ada.ask(&["task", "logs", "lint", "one"]);

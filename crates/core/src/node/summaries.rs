@@ -37,7 +37,7 @@ impl Node {
         message: &Message,
         sink: &mut impl Sink,
     ) {
-        // The sender repeats its report, so one that precedes its proof of admission can be dropped.
+        // The sender repeats its report, so one that precedes its proof can be dropped.
         let rights = self.registry.get(via).and_then(|peer| self.rights_of(&peer.id));
         let Some(rights) = rights else { return };
         let (hierarchy, context) = self.hierarchy_context(now, sink);

@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn rights_survive_a_uri_and_any_other_query_is_refused() {
         let odd = Rights::parse(&["write:a,b %ä/*".into(), "pub:x".into()], &[]).unwrap();
-        assert_eq!(to_query(&odd), "?allow=pub:x,write:a%2Cb%20%25%C3%A4/*");
+        assert_eq!(to_query(&odd), "?allow=write:a%2Cb%20%25%C3%A4/*,pub:x");
         for rights in [odd, Rights::all(), Rights::none()] {
             assert_eq!(of_query(&to_query(&rights)), Some(rights));
         }

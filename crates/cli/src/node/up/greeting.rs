@@ -87,7 +87,9 @@ impl Greeter {
         })?;
         let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
-            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => self.joined_with.clone(),
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
+                self.joined_with.clone().filter(|_| mesh.rights().is_all())
+            }
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
             Err(error @ InviteError::Denied) => {
