@@ -58,6 +58,7 @@ const CLAIM: &str = "name state holder node fence left_ms";
 const TASK: &str = "id number state body body_file after attempts max_attempts limit_ms holder \
                     fence left_ms result result_file error priority author added_ms \
                     signed_by result_signed_by";
+const TOKEN: &str = "id agent rights created_ms until_ms session";
 const SENT: &str = "id to to_name agent at_ms state";
 const CERTIFICATE: &str = "kind subject issuer key mesh node rights not_before not_after state";
 const DEV: &str = "agents nodes transport interval_ms fanout setup_ms updates lost misdirected \
@@ -238,6 +239,32 @@ const ROWS: &[Row] = &[
     // tests/admission.rs shows success, because this mesh has no admission key.
     row("deny", "", "", "deny B --key DIR/ca-1/ca.key --data-dir A", 1, "no_admission_key"),
     row("forget", "", "", "forget B --key DIR/ca-1/ca.key --data-dir A", 1, "no_admission_key"),
+    row("freeze", "", "", "freeze B --data-dir A", 1, "no_admission_key"),
+    row("unfreeze", "", "", "unfreeze B --data-dir A", 1, "no_admission_key"),
+    row(
+        "token-create",
+        "token create t-N --allow pub:t --data-dir A",
+        "token url id agent rights created_ms until_ms session",
+        "token create t --allow read:t --data-dir A",
+        2,
+        "usage",
+    ),
+    row(
+        "token-list",
+        "token list --data-dir A",
+        TOKEN,
+        "token list --data-dir DIR",
+        3,
+        "unreachable",
+    ),
+    row(
+        "token-revoke",
+        "token revoke t-N --data-dir A",
+        TOKEN,
+        "token revoke t --data-dir A",
+        5,
+        "not_found",
+    ),
     // tests/life.rs shows success, which ends a membership.
     row("leave", "", "", "leave --data-dir DIR/none", 3, "unreachable"),
     row("retire", "", "", "retire B --data-dir A", 1, "no_admission_key"),
@@ -392,7 +419,7 @@ fn all_commands() -> Vec<String> {
     // These only have subcommands.
     names
         .filter(|name| {
-            !["config", "cert", "chaos", "file", "fleet", "task", "service", "sim-drill"]
+            !["config", "cert", "chaos", "file", "fleet", "task", "token", "service", "sim-drill"]
                 .contains(&name.as_str())
         })
         .collect()

@@ -162,6 +162,11 @@ operation! {
 
 async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Error> {
     let Retirement { node, key } = retirement;
+    if key.is_none() && !call.node.rights().is_all() {
+        let help = "run the command on a machine that can invite";
+        let message = "a member with limited rights cannot retire others";
+        return Err(Error::with_code(Code::Denied, message, help));
+    }
     let key = key.map(|file| key_file::load(&file)).transpose();
     let key =
         key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
