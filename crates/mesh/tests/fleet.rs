@@ -174,17 +174,19 @@ async fn after_the_time_of_the_founding_only_the_operator_starts_leaders() {
 async fn each_inviter_admits_only_as_many_nodes_as_a_standing_invitation_allows() {
     let mut fleet = Fleet::found(NEVER);
     let [once, other] = [(); 2].map(|()| fleet.invite(|terms| terms.uses = Some(1)));
-    let _inviters = fleet.start_all().await;
+    let inviters = fleet.start_all().await;
+    // An inviter admits nobody until it knows its mesh.
+    eventually(|| async { inviters[1].versions().await.unwrap().mesh >= 2 }).await;
     let mut joined = Vec::new();
     let refused = loop {
-        match fleet.join(&once, address(0)).await {
+        match fleet.join(&once, address(1)).await {
             Ok(node) => joined.push(node),
             Err(why) => break why,
         }
         assert!(joined.len() <= 3, "there are three inviters");
     };
     assert_eq!((refused, joined.is_empty()), (InvitationRefused::Used, false));
-    assert!(fleet.join(&other, address(0)).await.is_ok());
+    assert!(fleet.join(&other, address(1)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

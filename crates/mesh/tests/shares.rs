@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use knhk_mesh::admission::Grant;
 use knhk_mesh::transport::memory::MemoryHub;
-use knhk_mesh::{Agent, AskError, FindError, Mesh, MeshBuilder, SendError, WriteError};
-use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback};
+use knhk_mesh::transport::quic::faults::Network;
+use knhk_mesh::{Agent, AskError, FindError, Mesh, MeshBuilder, Rights, SendError, WriteError};
+use knhk_mesh_testkit::{InTime, agree, eventually, invited, on, on_loopback, over};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -33,15 +34,15 @@ async fn settle(nodes: &[Mesh]) {
 
 #[tokio::test(start_paused = true)]
 async fn a_name_of_both_a_node_and_an_agent_is_refused_until_the_node_has_left() {
-    let hub = MemoryHub::new();
-    let ada = on(&hub, 1).name("ada").found().join().await.unwrap();
-    let bob = invited(on(&hub, 2).name("bob"), &ada).await;
+    let net = Network::in_memory(1);
+    let ada = over(&net, 1).name("ada").found().join().await.unwrap();
+    let bob = invited(over(&net, 2).name("bob"), &ada).await;
     settle(&[ada.clone(), bob.clone()]).await;
     // One agent is attached, and the other only reads its inbox.
     let reviewer = ada.attach(Agent::new("reviewer", &[])).unwrap();
     let _reader = ada.named("reader").inbox();
     for (seed, node_name, name) in [(3, "Reviewer", "reviewer"), (4, "reader", "reader")] {
-        let ci = ephemeral(on(&hub, seed).name(node_name), &ada).await;
+        let ci = ephemeral(over(&net, seed).name(node_name), &ada).await;
         settle(&[ada.clone(), bob.clone(), ci.clone()]).await;
         sleep(2 * SECOND).await;
         let of_node = format!("{node_name}~{}", ci.node_id().short());
@@ -59,6 +60,14 @@ async fn a_name_of_both_a_node_and_an_agent_is_refused_until_the_node_has_left()
     }
     bob.send("reviewer", "secret").await.unwrap();
     assert_eq!(reviewer.inbox().next().in_time().await.unwrap().payload, "secret");
+
+    let worker = Rights::role("worker:lint").unwrap();
+    let invitation = ada.invite_limited(Grant::default(), worker).await.unwrap();
+    let ci = over(&net, 5).invitation(invitation).join().await.unwrap();
+    let _impostor = ci.attach(Agent::new("ada", &[])).unwrap();
+    eventually(|| async { bob.find_agent("ada").await.is_ok() }).await;
+    sleep(2 * SECOND).await;
+    assert_eq!(bob.resolve("ada").await.unwrap().node, ada.node_id());
 }
 
 /// Puts files of 10,000 bytes until one gets no copy, and returns how many got one.
@@ -137,11 +146,15 @@ async fn nothing_of_a_region_is_on_the_disk_or_in_the_backup_of_another() {
     settle(&all).await;
     let (region, mut topics) = (eu1.region(), eu2.region().subscribe("t").await.unwrap());
     let mut of_us = us.region().subscribe("t").await.unwrap();
-    region.set("key-ONLY-EU", "value-ONLY-EU").await.unwrap();
-    let stored = region.put_file("name-ONLY-EU", &b"file-ONLY-EU"[..], None).await.unwrap();
+    // The records of others are compressed on disk, which leaves texts that repeat nothing.
+    let secrets =
+        ["Qz7Kx2Wv9J", "Bn4Yh8Tc3R", "Mf6Lp1Gd5S", "Xa0Ue7Hk2Z", "Vr9Cw3Ni8P", "Dy5Jo1Fb6E"];
+    let [value, file, mail, topic, name, lone] = secrets;
+    region.set("key", value).await.unwrap();
+    let stored = region.put_file(name, file.as_bytes(), None).await.unwrap();
     assert!(!stored.file.holders.contains(&us.node_id()));
-    region.publish("t", "topic-ONLY-EU").await.unwrap();
-    region.send("eu2", "mail-ONLY-EU").await.unwrap();
+    region.publish("t", topic).await.unwrap();
+    region.send("eu2", mail).await.unwrap();
     assert!(topics.next().in_time().await.is_some());
     eu2.until_unread().in_time().await.unwrap();
     eu1.set("marker", "FOR-EVERYBODY").await.unwrap();
@@ -150,13 +163,16 @@ async fn nothing_of_a_region_is_on_the_disk_or_in_the_backup_of_another() {
 
     // Without a second holder in its region, a file has one copy.
     eu2.close().await;
-    let alone = region.put_file("alone-ONLY-EU", &b"alone-ONLY-EU"[..], None).await.unwrap();
+    let alone = region.put_file("alone", lone.as_bytes(), None).await.unwrap();
     assert!(alone.shortfall.is_some());
     us.back_up(path("us").join("backup")).await.unwrap();
     eu1.close().await;
     us.close().await;
-    assert!(has(&path("us"), "FOR-EVERYBODY") && !has(&path("us"), "ONLY-EU"));
-    for kind in ["value", "file", "mail"] {
-        assert!(has(&path("eu2"), &format!("{kind}-ONLY-EU")), "{kind}");
+    assert!(has(&path("us"), "FOR-EVERYBODY"));
+    for secret in secrets {
+        assert!(!has(&path("us"), secret), "{secret}");
+    }
+    for secret in [value, file, mail] {
+        assert!(has(&path("eu2"), secret), "{secret}");
     }
 }

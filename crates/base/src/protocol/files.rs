@@ -144,8 +144,8 @@ pub enum Declined {
     /// It has no data folder.
     #[error("has no data folder")]
     NoFolder,
-    /// Its file quota is used up.
-    #[error("has no room in its quota for files")]
+    /// Its file quota is used up, or the share of it that the file's author has.
+    #[error("has no room in its quota for files, or in the author's share of it")]
     Quota,
     /// Its disk is full or has failed.
     #[error("has a disk that is full or fails")]

@@ -71,7 +71,14 @@ impl Mesh {
             },
             Open::Member(node, located) => {
                 let mut namesakes = self.locations(located).await;
-                namesakes.retain(|(at, _)| *at != node);
+                // A limited member cannot block the name of a lasting one that has all rights.
+                let rivals = self.handle().read_now(move |view| {
+                    let is_trusted = !is_untrusted(view.node, &node);
+                    namesakes
+                        .retain(|(at, _)| *at != node && !(is_trusted && view.node.is_limited(at)));
+                    namesakes
+                });
+                let namesakes = rivals.await.ok_or(Stopped)?;
                 if namesakes.is_empty() {
                     return Ok(to_node(node));
                 }
@@ -171,7 +178,7 @@ pub(super) fn resolve(
     let found = match found {
         Ok(node) if ids.contains(&node) => {
             // Such a member is the least trusted, so it is worth a request to each linked node.
-            let is_thorough = view.node.is_ephemeral(&node) || view.node.is_limited(&node);
+            let is_thorough = is_untrusted(view.node, &node);
             let goal = Goal::Namesakes { is_thorough };
             return Ok(match agents.locate(view, (address, goal), &ids) {
                 Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
@@ -191,6 +198,10 @@ pub(super) fn resolve(
         }
         located => Resolved::Open(Open::Agent(located, found)),
     })
+}
+
+fn is_untrusted(node: &Node, member: &NodeId) -> bool {
+    node.is_ephemeral(member) || node.is_limited(member)
 }
 
 fn member_ids(node: &Node) -> Vec<NodeId> {

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::peers::is_in;
-use super::shares::share_of;
+use super::shares::{may_store_for_tasks, share_of};
 use super::{Blobs, catalogue};
 use crate::fs::blocking;
 use crate::protocol::files::{Ask, Content, Declined, Reply, possession_proof};
@@ -107,9 +107,10 @@ impl Blobs {
                 let named = catalogue::named(view, content.scope, &key)?;
                 (named.content == content).then_some(named.entry.author)
             };
-            (is_leaving, key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner)))
+            let named = key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner));
+            (is_leaving, named, !content.of_task || may_store_for_tasks(view.node, &asker))
         });
-        let (is_leaving, named) = lookup.await?;
+        let (is_leaving, named, has_share) = lookup.await?;
         if is_leaving {
             return Some(Reply::Declined(Declined::Leaving));
         }
@@ -117,6 +118,9 @@ impl Blobs {
         self.note_copy_request(content, asker);
         if store.keep(&content) {
             return Some(Reply::Kept);
+        }
+        if !has_share {
+            return Some(Reply::Declined(Declined::Quota));
         }
         self.note_shares(store).await?;
         let Some(mut state) = self.begin_copy_for(content, Some(asker), share) else {

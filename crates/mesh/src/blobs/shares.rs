@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::token_bucket::TokenBucket;
@@ -26,6 +27,11 @@ pub(super) fn share_of(node: &Node, owner: NodeId) -> Option<Share> {
     (owner != node.id()).then_some(Share { owner, quarters })
 }
 
+/// Whether `asker` may have bodies, results and logs of tasks copied.
+pub(super) fn may_store_for_tasks(node: &Node, asker: &NodeId) -> bool {
+    node.rights_of(asker).is_none_or(|it| it.allows_any(Verb::Add) || it.allows_any(Verb::Work))
+}
+
 /// A token bucket for the reads of each peer. Its burst is the quota, so a peer that reads all
 /// that this node holds is not slowed.
 #[derive(Default)]
@@ -46,8 +52,8 @@ impl ReadRates {
 }
 
 impl Blobs {
-    /// Removes hidden contents, because a copy of `content` for `share` was refused with `error`.
-    /// Returns whether that has freed any space.
+    /// Makes room for a copy of `content` that was refused with `error`. Hidden contents count
+    /// against no share, and go only if the store is full. Returns whether a retry may succeed.
     pub(super) async fn evict_for_copy(
         &self,
         (content, share): (Content, Option<Share>),
@@ -58,13 +64,14 @@ impl Blobs {
         else {
             return self.evict_hidden(content.size, error).await;
         };
-        let (used, (_, epoch)) = (store.used(), store.items());
+        let (_, epoch) = store.items();
         let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
         blocking(move || {
-            for evicted in store.to_evict(&content, share, &hidden) {
-                store.remove(&evicted, epoch);
+            let Some(evicted) = store.reserve_beside(content, share, &hidden) else { return false };
+            for content in &evicted {
+                store.remove(content, epoch);
             }
-            store.used() < used
+            true
         })
         .await
     }

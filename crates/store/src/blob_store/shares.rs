@@ -33,6 +33,10 @@ impl Share {
     }
 }
 
+fn subtract(from: &mut [u64; 2], [bytes, blobs]: [u64; 2]) {
+    *from = [from[0] - bytes, from[1] - blobs];
+}
+
 impl State {
     /// Takes a blob out of the totals. The caller removes it, or charges it again.
     pub(super) fn uncharge(&mut self, content: &Content) {
@@ -92,32 +96,52 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Selects the blobs among `spare` whose removal lets `content` fit into `share`: first those
-    /// of its owner, then the others, each in their order. Selects none if it cannot fit.
-    pub fn to_evict(&self, content: &Content, share: Share, spare: &[Content]) -> Vec<Content> {
-        let state = self.lock();
+    /// Reserves `content` for `share` as if the `spare` blobs were not here. Returns those that the
+    /// caller has to remove to stay within the space for replicas: first the owner's, then the
+    /// others, each in their order. Returns `None` if it does not fit, or is reserved already.
+    pub fn reserve_beside(
+        &self,
+        content: Content,
+        share: Share,
+        spare: &[Content],
+    ) -> Option<Vec<Content>> {
+        let mut state = self.lock();
+        let known = state.items.get(&content).copied();
+        if known.is_some_and(|item| item.charged == content.size) {
+            return None;
+        }
         let is_own = |item: &Item| item.share.is_some_and(|it| it.owner == share.owner);
-        let mut spare = Vec::from_iter(spare.iter().filter_map(|it| state.items.get_key_value(it)));
+        let spare = spare.iter().filter(|it| **it != content);
+        let mut spare = Vec::from_iter(spare.filter_map(|it| Some((*it, *state.items.get(it)?))));
         spare.sort_by_key(|(_, item)| !is_own(item));
+        // Each of these pairs has bytes, and blobs of the same kind as the new one.
+        let size = |(other, item): &(Content, Item)| {
+            [item.charged, u64::from(other.of_task == content.of_task)]
+        };
         let usage = state.usage.get(&share.owner).copied().unwrap_or_default();
         let (count, max) = state.count(content.of_task);
-        // The totals of the owner and of all, with the new blob.
-        let mut bytes = [usage.bytes + content.size, state.used + content.size];
-        let mut items = [usage.items[usize::from(content.of_task)] + 1, count as u64 + 1];
-        let mut selected = Vec::new();
-        for (other, item) in spare {
-            selected.push(*other);
-            for at in usize::from(!is_own(item))..2 {
-                bytes[at] -= item.charged;
-                items[at] -= u64::from(other.of_task == content.of_task);
-            }
-            if share.allows(bytes[0], bytes[1], self.quota - self.quota / 10)
-                && share.allows(items[0], items[1], max as u64 / 10 * 9)
-            {
-                return selected;
+        let capacity = [self.quota - self.quota / 10, max as u64 / 10 * 9];
+        let mut all = [state.used + content.size, count as u64 + 1];
+        let mut own = [usage.bytes + content.size, usage.items[usize::from(content.of_task)] + 1];
+        let mut needed = all;
+        let partial = known.map(|item| (content, item));
+        for blob in partial.iter().chain(&spare) {
+            subtract(&mut needed, size(blob));
+            subtract(&mut own, if is_own(&blob.1) { size(blob) } else { [0; 2] });
+        }
+        if !(0..2).all(|at| share.allows(own[at], needed[at], capacity[at])) {
+            return None;
+        }
+        subtract(&mut all, partial.as_ref().map_or([0; 2], size));
+        let mut evicted = Vec::new();
+        for blob in &spare {
+            if (0..2).any(|at| all[at] > capacity[at] && size(blob)[at] > 0) {
+                subtract(&mut all, size(blob));
+                evicted.push(blob.0);
             }
         }
-        Vec::new()
+        state.charge(content, content.size, Some(share));
+        Some(evicted)
     }
 
     /// Charges a partial copy that nobody is writing only for the bytes that have arrived. A
@@ -174,16 +198,20 @@ mod tests {
     }
 
     #[test]
-    fn spare_blobs_give_way_only_to_one_that_then_fits_and_its_owners_go_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = BlobStore::new(folder.path(), 1_000);
-        let spare = [content(1, 300), content(2, 200)];
-        store.reserve(spare[0], share(1, 2)).unwrap();
-        store.reserve(spare[1], share(2, 2)).unwrap();
-        let evicted = |size| store.to_evict(&content(3, size), share(2, 2).unwrap(), &spare);
-        assert_eq!(evicted(300), [spare[1]]);
-        assert_eq!(evicted(450), [spare[1], spare[0]]);
-        assert_eq!(evicted(451), []);
+    fn spare_blobs_count_against_no_share_and_go_only_when_the_store_is_full() {
+        let (folder, spare) = (tempfile::tempdir().unwrap(), [content(1, 400), content(2, 200)]);
+        let evicted = |size| {
+            let store = BlobStore::new(folder.path(), 1_000);
+            store.reserve(spare[0], share(1, 2)).unwrap();
+            store.reserve(spare[1], share(2, 2)).unwrap();
+            let evicted = store.reserve_beside(content(3, size), share(2, 3).unwrap(), &spare);
+            assert_eq!(store.reserve(content(3, size), share(2, 3)).is_ok(), evicted.is_some());
+            evicted
+        };
+        assert_eq!(evicted(300), Some(vec![]));
+        assert_eq!(evicted(500), Some(vec![spare[1]]));
+        assert_eq!(evicted(675), Some(vec![spare[1], spare[0]]));
+        assert_eq!(evicted(676), None);
     }
 
     #[test]
