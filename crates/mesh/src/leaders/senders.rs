@@ -77,13 +77,17 @@ mod tests {
     use crate::admission::Grant;
     use crate::protocol::tasks::{TaskOp, TaskRequest};
     use crate::protocol::{Announcement, Holder, Name, RequestError, typed};
-    use crate::transport::memory::MemoryHub;
-    use crate::{Mesh, TransportKind};
+    use crate::transport::quic::faults::Network;
+    use crate::{Mesh, MeshBuilder, TransportKind};
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    async fn member(hub: &MemoryHub, inviter: &Mesh) -> Mesh {
-        let node = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
+    fn builder(net: &Network, number: usize) -> MeshBuilder {
+        let transport = TransportKind::QuicOver(net.of_node(number));
+        Mesh::builder().transport(transport).random_seed(number as u64)
+    }
+
+    async fn member(node: MeshBuilder, inviter: &Mesh) -> Mesh {
         let node = node.invitation(inviter.invite(Grant::default()).await.unwrap());
         let node = node.join().await.unwrap();
         sleep(5 * SECOND).await;
@@ -91,10 +95,9 @@ mod tests {
     }
 
     /// The only voter, and two learners.
-    async fn mesh(hub: &MemoryHub) -> [Mesh; 3] {
-        let ada = Mesh::builder().transport(TransportKind::Memory(hub.clone()));
-        let ada = ada.always_on(true).found().join().await.unwrap();
-        let (bob, eve) = (member(hub, &ada).await, member(hub, &ada).await);
+    async fn mesh(net: &Network) -> [Mesh; 3] {
+        let ada = builder(net, 0).always_on(true).found().join().await.unwrap();
+        let (bob, eve) = (member(builder(net, 1), &ada).await, member(builder(net, 2), &ada).await);
         [ada, bob, eve]
     }
 
@@ -110,7 +113,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_member_that_is_no_voter_changes_no_log() {
-        let [ada, bob, eve] = mesh(&MemoryHub::default()).await;
+        let [ada, bob, eve] = mesh(&Network::in_memory(1)).await;
         let append = || AppendEntriesRequest {
             vote: Vote::new_committed(99, 7),
             prev_log_id: None,
@@ -140,10 +143,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_announcement_of_a_member_that_is_no_voter_is_ignored_and_forgotten_at_a_freeze() {
-        let hub = MemoryHub::default();
-        let [ada, bob, eve] = mesh(&hub).await;
+        let net = Network::in_memory(1);
+        let [ada, bob, eve] = mesh(&net).await;
         let forged = announce_itself(&eve).await;
-        let late = member(&hub, &ada).await;
+        let late = member(builder(&net, 3), &ada).await;
         for node in [&ada, &bob, &late] {
             assert_eq!(node.leaders()[0].leader, ada.node_id());
             node.claim("a", SECOND).await.unwrap().release().await.unwrap();

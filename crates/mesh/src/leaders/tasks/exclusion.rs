@@ -25,8 +25,8 @@ use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey, Outcome};
 
-/// A task that was cancelled or has failed longer ago does not run again by itself. It may be out of
-/// date, and the node may have been honest then.
+/// A task that was cancelled or has failed longer ago does not run again by itself. It may be out
+/// of date, and the node may have been honest then.
 const REVIVED_WITHIN: Duration = Duration::from_secs(24 * 3_600);
 const WITHHELD: &str = "its result is withheld, because its worker was frozen or denied";
 

@@ -184,7 +184,7 @@ impl Tasks {
         outcome
     }
 
-    /// The entry for the journal, if `op` merges tasks, or cancels or retries one for the first time.
+    /// The entry for the journal, if `op` merges tasks, or really cancels or retries one.
     fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<(WorkKind, String, u64)> {
         if let TaskOp::Merge(tasks) = op {
             return Some((WorkKind::Merged, String::new(), tasks.len() as u64));
