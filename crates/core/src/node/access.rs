@@ -52,7 +52,7 @@ impl Node {
         for (scope, access) in Scope::ALL.into_iter().zip(self.access_of(author)) {
             let store = &mut self.replicas[scope as usize].store;
             has_changed |=
-                store.set_access(author, access, &mut |kind, key| sink.changed(scope, kind, key));
+                store.set_access(author, &access, &mut |kind, key| sink.changed(scope, kind, key));
         }
         if has_changed {
             // Its erasures may have begun or ceased to count.
@@ -67,7 +67,7 @@ impl Node {
         for author in authors.copied().collect::<std::collections::BTreeSet<_>>() {
             let accesses = self.access_of(&author);
             for (replica, access) in self.replicas.iter_mut().zip(accesses) {
-                replica.store.set_access(&author, access, &mut |_, _| ());
+                replica.store.set_access(&author, &access, &mut |_, _| ());
             }
         }
     }

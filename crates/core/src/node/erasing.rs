@@ -95,7 +95,7 @@ impl Node {
                 }
                 Some((author, _)) if self.is_gone(&author) => {
                     self.apply_erasure(now, scope, entry, &mut |at, of, key| {
-                        sink.changed(at, of, key)
+                        sink.changed(at, of, key);
                     });
                 }
                 _ => {}

@@ -414,10 +414,9 @@ async fn start_leaders(
                 "run the command on an admin, or name a copy of operator.key: --key FILE",
             ),
             FoundError::Version(_) => (Code::Conflict, super::admission::BESIDE_OUTDATED),
-            FoundError::Retired => (
-                Code::Denied,
-                "nothing was changed. Run the command on a member, or join again with an invitation",
-            ),
+            FoundError::Retired => {
+                (Code::Denied, "nothing was changed. Run the command on a member, or join again")
+            }
             FoundError::MayNotLead => (Code::Denied, "run the command on another node"),
             _ => (Code::Failed, "check the node and its disk, and try again"),
         };

@@ -151,7 +151,7 @@ pub(crate) fn older_members(node: &Node) -> impl Iterator<Item = &NodeId> {
     })
 }
 
-/// Whether the operator or an admin has had the records of `signer` dropped, and its pass with them.
+/// Whether a denial by the operator or an admin has dropped the records and the pass of `signer`.
 pub(crate) fn is_forgotten(node: &Node, signer: &NodeId) -> bool {
     // Any key can deny itself.
     node.store(Scope::Mesh).denial_of(signer).is_some_and(|denial| !denial.is_of_itself())

@@ -179,9 +179,8 @@ async fn launch(
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
     let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
     let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
-    let shared = Shared::default();
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
-    let leaders = Leaders::start(context, logs).await;
+    let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
     let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &shared);
     let blob_settings = (folder.clone(), options.file_quota);
     let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, blob_settings).await;

@@ -43,15 +43,20 @@ impl Access {
 
 impl Store {
     /// Sets the access of `author`, which is [`Access::ALL`] at first. Returns whether it changed.
-    pub(crate) fn set_access(&mut self, author: &NodeId, access: Access, on: OnChange<'_>) -> bool {
-        let before = match access == Access::ALL {
+    pub(crate) fn set_access(
+        &mut self,
+        author: &NodeId,
+        access: &Access,
+        on: OnChange<'_>,
+    ) -> bool {
+        let before = match *access == Access::ALL {
             true => self.restrictions.as_mut().and_then(|it| it.access.remove(author)),
             false => {
                 self.restrictions.get_or_insert_default().access.insert(*author, access.clone())
             }
         };
         let before = before.unwrap_or(Access::ALL);
-        if before == access {
+        if before == *access {
             return false;
         }
         for ix in self.entries_by(author) {
