@@ -171,7 +171,7 @@ async fn answer_rows(secret: [u8; 32], shown: bool) -> Vec<Row> {
 
 async fn trust_rows(shown: bool) -> Vec<Row> {
     let (folder, nodes) = (tempfile::tempdir().unwrap(), |_| knhk_mesh::Mesh::builder());
-    let of_member = trust::member_ignores_its_rights(&nodes, Some(folder.path())).await;
+    let of_member = trust::member_ignores_its_rights(&nodes, folder.path()).await;
     let mut rows = Vec::new();
     for (who, attacks) in [("member", of_member), ("leader", trust::leader_lies(&nodes).await)] {
         for attack in attacks {

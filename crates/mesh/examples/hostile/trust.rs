@@ -41,13 +41,10 @@ async fn member(node: MeshBuilder, founder: &Mesh, rights: &[&str]) -> Mesh {
 }
 
 /// A member that may only use names below `own/`, and tries all else. It needs `folder` for files.
-pub(crate) async fn member_ignores_its_rights(
-    nodes: Nodes<'_>,
-    folder: Option<&Path>,
-) -> Vec<Attack> {
+pub(crate) async fn member_ignores_its_rights(nodes: Nodes<'_>, folder: &Path) -> Vec<Attack> {
     let ada = nodes(1).name("ada").found().join().await.unwrap();
     let bob = member(nodes(2).name("bob"), &ada, &[]).await;
-    let node = folder.into_iter().fold(nodes(3), |node, folder| node.data_dir(folder));
+    let node = nodes(3).data_dir(folder);
     let liar = member(node, &ada, &["write:own/*", "pub:own/*", "send:own", "report:own"]).await;
     for key in ["plan", "budget"] {
         ada.set(key, "honest").await.unwrap();
@@ -59,10 +56,8 @@ pub(crate) async fn member_ignores_its_rights(
     liar.set("plan", FORGED).await.unwrap();
     liar.delete("budget").await.unwrap();
     liar.incr("count", 1).await.unwrap();
-    if folder.is_some() {
-        // No honest node takes a copy, for which this waits.
-        drop(timeout(5 * SECOND, liar.put_file("tool", FORGED.as_bytes(), None)).await);
-    }
+    // The name is written at once, and then this waits for a copy that no honest node takes.
+    drop(timeout(3 * SECOND, liar.put_file("tool", FORGED.as_bytes(), None)).await);
     liar.set("own/last", "").await.unwrap();
     let mut wrong = [0_usize; 4];
     for node in [&ada, &bob] {
@@ -75,7 +70,7 @@ pub(crate) async fn member_ignores_its_rights(
         wrong[3] += node.files("").await.unwrap().len();
     }
     let names = ["overwrites a value", "deletes a value", "counts", "puts a file"];
-    let written = names.into_iter().zip(wrong).take(if folder.is_some() { 4 } else { 3 });
+    let written = names.into_iter().zip(wrong);
     let mut attacks: Vec<_> = written.map(|(name, count)| attack(name, count)).collect();
     attacks.extend(forbidden_messages(&liar, &ada).await);
     attacks.extend(forbidden_requests(&liar, &ada).await);

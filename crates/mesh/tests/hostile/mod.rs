@@ -26,7 +26,7 @@ use allocate::{Member, Stranger};
 use answer::Way;
 use data_encoding::HEXLOWER;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh_testkit::{keep_alive, over};
+use knhk_mesh_testkit::{keep_alive, on_loopback, over};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the entry point of the child processes that the tests below attack"]
@@ -57,10 +57,10 @@ fn the_encoding_of_the_hostile_node_equals_the_documented_vectors() {
     assert_eq!(author.frame(stamp + 1, &records), vector("frame"));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn no_honest_node_shows_what_a_member_does_without_the_right() {
-    let net = Network::in_memory(1);
-    let attacks = trust::member_ignores_its_rights(&|number| over(&net, number), None).await;
+    let folder = tempfile::tempdir().unwrap();
+    let attacks = trust::member_ignores_its_rights(&|_| on_loopback(), folder.path()).await;
     assert!(attacks.iter().all(|attack| attack.accepted == 0), "{attacks:#?}");
 }
 
