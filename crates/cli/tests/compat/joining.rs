@@ -136,7 +136,7 @@ fn a_member_with_limited_rights_joins_only_while_no_old_node_is_a_member() {
     assert!(refusal(&early, command, "second").contains("a member runs an older release"));
 
     ada.tell(&["deny", "old"]);
-    let _reader = start(&folder, "reader", &["join", early.trim()], command);
+    let _reader = start(&folder, "reader", &["join", ada.tell(&invite).trim()], command);
     ada.await_members(2);
     assert!(refusal(&ada.tell(&["invite"]), last_release, "late").contains("use the same version"));
 }
