@@ -259,10 +259,11 @@ async fn a_file_that_another_node_deleted_stays_until_its_space_is_needed() {
     }
     assert_eq!(put(&ada, "last", &last).await, None);
     site.has("bob", &newer).await;
-    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 2));
+    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 3));
     assert_eq!(put(&ada, "too much", &bytes(6 * RANGE, 4)).await, None);
     site.has("ada", &newer).await;
-    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 2));
+    site.has("bob", &newer).await;
+    assert_eq!((site.held("ada").len(), site.held("bob").len()), (3, 3));
 }
 
 #[tokio::test]
