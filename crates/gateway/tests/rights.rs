@@ -200,7 +200,16 @@ async fn every_operation_refuses_a_token_and_a_pass_without_its_right() {
             }
         }
     }
-    assert_eq!(limited.mesh.get("other").await.unwrap(), None, "a refused batch writes nothing");
+}
+
+#[tokio::test]
+async fn a_refused_batch_writes_nothing() {
+    let node = Node::start().await;
+    let batch = json!({ "entries": [["allowed", "1"], ["other", "2"]] });
+    let request = Request::new(Method::POST, "/v1/keys").json(&batch);
+    let error = refusal(&node, Some(&node.token("eve", &["write:allowed"]).await), &request).await;
+    assert_eq!((&error.details["index"], &error.details["written"]), (&json!(1), &json!([])));
+    assert_eq!(node.mesh.get("allowed").await.unwrap(), None);
 }
 
 #[tokio::test]
