@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{Binary, last_release};
 use crate::common::Connection;
+use crate::tasks::work;
 
 /// More than one repair carries.
 const KEYS: usize = 20_000;
@@ -150,7 +151,7 @@ fn the_unsigned_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrad
     let join = ["join", greeting["invitation"].as_str().unwrap()];
     let (old, _) = start(&folder, "old", &join, last_release);
     until("the leader", || old.ask(&["task", "list"]).status.success().then_some(()));
-    old.tell(&["work", "q", "--until-empty", "--", "cat"]);
+    work(&old, &["--until-empty"], "cat").succeed();
     old.tell(&["task", "add", "q", "unsigned", "--id", "old"]);
     old.stop();
     let (_upgraded, _) = start(&folder, "old", &["up"], command);
@@ -158,8 +159,8 @@ fn the_unsigned_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrad
 
     assert_eq!(ada.tell(&["task", "result", "q", "new"]), "signed");
     assert!(ada.tell(&["task", "show", "q", "new"]).contains("old (unsigned)"));
-    ada.tell(&["work", "q", "--author", "old", "--until-empty", "--", "false"]);
+    work(&ada, &["--author", "old", "--until-empty"], "false").succeed();
     assert!(ada.tell(&["task", "show", "q", "old"]).contains("author    (unsigned)"));
-    ada.tell(&["work", "q", "--until-empty", "--", "cat"]);
+    work(&ada, &["--until-empty"], "cat").succeed();
     assert_eq!(ada.tell(&["task", "result", "q", "old"]), "unsigned");
 }
