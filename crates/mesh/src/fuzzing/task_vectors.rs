@@ -155,7 +155,8 @@ pub(super) fn of_signatures() -> [(&'static str, Samples); 3] {
         ops.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
     let mut table = Table::default();
     table.is_open = true;
-    table.apply(Batch { after: 0, elapsed: TTL, commands: commands.to_vec() });
+    let timed = [&[Command::WallClock(1_800_000_000_000)][..], &commands].concat();
+    table.apply(Batch { after: 0, elapsed: TTL, commands: timed });
     let sample = Request::Leader("eu".into(), Query::ReadQueue(name("q"), TaskQuery::SampleInFull));
     [
         ("request", vec![("sample_in_full", encode(&sample))]),
