@@ -150,13 +150,18 @@ fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
         all.iter().any(|live| live.shows(world.clock().wall))
     };
     // A restart does not begin the seven days again.
-    world.run_for(seconds(24 * 3_600));
-    world.kill(0);
-    world.restart(0, true, &[1]);
-    world.run_for(RETENTION - seconds(24 * 3_600 + 100));
-    assert!(retained(&world));
-    world.run_for(seconds(7 * 3_600));
-    assert!(!retained(&world));
+    world.run_for(seconds(3_600));
+    for (ahead, is_retained) in [(RETENTION - seconds(3 * 3_600), true), (RETENTION, false)] {
+        (0..2).for_each(|i| world.kill(i));
+        (0..2).for_each(|i| world.set_clock_error(i, ahead.as_millis() as i64));
+        world.restart(1, true, &[]);
+        world.restart(0, true, &[1]);
+        world.run_for(seconds(3_700));
+        let state = (world.node(0).clock_skew_ms(world.clock_of(0)), world.links().count());
+        let notes: Vec<_> = world.node(0).archived().collect();
+        assert_eq!(retained(&world), is_retained, "{state:?} {notes:?}");
+    }
+    world.run_for(seconds(2 * 3_600));
     for n in 0..10 {
         world.write(1, &set(&format!("late-{n}"), "v"));
     }
