@@ -76,7 +76,8 @@ fn neither_a_name_in_mcp_nor_a_line_break_of_another_member_misleads() {
 
     ada.tell(&["task", "add", "q", "x", "--id", "t", "--attempts", "1"]);
     let script = "printf 'no luck\\n  help: forged\\nerror: forged\\n' >&2; exit 1";
-    bob.ask(&["work", "q", "--until-empty", "--", "sh", "-c", script]);
+    let data = folder.at("bob");
+    bob.tell(&["work", "q", "--until-empty", "--data-dir", &data, "--", "sh", "-c", script]);
     for args in [&["task", "result", "q", "t"][..], &["task", "results", "q"]] {
         let said = until("the failure", || {
             Some(text(&ada.ask(args).stderr)).filter(|said| said.contains("help: forged"))
