@@ -4,7 +4,7 @@
 use core::time::Duration;
 
 use crate::common::{Author, agree_within, key, neighbour, seconds, set, settled, shown, status};
-use knhk_mesh_core::config::{Admission, Config};
+use knhk_mesh_core::config::{Admission, Config, Detect};
 use knhk_mesh_core::crdt::{Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::Slot;
@@ -132,7 +132,9 @@ fn a_full_node_says_what_holds_its_room_and_one_deletion_makes_room_for_one_key(
 /// has given them up.
 #[test]
 fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
-    let mut world = settled(2, Config { interval: seconds(10), ..Config::default() }, 4);
+    // Only a node that watches others compares its clock with theirs.
+    let config = Config { interval: seconds(10), detect: Detect::Thrifty, ..Config::default() };
+    let mut world = settled(2, config, 4);
     for n in 0..10 {
         world.write(0, &set(&format!("task-{n}"), "v"));
     }
@@ -157,9 +159,7 @@ fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
         world.restart(1, true, &[]);
         world.restart(0, true, &[1]);
         world.run_for(seconds(3_700));
-        let state = (world.node(0).clock_skew_ms(world.clock_of(0)), world.links().count());
-        let notes: Vec<_> = world.node(0).archived().collect();
-        assert_eq!(retained(&world), is_retained, "{state:?} {notes:?}");
+        assert_eq!(retained(&world), is_retained);
     }
     world.run_for(seconds(2 * 3_600));
     for n in 0..10 {
