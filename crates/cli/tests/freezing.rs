@@ -29,7 +29,8 @@ fn a_frozen_node_is_named_everywhere_and_comes_back_by_itself() {
         let refused = ci.ask(&["set", "other", "x"]);
         (refused.status.code() == Some(8) && text(&refused.stderr).contains("frozen")).then_some(())
     });
-    assert!(text(&ci.ask(&["status"]).stdout).contains("this node is frozen"));
+    let status = text(&ci.ask(&["status"]).stdout);
+    assert!(status.contains("this node is frozen") && !status.contains("recover"), "{status}");
 
     assert!(ada.tell(&["unfreeze", "ci"]).starts_with("ci is unfrozen."));
     assert_eq!(ada.tell(&["get", "plan"]).trim(), "bad");

@@ -57,6 +57,7 @@ fn the_guide_admits_limits_and_undoes_and_the_log_names_each_step() {
     follow(&ada, "deny");
     logged("node denied");
     ada.await_value("ci/report", "good");
+    assert_eq!(ada.json(&["changes", "--by", &ci_id.as_str().unwrap()[..8]])["node"], ci_id);
 }
 
 #[test]

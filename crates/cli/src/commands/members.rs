@@ -383,6 +383,12 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
         return print_json(&answer);
     }
     eprint(&format!("Deleted {what}.\n{}", side_effects(&without_controls(&answer)?)));
+    if for_ever {
+        eprint(&format!(
+            "It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n",
+            node.short()
+        ));
+    }
     if is_of_admin && key.is_none() {
         eprint(&format!(
             "It was an admin. Only the operator's key revokes the denials that it signs:\n  \
@@ -405,8 +411,8 @@ fn side_effects(denied: &Denied) -> String {
         text.extend(denied.revoked.iter().map(|node| format!("  {node}\n")));
     }
     if denied.invitations_ended {
-        text += "The invitations of this node ended, because the removed one could come back with \
-                 them.\n`knhk-mesh invite` makes a new one.\n";
+        text += "The invitations made on this machine ended, because the removed node could come \
+                 back with them.\n`knhk-mesh invite` makes a new one.\n";
     }
     text
 }

@@ -77,7 +77,14 @@ async fn list_changes(wanted: ListChanges, call: Call) -> Result<MadeChanges, Er
     if !(1..=MAX_CHANGES).contains(&limit) {
         return Err(Error::usage("the limit is from 1 to 100,000"));
     }
-    let node = super::life::find(&call.node, &name).await?;
+    let node = match super::life::find(&call.node, &name).await {
+        Ok(node) => node,
+        // A denial deletes the member record, but tasks and claims still show the short id.
+        Err(error) => {
+            let mut denied = call.node.denials().await?.into_iter().map(|denial| denial.node);
+            denied.find(|node| node.short() == name).ok_or(error)?
+        }
+    };
     let all = call.node.changes_by(node, WallMs(since_ms.unwrap_or(0)), limit).await?;
     let describe = |change: NodeChange| MadeChange {
         scope: if change.scope == Scope::Mesh { "mesh" } else { "region" }.into(),

@@ -27,6 +27,10 @@ pub(super) fn explain(
     names: &Names<'_>,
     problems: &mut Vec<Problem>,
 ) {
+    if problems.iter().any(|it| matches!(it, Problem::Frozen | Problem::Removed | Problem::Retired))
+    {
+        problems.retain(|problem| !lacks_leader(problem));
+    }
     if !matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
         return;
     }

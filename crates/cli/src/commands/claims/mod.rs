@@ -47,7 +47,7 @@ pub(crate) enum Command {
     /// The exit code is that of the command, or 9 (reserved by somebody else), 11 (lost) or 7 (too
     /// few leaders answer).
     Reserve(claim::Reserve),
-    /// Free a claim that is done, so that its work can be done again
+    /// Free a claim that is done, or that a frozen or denied node holds
     ///
     /// On an admin, or on the machine that founded the mesh, this also frees a claim or a reserved
     /// path that a frozen or denied node holds. The next holder gets a greater fence.
