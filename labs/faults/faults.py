@@ -241,12 +241,16 @@ def destroy(scene: Scene) -> None:
     """A machine is lost for good while its clients work. It is retired, and a new one joins."""
     mesh, [node] = scene.mesh, scene.victims
     since = now()
+    # Clients write meanwhile, so two nodes may have the same digest at different times.
+    own: list[object] = []
+    of_others: list[object] = []
 
     def has_handed_over() -> bool:
-        digest = node.read("digest")
+        own.append(node.read("digest"))
+        of_others.extend(other.read("digest") for other in scene.others)
         mail = [call for call in undelivered(mesh.history) if call.ended < since]
-        is_copied = digest and any(other.read("digest") == digest for other in scene.others)
-        return bool(is_copied) and all(call.node != node.name for call in mail)
+        is_copied = any(digest and digest in of_others for digest in own)
+        return is_copied and all(call.node != node.name for call in mail)
 
     require(f"what {node.name} wrote reaches another member", has_handed_over, interval=0.05)
     mesh.await_voters(3)
