@@ -507,7 +507,7 @@ operation! {
         query: {
             /// The ids or names of up to 32 nodes, separated by commas. Only tasks that one of them
             /// has signed are taken, and count for `empty`.
-            authors: Option<String>,
+            authors: Option<String> = json!({ "pattern": "^[^,]+(,[^,]+){0,31}$" }),
         },
         body: { taking: Taking },
         answer: Taken,
