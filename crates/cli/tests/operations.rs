@@ -239,6 +239,8 @@ fn prometheus_scrapes_dev_and_notices_a_partition() {
     await_series(3, r#"region:mesh_nodes:sum{mesh_partition_status="healthy"} == 3"#);
     await_series(3, "sum by (mesh_region) (rate(mesh_bandwidth_sent_bytes_total[1m])) > 0");
     await_series(1, "histogram_quantile(0.5, sum by (le) (mesh_peer_latency_seconds_bucket)) > 0");
+    // `dev` exports metrics before it opens its socket.
+    await_output(&folder, "knhk-mesh chaos show", |faults| !faults.is_empty());
     step(&folder, "knhk-mesh chaos partition 8", None);
     await_series(1, r#"ALERTS{alertname="MeshPartitioned"}"#);
 }
