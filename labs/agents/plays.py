@@ -1,0 +1,88 @@
+"""What the scripted model does. A prompt chooses a play with `PLAY name json`.
+
+A play yields calls of tools, is sent the text of each result, and returns the last words of the
+turn. The tools of the mesh have no prefix, and `sh` is the shell of the client.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field
+from typing import Any
+
+Json = dict[str, Any]
+Call = tuple[str, Any]
+
+
+@dataclass
+class Refusal:
+    """An error of the provider."""
+
+    status: int
+    body: Json
+    headers: dict[str, str] = field(default_factory=dict)
+
+
+Play = Generator[Call | Refusal, str, str]
+
+NO_CREDIT = {"type": "invalid_request_error", "message": "Your credit balance is too low"}
+
+
+def object_in(result: str) -> Json:
+    """The first JSON object in a result, to which a client may have added text."""
+    try:
+        found: Json = json.JSONDecoder().raw_decode(result, result.index("{"))[0]
+    except ValueError:
+        return {}
+    return found
+
+
+def calls(steps: list[Call]) -> Play:
+    """`PLAY calls [["whoami", {}], ["sh", "ls"]]` makes these calls, and lists their results."""
+    lines = []
+    for tool, arguments in steps:
+        result = yield tool, arguments
+        lines.append(f"{tool} -> {result}")
+    return "\n".join(lines)
+
+
+def mail(_: None) -> Play:
+    """Answers each message. The text `slow` makes the turn long, and `refused` makes it fail."""
+    result = yield "inbox", {"wait_seconds": 0}
+    for message in object_in(result).get("messages", []):
+        text = message["untrusted"]["text"]
+        if text == "slow":
+            yield "inbox", {"wait_seconds": 50}
+        elif text == "refused":
+            yield Refusal(400, {"type": "error", "error": NO_CREDIT})
+        else:
+            yield "send", {"to": message["from"], "text": f"got {text}"}
+    return f"inbox -> {result}"
+
+
+def worker(queue: str) -> Play:
+    """`PLAY worker "shop"` takes and finishes tasks until the queue is empty."""
+    while True:
+        result = yield "task_take", {"queue": queue}
+        answer = object_in(result)
+        if task := answer.get("task"):
+            yield "reserve", {"paths": [f"src/{task['id']}.rs"]}
+            yield "task_finish", {"queue": queue, "id": task["id"], "result": "fixed"}
+            yield "reserve", {"paths": []}
+        elif answer.get("empty") is not False:
+            return f"task_take -> {result}"
+
+
+def edit(name: str) -> Play:
+    """`PLAY edit "t1"` writes src/t1.rs with the shell, and does not commit it."""
+    result = yield "sh", f"sleep 1; echo fixed > src/{name}.rs"
+    return f"wrote src/{name}.rs: {result}"
+
+
+PLAYS: dict[str, Callable[[Any], Play]] = {
+    "calls": calls,
+    "mail": mail,
+    "worker": worker,
+    "edit": edit,
+}
