@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test test-build tools-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
-	clients-typescript clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
+	clients-typescript eslint clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
 	compat-upgrade api-accept released-source released-binary
 
 export CARGO ?= cargo
@@ -127,10 +127,14 @@ target/clients/requirements.txt: clients/checks/requirements.txt
 	target/clients/bin/pip install --quiet --disable-pip-version-check --no-compile -r $<
 	cp $< $@
 
-clients-typescript: target/typescript/package.json
-target/typescript/package.json: clients/typescript/package.json
-	mkdir -p $(@D) && cp $< $@
-	npm install --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefix $(@D) || { rm $@; false; }
+TYPESCRIPT := clients/typescript
+clients-typescript: $(TYPESCRIPT)/node_modules/.installed
+$(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package.json
+	cd $(TYPESCRIPT) && npm run --silent tools
+	touch $@
+
+eslint: clients-typescript ## Lints all JavaScript and TypeScript, or ESLINT_FILES.
+	$(TYPESCRIPT)/node_modules/.bin/eslint --max-warnings 0 $(or $(ESLINT_FILES),.)
 
 clients: clients-python clients-typescript ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
 	npm install --silent --no-audit --no-fund --prefix target/clients axe-core@4
