@@ -1,7 +1,7 @@
 //! Lends each message of an inbox to one consumer at a time, the oldest first. A message returns to
 //! the inbox if its consumer is dropped before removing it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -19,11 +19,21 @@ const MESSAGE_OVERHEAD: usize = 256;
 pub(super) struct Consumer {
     /// The most messages that it holds at a time.
     limit: usize,
+    /// How many more it may hold while it is the only consumer of its inbox.
+    prefetch: usize,
     lent: BTreeSet<MailId>,
-    /// A message that is lent to it, and that it has not fetched yet.
-    ready: Option<DirectMessage>,
+    /// The messages that are lent to it, and that it has not fetched yet.
+    ready: VecDeque<DirectMessage>,
     /// Notified when one of its messages is removed.
     freed: Arc<Notify>,
+}
+
+impl Consumer {
+    fn give_up(&mut self, id: MailId) {
+        self.lent.remove(&id);
+        self.ready.retain(|ready| ready.id != id);
+        self.freed.notify_waiters();
+    }
 }
 
 /// The next step for a consumer.
@@ -38,13 +48,20 @@ pub(crate) enum Next {
 }
 
 impl AgentInbox {
+    fn has_capacity(&self, number: u64) -> bool {
+        self.consumers.get(&number).is_some_and(|consumer| {
+            let prefetch = if self.consumers.len() == 1 { consumer.prefetch } else { 0 };
+            consumer.lent.len() < consumer.limit.saturating_add(prefetch)
+        })
+    }
+
     fn lend(&mut self, to: u64, message: DirectMessage, open: &mut OpenQuestions) {
         let Some(consumer) = self.consumers.get_mut(&to) else { return };
         open.set_shown(message.id, true);
         self.free.remove(&message.id);
         self.lent.insert(message.id, to);
         consumer.lent.insert(message.id);
-        consumer.ready = Some(message);
+        consumer.ready.push_back(message);
     }
 
     /// Ends the question `id`. If a consumer has fetched it, it counts against that consumer's
@@ -52,7 +69,7 @@ impl AgentInbox {
     /// busy.
     pub(super) fn end_question(&mut self, id: MailId) {
         let consumer = self.lent.get(&id).and_then(|to| self.consumers.get(to));
-        if consumer.is_some_and(|holder| holder.ready.as_ref().is_none_or(|ready| ready.id != id)) {
+        if consumer.is_some_and(|holder| holder.ready.iter().all(|ready| ready.id != id)) {
             self.questions.remove(&id);
         } else {
             self.forget(id);
@@ -64,9 +81,7 @@ impl AgentInbox {
         self.questions.remove(&id);
         self.free.remove(&id);
         if let Some(consumer) = self.lent.remove(&id).and_then(|to| self.consumers.get_mut(&to)) {
-            consumer.lent.remove(&id);
-            consumer.ready.take_if(|ready| ready.id == id);
-            consumer.freed.notify_waiters();
+            consumer.give_up(id);
         }
     }
 }
@@ -82,10 +97,27 @@ impl InboxTable {
         self.begin_reading(agent);
         self.last_consumer += 1;
         let (number, freed) = (self.last_consumer, Arc::<Notify>::default());
-        let consumer = Consumer { limit, lent: BTreeSet::new(), ready: None, freed: freed.clone() };
+        let (lent, ready) = Default::default();
+        let consumer = Consumer { limit, prefetch: 0, lent, ready, freed: freed.clone() };
         let entry = self.entry(agent);
         entry.consumers.insert(number, consumer);
         (number, Arc::clone(&entry.turn), freed)
+    }
+
+    pub(crate) fn set_prefetch(&mut self, agent: &str, number: u64, prefetch: usize) {
+        if let Some(consumer) = self.entry(agent).consumers.get_mut(&number) {
+            consumer.prefetch = prefetch;
+        }
+    }
+
+    /// Moves the message `id` to this consumer, if another one holds it.
+    pub(crate) fn take_over(&mut self, agent: &str, number: u64, id: MailId) {
+        let entry = self.entry(agent);
+        let Some(holder) = entry.lent.get_mut(&id) else { return };
+        if let Some(former) = entry.consumers.get_mut(&std::mem::replace(holder, number)) {
+            former.give_up(id);
+        }
+        entry.consumers.entry(number).and_modify(|consumer| _ = consumer.lent.insert(id));
     }
 
     /// Removes a consumer, and frees its messages for the others.
@@ -115,10 +147,10 @@ impl InboxTable {
     pub(crate) fn next(&mut self, agent: &str, number: u64) -> Next {
         let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForCapacity };
         let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForCapacity };
-        if let Some(message) = consumer.ready.take() {
+        if let Some(message) = consumer.ready.pop_front() {
             return Next::Take(message);
         }
-        if consumer.lent.len() >= consumer.limit {
+        if !entry.has_capacity(number) {
             return Next::WaitForCapacity;
         }
         if !entry.has_no_more {
@@ -130,14 +162,22 @@ impl InboxTable {
         self.next(agent, number)
     }
 
-    /// Lends the oldest free message to the consumer, if that is still below its limit.
+    /// Lends the oldest free message to the consumer, if that is still below its limit. One with
+    /// prefetch gets up to a page of messages.
     pub(crate) fn lend(&mut self, agent: &str, number: u64, inbox: &Inbox) {
-        let Some(entry) = self.by_agent.get_mut(agent) else { return };
-        let can_take =
-            |consumer: &Consumer| consumer.ready.is_none() && consumer.lent.len() < consumer.limit;
-        if !entry.consumers.get(&number).is_some_and(can_take) {
-            return;
+        let consumer = self.by_agent.get(agent).and_then(|entry| entry.consumers.get(&number));
+        let Some(consumer) = consumer.filter(|consumer| consumer.ready.is_empty()) else { return };
+        let mut left = if consumer.prefetch > 0 { PAGE_BYTES } else { 1 };
+        while left > 0
+            && let Some(len) = self.lend_one(agent, number, inbox)
+        {
+            left = left.saturating_sub(MESSAGE_OVERHEAD + len);
         }
+    }
+
+    /// Returns the length of the message that was lent.
+    fn lend_one(&mut self, agent: &str, number: u64, inbox: &Inbox) -> Option<usize> {
+        let entry = self.by_agent.get_mut(agent).filter(|entry| entry.has_capacity(number))?;
         let mut free = None;
         while free.is_none()
             && let Some(&id) = entry.free.first()
@@ -153,11 +193,10 @@ impl InboxTable {
         let older = stored.next_if(|(id, _)| free.as_ref().is_none_or(|free| *id < free.id));
         entry.has_no_more = stored.peek().is_none();
         entry.lent_up_to = older.map(|(id, _)| id).or(entry.lent_up_to);
-        if let Some(message) =
-            older.map(|(id, received)| DirectMessage::copy(id, received)).or(free)
-        {
-            entry.lend(number, message, &mut self.open);
-        }
+        let message = older.map(|(id, received)| DirectMessage::copy(id, received)).or(free)?;
+        let len = message.payload.len();
+        entry.lend(number, message, &mut self.open);
+        Some(len)
     }
 
     /// Wakes the readers of `agent`, for which a message was stored.

@@ -76,8 +76,10 @@ impl Inboxes {
 
 #[derive(Default)]
 pub(crate) struct InboxTable {
-    /// An agent has an entry while it is attached, reads, or has open questions.
+    /// An agent has an entry from its first read or question, until it is detached and idle.
     by_agent: HashMap<Arc<str>, AgentInbox>,
+    /// The attached agents without an entry, which would take 600 bytes for each.
+    unused: HashMap<Arc<str>, AgentState>,
     open: OpenQuestions,
     /// When to check whether an agent is still there.
     checks: BTreeSet<(Instant, Arc<str>)>,
@@ -147,7 +149,8 @@ impl InboxTable {
     fn entry(&mut self, agent: &str) -> &mut AgentInbox {
         let key =
             self.by_agent.get_key_value(agent).map_or_else(|| agent.into(), |(key, _)| key.clone());
-        self.by_agent.entry(key).or_default()
+        let new = || AgentInbox { state: self.unused.remove(agent), ..AgentInbox::default() };
+        self.by_agent.entry(key).or_insert_with(new)
     }
 
     /// Returns what is notified when a message for `agent` arrives. Holding it keeps the entry
@@ -157,7 +160,14 @@ impl InboxTable {
     }
 
     /// The agent was attached or has a new state, or with `None` was detached.
-    pub(crate) fn set_state(&mut self, agent: &str, state: Option<AgentState>) {
+    pub(crate) fn set_state(&mut self, agent: &Arc<str>, state: Option<AgentState>) {
+        if !self.by_agent.contains_key(agent) {
+            match state {
+                Some(state) => self.unused.insert(Arc::clone(agent), state),
+                None => self.unused.remove(agent),
+            };
+            return;
+        }
         let entry = self.entry(agent);
         let was_awake = entry.is_awake();
         entry.state = state;
@@ -170,7 +180,9 @@ impl InboxTable {
     }
 
     pub(crate) fn standing(&self, agent: &str) -> Option<Standing> {
-        let entry = self.by_agent.get(agent)?;
+        let Some(entry) = self.by_agent.get(agent) else {
+            return self.unused.get(agent).copied().map(Standing::Attached);
+        };
         entry.state.map(Standing::Attached).or(entry.is_there().then_some(Standing::Reading))
     }
 

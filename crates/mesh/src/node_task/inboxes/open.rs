@@ -129,6 +129,9 @@ impl InboxTable {
         message: DirectMessage,
         (deadline, answer_by): (Instant, WallMs),
     ) -> Result<(), Unanswerable> {
+        if self.unused.contains_key(&*message.agent) {
+            self.entry(&message.agent);
+        }
         let entry = self.by_agent.get_mut(&*message.agent).ok_or(Unanswerable::NoReader)?;
         if !entry.is_there() {
             return Err(entry.why_not_there());
