@@ -105,10 +105,20 @@ async fn one_member_takes_only_its_share_of_the_room_for_files_also_after_a_rest
     ada.put_file("of ada", &[2; 40_000][..], None).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_lasting_member_with_all_rights_may_use_the_whole_room_for_copies() {
+    let folder = TempDir::new().unwrap();
+    let node = |name: &str| on_loopback().name(name).data_dir(folder.path().join(name));
+    let ada = node("ada").file_quota(100_000).found().join().await.unwrap();
+    let bob = invited(node("bob"), &ada).await;
+    settle(&[ada.clone(), bob.clone()]).await;
+    assert_eq!(fill(&bob, "all").await, 9);
+}
+
 #[tokio::test(start_paused = true)]
-async fn one_agent_leaves_large_slots_for_the_others() {
+async fn a_limited_agent_leaves_large_slots_for_the_others() {
     let node = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
-    let (greedy, large) = (node.named("greedy"), [7; 5_000]);
+    let (greedy, large) = (node.named("greedy").within_share(), [7; 5_000]);
     for n in 0..224 {
         greedy.set(format!("greedy/{n}"), large).await.unwrap();
     }
@@ -123,6 +133,14 @@ async fn one_agent_leaves_large_slots_for_the_others() {
     }
     sleep(2 * SECOND).await;
     greedy.set("one more", large).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ordinary_agent_may_use_all_large_slots() {
+    let node = on(&MemoryHub::new(), 1).small_room(true).join().await.unwrap();
+    for n in 0..256 {
+        node.named("only").set(format!("only/{n}"), [7; 5_000]).await.unwrap();
+    }
 }
 
 /// Whether any file below `path` contains `text`.

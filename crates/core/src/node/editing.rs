@@ -1,6 +1,6 @@
 //! Turns the write of an application into records of the next frame.
 
-use super::frames::Origin;
+use super::frames::{Origin, Request};
 use super::slots::{SlotContext, is_spare};
 use super::writer::{ScopeWriter, check_stamp};
 use super::{Node, NodeId, Now, Scope};
@@ -68,7 +68,21 @@ impl Node {
         edit: Edit,
         sink: &mut impl Sink,
     ) {
-        self.on_request(now, (id, scope, agent.into()), super::Request::Write(edit), sink);
+        self.on_request(now, (id, scope, agent.into()), Request::Write(edit, false), sink);
+        self.follow_leaders(now, sink);
+    }
+
+    /// Like [`Node::edit`], but limits the agent to a share of the slots for large values.
+    pub fn edit_within_share(
+        &mut self,
+        now: Now,
+        id: WriteId,
+        scope: Scope,
+        agent: &str,
+        edit: Edit,
+        sink: &mut impl Sink,
+    ) {
+        self.on_request(now, (id, scope, agent.into()), Request::Write(edit, true), sink);
         self.follow_leaders(now, sink);
     }
 
@@ -77,6 +91,7 @@ impl Node {
         now: Now,
         (id, scope, agent): Origin,
         edit: &Edit,
+        is_limited: bool,
         sink: &mut impl Sink,
     ) -> Result<(), WriteError> {
         self.may_write()?;
@@ -107,7 +122,9 @@ impl Node {
                 match own.filter(|own| replaces.is_some() && (is_deletion || !is_spare(*own))) {
                     Some(slot) => slot,
                     None => {
-                        writer.check_share(ctx, &agent, payload.len())?;
+                        if is_limited {
+                            writer.check_share(ctx, &agent, payload.len())?;
+                        }
                         writer.take_slot(ctx, payload.len(), is_deletion)?
                     }
                 };

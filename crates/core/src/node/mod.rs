@@ -311,7 +311,7 @@ impl Node {
             Input::Refused(via, why) => self.on_refused(now, via, why, sink),
             Input::Control(via, message) => self.on_control(now, via, message, sink),
             Input::Write(id, scope, agent, op) => {
-                let request = Request::Write(op.clone().into());
+                let request = Request::Write(op.clone().into(), false);
                 self.on_request(now, (id, scope, agent.into()), request, sink);
             }
             Input::Publish(id, scope, agent, topic, payload) => {

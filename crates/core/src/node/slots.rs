@@ -292,7 +292,7 @@ pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
 
 impl ScopeWriter {
     /// Checks that `agent` may have a further slot for a payload of `len` bytes. Large slots are
-    /// few, so one agent gets seven eighths of those that the others leave. The node has no limit.
+    /// few, so a limited agent gets seven eighths of those that the others leave.
     pub(super) fn check_share(
         &self,
         ctx: SlotContext<'_>,
@@ -300,7 +300,7 @@ impl ScopeWriter {
         len: usize,
     ) -> Result<(), WriteError> {
         let pools = Pool::for_payload(len).0;
-        if agent.is_empty() || !ctx.usable(pools).all(|pool| Pool::LARGE.contains(&pool)) {
+        if !ctx.usable(pools).all(|pool| Pool::LARGE.contains(&pool)) {
             return Ok(());
         }
         let SlotUse { used, slots } = self.slots.in_use(Pool::LARGE, ctx);

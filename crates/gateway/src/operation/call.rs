@@ -146,6 +146,9 @@ impl FromContext for Call {
             node = node.named(agent);
             host.seen.add(node.node_id(), agent);
         }
+        if may.token().is_some() {
+            node = node.within_share();
+        }
         if let Some(key) = &headers.idempotency_key {
             // No key has a space, so a token cannot use up the keys of other clients.
             node = match may.token() {

@@ -75,6 +75,8 @@ pub struct Mesh {
     pub(crate) scope: Scope,
     /// The name of the agent that acts; empty for the node itself.
     pub(crate) agent: Arc<str>,
+    /// Whether that agent gets only a share of the slots for large values.
+    is_limited: bool,
     /// The idempotency key of its writes.
     once: Option<KeyHash>,
     /// The trace that its requests continue.
@@ -119,7 +121,14 @@ impl Mesh {
             Arc::downgrade(&inner),
             inner.blobs.task_rounds.subscribe(),
         )));
-        Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None }
+        Mesh {
+            inner,
+            scope: Scope::Mesh,
+            agent: Arc::default(),
+            is_limited: false,
+            once: None,
+            trace: None,
+        }
     }
 
     /// Returns a handle for the agent with this name. Its writes, messages and claims name it, and
@@ -127,6 +136,13 @@ impl Mesh {
     #[must_use]
     pub fn named(&self, agent: &str) -> Mesh {
         Mesh { agent: agent.into(), ..self.clone() }
+    }
+
+    /// Returns a handle whose agent cannot use up the node's slots for large values: it gets seven
+    /// eighths of those that the others leave. Agents with a token write through such a handle.
+    #[must_use]
+    pub fn within_share(&self) -> Mesh {
+        Mesh { is_limited: true, ..self.clone() }
     }
 
     /// Returns a handle for the state of the node's region. Its writes reach only the nodes of that

@@ -123,7 +123,8 @@ impl Mesh {
 
     /// Returns the write that makes `edit` in the scope and the name of this handle.
     pub(super) fn edit(&self, edit: impl Into<Edit>, reply: Reply) -> Write {
-        Write::Edit { edit: edit.into(), scope: self.scope, agent: self.agent.clone(), reply }
+        let (scope, agent, is_limited) = (self.scope, self.agent.clone(), self.is_limited);
+        Write::Edit { edit: edit.into(), scope, agent, is_limited, reply }
     }
 
     /// Queues `draft`. A retry gets its earlier result even if there is no draft, because its

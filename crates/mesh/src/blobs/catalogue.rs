@@ -184,8 +184,13 @@ impl Blobs {
                 false => Op::Delete { key },
             };
             let (reply, receipt) = oneshot::channel();
-            let write =
-                Write::Edit { edit: op.into(), scope: content.scope, agent: "".into(), reply };
+            let write = Write::Edit {
+                edit: op.into(),
+                scope: content.scope,
+                agent: "".into(),
+                is_limited: false,
+                reply,
+            };
             self.handle.write(write).await.ok_or(WriteError::Stopped)?;
             receipts.push(receipt);
         }

@@ -20,10 +20,10 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// The sustained rate at which one peer reads ranges: 64 MiB a second.
 const RANGES_PER_SECOND: u32 = 512;
 
-/// The share of `owner`: half of what the others leave, or three quarters for a lasting member
-/// with all rights. This node needs none.
+/// The share of `owner`: half of what the others leave. A lasting member with all rights may take
+/// all of that, as in release 0.1.1. This node needs no share.
 pub(super) fn share_of(node: &Node, owner: NodeId) -> Option<Share> {
-    let quarters = if node.is_ephemeral(&owner) || node.is_limited(&owner) { 2 } else { 3 };
+    let quarters = if node.is_ephemeral(&owner) || node.is_limited(&owner) { 2 } else { 4 };
     (owner != node.id()).then_some(Share { owner, quarters })
 }
 

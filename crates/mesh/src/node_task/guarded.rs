@@ -24,7 +24,7 @@ type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
 /// A request that ends with a [`Receipt`].
 pub(crate) enum Write {
     /// Changes a value.
-    Edit { edit: Edit, scope: Scope, agent: Arc<str>, reply: Reply },
+    Edit { edit: Edit, scope: Scope, agent: Arc<str>, is_limited: bool, reply: Reply },
     /// Publishes a message on a topic.
     Publish { topic: Key, payload: Bytes, scope: Scope, agent: Arc<str>, reply: Reply },
     /// Sends a direct message.
@@ -81,9 +81,18 @@ impl NodeTask {
         // The node asks its sink for the trace while it makes the record.
         self.effects.trace = trace;
         match write {
-            Write::Edit { edit, scope, agent, reply } => {
+            Write::Edit { edit, scope, agent, is_limited, reply } => {
                 if let Some(id) = self.effects.expect_stored(reply, key, false) {
-                    self.node.edit(self.clock.now(), id, scope, &agent, edit, &mut self.effects);
+                    let write = if is_limited { Node::edit_within_share } else { Node::edit };
+                    write(
+                        &mut self.node,
+                        self.clock.now(),
+                        id,
+                        scope,
+                        &agent,
+                        edit,
+                        &mut self.effects,
+                    );
                     self.follow_up();
                 }
             }

@@ -54,7 +54,8 @@ const FRAME_BYTES: usize = 96 * 1_024;
 
 /// A request by an agent.
 pub(super) enum Request {
-    Write(Edit),
+    /// A change of a value, and whether the agent is limited to a share of the large slots.
+    Write(Edit, bool),
     /// A message on a topic.
     Publish(Key, Bytes),
 }
@@ -193,7 +194,7 @@ impl Node {
         }
         let allowed = match &request {
             _ if self.own_rights().is_all() => Ok(()),
-            Request::Write(edit) => {
+            Request::Write(edit, _) => {
                 self.own_rights().require_key(&self.id(), edit.key().as_bytes())
             }
             Request::Publish(topic, _) => {
@@ -217,7 +218,9 @@ impl Node {
                     self.outgoing.quiet_at = now.mono + QUIET;
                 }
                 let placed = match request {
-                    Request::Write(edit) => self.write(now, by, &edit, sink),
+                    Request::Write(edit, is_limited) => {
+                        self.write(now, by, &edit, is_limited, sink)
+                    }
                     Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
                 };
                 if let Err(why) = placed {
@@ -262,8 +265,8 @@ impl Node {
         let ((_, scope, _), request) = self.outgoing.waiting.front()?;
         let replica = &self.replicas[*scope as usize];
         let frame = match request {
-            Request::Write(_) if self.holds_writes() => return None,
-            Request::Write(_) => &replica.writer.next,
+            Request::Write(..) if self.holds_writes() => return None,
+            Request::Write(..) => &replica.writer.next,
             Request::Publish(..) => &replica.publisher,
         };
         frame.has_room(self.settings.batch_size).then(|| self.outgoing.waiting.pop_front())?
@@ -358,7 +361,7 @@ impl Node {
     #[must_use]
     pub fn has_settled(&self, scope: Scope, key: &Key) -> bool {
         let waits = |((_, at, _), request): &(Origin, Request)| match request {
-            Request::Write(edit) => *at == scope && edit.key() == key,
+            Request::Write(edit, _) => *at == scope && edit.key() == key,
             Request::Publish(..) => false,
         };
         !matches!(self.phase, Phase::Starting | Phase::Recovering)

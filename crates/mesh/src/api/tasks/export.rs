@@ -26,8 +26,14 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) ->
     loop {
         rounds.changed().await.ok()?;
         let inner = node.upgrade()?;
-        let mesh =
-            Mesh { inner, scope: Scope::Mesh, agent: Arc::default(), once: None, trace: None };
+        let mesh = Mesh {
+            inner,
+            scope: Scope::Mesh,
+            agent: Arc::default(),
+            is_limited: false,
+            once: None,
+            trace: None,
+        };
         let is_needed = mesh.handle().read(|view| {
             view.node.announced_by_members().any(|(_, announced)| announced.protocol < 3)
         });
