@@ -167,7 +167,8 @@ pub fn member(input: &[u8]) -> bool {
     assert!(announced.is_ok());
     let count = 5 + member.name.len() + member.region.len() + member.zone.len();
     let dropped = input[count] != again[count];
-    assert!(dropped || input.starts_with(&again));
+    // The last byte has flags. It may be missing, and later versions may set further bits.
+    assert!(dropped || input.starts_with(&again[..again.len() - 1]));
     assert!(member.addresses.len() <= PeerInfo::MAX_ADDRESSES);
     assert!(member.region.len() <= PeerInfo::MAX_NAME && member.zone.len() <= PeerInfo::MAX_NAME);
     true
