@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
-use knhk_mesh_gateway::operations::RevokeToken;
+use knhk_mesh_gateway::operations::{GetPageAs, RevokeToken};
 use knhk_mesh_gateway::{Access, Loopback, Served};
 use knhk_mesh_testkit::{InTime, TIMEOUT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -81,6 +81,33 @@ async fn an_agent_token_has_its_rights_until_it_is_revoked() {
     assert_eq!(status("GET /v1/inbox?agent=bob").await, "403");
     node.client().await.call(RevokeToken::new("eve")).await.unwrap();
     assert_eq!(status("GET /v1/keys/a").await, "401");
+}
+
+#[tokio::test]
+async fn only_the_socket_gives_out_the_tokens_that_only_look_and_that_freeze() {
+    let mesh = knhk_mesh_testkit::on_loopback().join().await.unwrap();
+    let loopback = Loopback::bind().await.unwrap();
+    let usual = loopback.access().clone();
+    let served = Served::from(mesh.clone()).with_access(usual.clone());
+    let node = Node::serving(mesh, served.clone());
+    tokio::spawn(loopback.serve(served));
+    let page = async |rights| node.client().await.call(GetPageAs::new(rights)).await.unwrap();
+    let (looks, freezes) = (page("read-only").await, page("freeze").await);
+    assert_eq!(page("read-only").await.url, looks.url);
+    assert!(!looks.url.contains(&usual.token) && looks.url.ends_with(&looks.token));
+    // A request without a body is malformed, which is noticed only after the right.
+    for (request, statuses) in [
+        ("GET /v1/status", ["200", "200", "200"]),
+        ("PUT /v1/keys/a", ["403", "200", "200"]),
+        ("POST /v1/freezes/bob", ["403", "403", "400"]),
+        ("GET /v1/page/freeze", ["403", "403", "403"]),
+        ("POST /v1/invitations", ["403", "403", "403"]),
+    ] {
+        for (access, status) in [&looks, &usual, &freezes].into_iter().zip(statuses) {
+            let answer = send(access, request, &[HOST, TOKEN]).await;
+            assert!(answer.starts_with(status), "{request}: {answer}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -10,8 +10,16 @@ use crate::{Node, ask};
 
 /// The operations of the socket that need nothing of the node's pass: they concern only the node
 /// itself, or carry the operator's signature.
-const LOCAL: [&str; 7] =
-    ["add_contacts", "back_up", "deny", "get_page", "leave", "list_tokens", "revoke_token"];
+const LOCAL: [&str; 8] = [
+    "add_contacts",
+    "back_up",
+    "deny",
+    "get_page",
+    "get_page_as",
+    "leave",
+    "list_tokens",
+    "revoke_token",
+];
 
 /// An operation, the end of its target, its body, and the right that this request needs.
 type Sample = (&'static str, &'static str, Value, &'static str);
@@ -181,7 +189,7 @@ async fn every_operation_refuses_a_token_and_a_pass_without_its_right() {
                 assert_allowed(&ada, &widest, &request).await;
             }
             "node" => drop(refusal(&ada, Some(&widest), &operation.request("x", &json!({}))).await),
-            "socket" => {
+            "socket" | "freeze" => {
                 let request = operation.request("ada", &admin_body(id));
                 refusal(&ada, Some(&widest), &request).await;
                 if !LOCAL.contains(&id) {

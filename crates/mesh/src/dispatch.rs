@@ -5,7 +5,7 @@
 //!   link ─► node task ─► queue ─► permit of the peer? ─► leaders, agents, survey, life ─► answer
 //! ```
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_base::permits::Permits;
@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use crate::agents::Agents;
 use crate::dropped::Dropped;
 use crate::leaders::Leaders;
+use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::TaskQuery;
 use crate::protocol::{Answer, PAGE, Query, Request};
@@ -66,6 +67,8 @@ pub(crate) struct Dispatcher {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) live_logs: Arc<LiveLogs>,
+    /// Weak, so that the dispatcher does not keep the store of files open.
+    pub(crate) monitor: Weak<Monitor>,
 }
 
 impl Dispatcher {
@@ -98,7 +101,7 @@ impl Dispatcher {
     }
 
     async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
-        let Dispatcher { handle, leaders, agents, live_logs } = self;
+        let Dispatcher { handle, leaders, agents, live_logs, monitor } = self;
         let asker = from.node;
         match request {
             Request::Agents(filter, after) => {
@@ -131,6 +134,7 @@ impl Dispatcher {
                 }
                 Some(Answer::LiveLog(live_logs.read(&(queue, fence), offsets)?.into()))
             }
+            Request::Usage => monitor.upgrade()?.usage(handle).await.map(Answer::Usage),
             // The node task answers these itself.
             Request::Inbox(_) => None,
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.

@@ -97,6 +97,7 @@ pub use api::questions::AskError;
 pub use api::retire::RetireError;
 pub use api::tasks;
 pub use api::update::{Update, UpdateError};
+pub use api::usage::Usage;
 pub use api::versions::{MemberVersion, Versions};
 pub use api::{Mesh, peer_registry};
 pub use error::{Stopped, UpgradeError, VersionError};

@@ -23,6 +23,8 @@ pub enum Needs<O> {
     /// The socket without a token: the operation names local files, returns a secret, or changes
     /// who has access.
     Socket,
+    /// The socket without a token, or the token of `knhk-mesh page --allow-freeze`.
+    Freeze,
 }
 
 impl<O> Needs<O> {
@@ -34,6 +36,7 @@ impl<O> Needs<O> {
             Needs::Right(name, _) => name,
             Needs::Node => "node",
             Needs::Socket => "socket",
+            Needs::Freeze => "freeze",
         }
     }
 
@@ -44,6 +47,7 @@ impl<O> Needs<O> {
             Needs::Own => may.act(),
             Needs::Node => may.without_agent_token(),
             Needs::Socket => may.socket(),
+            Needs::Freeze => may.freeze(),
         }
     }
 
@@ -58,6 +62,8 @@ impl<O> Needs<O> {
 pub(crate) struct Origin {
     /// Whether it arrived on the socket, which only the owner of the node can open.
     pub(crate) is_socket: bool,
+    /// Whether it came with the token that may freeze members.
+    pub(crate) has_freeze_token: bool,
     /// The agent token that came with it. On the socket too, it limits the request.
     pub(crate) token: Option<Arc<AgentToken>>,
 }
@@ -120,6 +126,18 @@ impl Authority {
         let Some(_) = self.token() else { return Ok(()) };
         let message = "no agent token allows this operation";
         Err(Error::with_code(Code::Denied, message, "ask the user of the node to do it"))
+    }
+
+    /// Checks that the request may ask the node to freeze or unfreeze a member.
+    pub(crate) fn freeze(&self) -> Result<(), Error> {
+        self.without_agent_token()?;
+        if self.origin.is_socket || self.origin.has_freeze_token {
+            return Ok(());
+        }
+        let message = "this token cannot freeze or unfreeze a member";
+        let help = "use the command line on the node's socket, or the address that `knhk-mesh page \
+                    --allow-freeze` prints";
+        Err(Error::with_code(Code::Denied, message, help))
     }
 
     /// Checks that the request came on the socket, and without an agent token.

@@ -58,13 +58,17 @@ operation! {
         body: { freezing: Freezing },
         answer: Frozen,
         errors: [Ambiguous, Conflict, NoAdmissionKey, NotStored],
-        needs: Needs::Socket,
+        needs: Needs::Freeze,
         handler: freeze,
     }
 }
 
 async fn freeze(Freeze { name, freezing }: Freeze, call: Call) -> Result<Frozen, Error> {
     let Freezing { frozen, key } = freezing;
+    if key.is_some() {
+        // It names a file of the node's machine.
+        call.may.socket()?;
+    }
     let key = key.map(|file| key_file::load(&file)).transpose();
     let key =
         key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;

@@ -14,6 +14,7 @@ pub mod files;
 pub mod freezes;
 pub mod health;
 pub mod inbox;
+pub mod inspection;
 pub mod keys;
 pub mod life;
 pub mod logs;
@@ -31,6 +32,7 @@ pub mod tasks;
 pub mod tokens;
 pub mod topics;
 pub mod topology;
+pub mod usage;
 pub mod versions;
 pub mod watch;
 pub mod workers;
@@ -62,11 +64,13 @@ table! {
     reservations: ActOnPaths;
     queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;
     tasks: ListTasks, GetTask, ActOnTask, TakeTask, GiveBackTask;
+    inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;
     workers: ListWorkers;
     status: GetStatus, GetDigest;
     health: GetReady;
     peers: ListNodes, GetNode;
+    usage: GetUsage;
     contacts: AddContacts;
     backup: BackUp;
     tokens: CreateToken, ListTokens, RevokeToken, GetRights;
@@ -74,7 +78,7 @@ table! {
     freezes: Freeze;
     changes: ListChanges;
     life: GetAuthor, Leave, Retire;
-    picture: GetPage, GetPicture, GetPictureClaims;
+    picture: GetPage, GetPageAs, GetPicture, GetPictureClaims;
     faults: GetFaults, MakeFault, Heal;
     openapi: GetOpenApi;
 }

@@ -91,6 +91,9 @@ fn describe(entry: &Entry, nodes: usize, schemas: &mut SchemaGenerator) -> Value
         described["description"] = WAITS.into();
     } else if entry.right == "socket" {
         described["description"] = "Only on the socket. On loopback, the status is 403.".into();
+    } else if entry.right == "freeze" {
+        described["description"] =
+            "Only on the socket, or with the token of `knhk-mesh page --allow-freeze`.".into();
     }
     if let Some(parameters) = described["parameters"].as_array_mut() {
         parameters.extend(Caller::describe(route, nodes).chain(Headers::describe(route)));

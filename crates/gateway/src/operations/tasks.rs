@@ -146,6 +146,18 @@ impl Names {
         Ok(Names(names))
     }
 
+    pub(super) fn attempt(&self, attempt: AttemptInfo) -> PastAttempt {
+        PastAttempt {
+            number: attempt.number,
+            fence: attempt.fence,
+            worker: self.address(attempt.node, &attempt.agent),
+            started_ms: attempt.started.0,
+            duration_ms: attempt.duration.as_millis() as u64,
+            end: attempt.end.map(|end| end.name().into()),
+            error: attempt.error,
+        }
+    }
+
     pub(super) fn address(&self, node: NodeId, agent: &str) -> String {
         let at = if agent.is_empty() { "" } else { "@" };
         format!("{agent}{at}{}", self.0.get(&node).map_or("", String::as_str))
@@ -159,15 +171,6 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
     });
     let nodes: BTreeSet<_> = nodes.collect();
     let names = Names::of(call, nodes).await?;
-    let past = |attempt: AttemptInfo| PastAttempt {
-        number: attempt.number,
-        fence: attempt.fence,
-        worker: names.address(attempt.node, &attempt.agent),
-        started_ms: attempt.started.0,
-        duration_ms: attempt.duration.as_millis() as u64,
-        end: attempt.end.map(|end| end.name().into()),
-        error: attempt.error,
-    };
     let describe = |task: TaskInfo| {
         let rejected = task.rejected.map(|it| if it.of_result { "result" } else { "task" });
         let (body, body_file) = data_or_file(Some(task.body).filter(|_| rejected != Some("task")));
@@ -198,7 +201,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             priority: task.priority,
             author: task.author.map(|(node, agent)| names.address(node, &agent)),
             added_ms: task.added.map(|at| at.0),
-            history: task.history.into_iter().map(past).collect(),
+            history: task.history.into_iter().map(|it| names.attempt(it)).collect(),
         }
     };
     Ok(all.into_iter().map(describe).collect())
@@ -254,6 +257,15 @@ pub(super) fn task_schema() -> Value {
     json!({ "pattern": pattern, "description": "The queue, a `/`, and the id of the task." })
 }
 
+pub(super) fn state_schema() -> Value {
+    json!({ "enum": TaskState::ALL.iter().map(|state| state.name()).collect::<Vec<_>>() })
+}
+
+pub(super) fn state_named(name: &str) -> Result<TaskState, Error> {
+    let found = TaskState::ALL.iter().copied().find(|state| state.name() == name);
+    found.ok_or_else(|| Error::usage("a state is waiting, held, done, failed or cancelled"))
+}
+
 pub(super) fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
     task.split_once('/').ok_or_else(|| Error::usage("the path has to end with QUEUE/ID"))
 }
@@ -266,8 +278,7 @@ operation! {
             /// The name of the queue; without it, the list is empty.
             queue: Option<String> = json!({ "pattern": NAME }),
             /// Only the tasks in this state.
-            state: Option<String> =
-                json!({ "enum": TaskState::ALL.iter().map(|s| s.name()).collect::<Vec<_>>() }),
+            state: Option<String> = state_schema(),
             /// The most items of a page, 1,000 at most. `Link` leads to the next page.
             limit: usize,
             /// The number of the task after which the page begins.
@@ -282,11 +293,7 @@ operation! {
 
 async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     let ListTasks { queue, state, limit, after } = wanted;
-    let named = |name: String| {
-        let found = TaskState::ALL.iter().copied().find(|state| state.name() == name);
-        found.ok_or_else(|| Error::usage("a state is waiting, held, done, failed or cancelled"))
-    };
-    let state = state.map(named).transpose()?;
+    let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
     // Fetch one extra item to learn whether there is a next page.

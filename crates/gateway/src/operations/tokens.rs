@@ -168,6 +168,13 @@ pub struct ClientRights {
     pub token: Option<TokenInfo>,
     /// The rights in the node's pass; null if it has all.
     pub node: Option<Vec<String>>,
+    /// Whether it may ask the node to freeze a member. The node also has to be an admin, or have
+    /// the operator's key.
+    #[serde(default)]
+    pub freeze: bool,
+    /// Whether it may inject faults, which only `knhk-mesh dev` has.
+    #[serde(default)]
+    pub faults: bool,
 }
 
 operation! {
@@ -182,5 +189,12 @@ operation! {
 }
 
 async fn get_rights(_: GetRights, call: Call) -> Result<ClientRights, Error> {
-    Ok(ClientRights { token: call.may.token().map(describe), node: call.node.rights().texts() })
+    let token = call.may.token().map(describe);
+    let faults = token.is_none() && call.served.faults.is_some();
+    Ok(ClientRights {
+        token,
+        node: call.node.rights().texts(),
+        freeze: call.may.freeze().is_ok(),
+        faults,
+    })
 }

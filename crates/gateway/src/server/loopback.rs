@@ -207,6 +207,7 @@ impl Gate {
         }
         let token = http::bearer(headers);
         let has_token = self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into())
+            || served.freeze_token.is(token)
             || served.tokens.find(token)?.is_some();
         // The other paths are the files of the page, which are the same at every node.
         if has_token || !request.uri().path().starts_with("/v1/") {

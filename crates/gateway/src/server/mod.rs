@@ -85,7 +85,8 @@ impl Connection {
         if token.is_some() || self.token.borrow().is_some() {
             self.token.send_replace(token.clone());
         }
-        Ok(Origin { is_socket: self.is_from_owner, token })
+        let has_freeze_token = served.freeze_token.is(http::bearer(headers));
+        Ok(Origin { is_socket: self.is_from_owner, has_freeze_token, token })
     }
 
     /// Exchanges the short permit for a persistent one.

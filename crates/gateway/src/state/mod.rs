@@ -2,6 +2,7 @@
 
 mod host;
 mod nodes;
+mod page_tokens;
 mod seen;
 mod tokens;
 
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 
 pub(crate) use host::Host;
 pub use nodes::Nodes;
+use page_tokens::LazySecret;
 pub use tokens::{AGENT_TOKEN_PREFIX, MAX_TOKENS};
 pub(crate) use tokens::{AgentToken, Tokens};
 
@@ -39,6 +41,8 @@ pub struct Served {
     streams: PermitPool,
     pub(crate) access: Option<Arc<Access>>,
     pub(crate) tokens: Arc<Tokens>,
+    /// The secret that has the rights of the node's token, and may also freeze members.
+    pub(crate) freeze_token: LazySecret,
     /// The cached picture, and when it expires.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
 }
@@ -86,8 +90,8 @@ impl Served {
                 (QuotaKind::Streams, Arc::clone(&streams.free), streams.limit),
             ]);
         }
-        let (tokens, picture) = Default::default();
-        Served { nodes, faults, connections, streams, access: None, tokens, picture }
+        let (tokens, freeze_token, picture) = Default::default();
+        Served { nodes, faults, connections, streams, access: None, tokens, freeze_token, picture }
     }
 
     /// Reads the agent tokens in `file`, and keeps new ones there. Without this, they end with the

@@ -15,6 +15,7 @@ use knhk_mesh::storage::text_file::{self, Condition};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::LazySecret;
 use crate::error::{Code, Error};
 
 /// Every agent token begins with this, and goes on with 32 hexadecimal digits.
@@ -25,6 +26,9 @@ pub const MAX_TOKENS: usize = 1_024;
 const MAX_FILE_BYTES: u64 = 4_096 * MAX_TOKENS as u64;
 /// How often the end of a token in use is compared with the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The agent of the read-only token of the page.
+const READ_ONLY_AGENT: &str = "read-only-page";
 
 /// A token, without its secret.
 #[derive(Debug)]
@@ -61,6 +65,18 @@ fn hash_of(secret: &str) -> String {
 }
 
 impl AgentToken {
+    fn read_only(secret: &str) -> Self {
+        AgentToken {
+            hash: hash_of(secret),
+            agent: READ_ONLY_AGENT.into(),
+            rights: Rights::none(),
+            created_ms: 0,
+            until_ms: None,
+            is_session: true,
+            is_revoked: watch::Sender::new(false),
+        }
+    }
+
     /// The public name of the token: the start of its hash.
     pub(crate) fn id(&self) -> &str {
         self.hash.get(..12).unwrap_or_default()
@@ -124,6 +140,8 @@ pub(crate) struct Tokens {
     by_hash: Mutex<ByHash>,
     /// The file, if there is one. A change holds this lock, so that requests never wait for a disk.
     file: Mutex<Option<PathBuf>>,
+    /// The secret of the page's token without rights, which is neither stored nor listed.
+    pub(crate) read_only: LazySecret,
     /// Why the file cannot be read. Then no token counts, and the file is left as it is.
     pub(crate) problem: Option<Error>,
 }
@@ -140,9 +158,11 @@ impl Tokens {
             Error::with_code(Code::Failed, message, help)
         };
         match read(file) {
-            Ok(all) => {
-                Tokens { by_hash: all.into(), file: Mutex::new(Some(file.into())), problem: None }
-            }
+            Ok(all) => Tokens {
+                by_hash: all.into(),
+                file: Mutex::new(Some(file.into())),
+                ..Tokens::default()
+            },
             Err(why) => Tokens { problem: Some(unreadable(why)), ..Tokens::default() },
         }
     }
@@ -156,6 +176,9 @@ impl Tokens {
     pub(crate) fn find(&self, secret: &str) -> Result<Option<Arc<AgentToken>>, Error> {
         if !secret.starts_with(AGENT_TOKEN_PREFIX) {
             return Ok(None);
+        }
+        if self.read_only.is(secret) {
+            return Ok(Some(Arc::new(AgentToken::read_only(secret))));
         }
         if self.problem.is_some() {
             let message = "the node cannot read its file of agent tokens";

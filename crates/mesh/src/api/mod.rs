@@ -36,6 +36,7 @@ pub mod tasks;
 mod topics;
 mod traces;
 pub(crate) mod update;
+pub(crate) mod usage;
 mod values;
 pub(crate) mod versions;
 mod watch;

@@ -8,6 +8,7 @@ use super::vectors::{Samples, batch, holder, name};
 use crate::leaders::table::Table;
 use crate::protocol::attempts::{Pause, Schedule, TakeRequest, WorkerRow};
 use crate::protocol::changes::{ChangesQuery, Exclusion};
+use crate::protocol::inspection::{FailureGroup, LastHour, Search, Span};
 use crate::protocol::signatures::{Signature, sign_all};
 use crate::protocol::tasks::{
     Payload, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskSpec,
@@ -195,6 +196,31 @@ pub(super) fn of_exclusions() -> [(&'static str, Samples); 4] {
         ("entry", vec![("exclude", encode(&batch(commands)))]),
         ("table", vec![("exclusions", table.freeze().encode())]),
     ]
+}
+
+/// What the web page asks for.
+pub(super) fn of_inspection() -> [(&'static str, Samples); 2] {
+    let query = |query| encode(&Request::Leader("eu".into(), Query::ReadQueue(name("q"), query)));
+    let reply = |reply| encode(&Answer::TaskReply(reply));
+    let (state, cause) = (Some(TaskState::Failed), Some("c".into()));
+    let search = Search { state, text: "t".into(), cause, after: 1 };
+    let group = FailureGroup { cause: "c".into(), count: 2, task: "a".into(), example: "e".into() };
+    let (task, worker) = ("a".into(), ([9; 32], "w".into()));
+    let span = Span { task, number: 1, fence: 2, worker, started_ms: 3, duration_ms: 4, end: None };
+    let hour = LastHour { now_ms: 7, intervals: vec![[5, 6]], spans: vec![span] };
+    let requests = vec![
+        ("search", query(TaskQuery::Search(search.into(), 2))),
+        ("failures", query(TaskQuery::Failures)),
+        ("last_hour", query(TaskQuery::LastHour)),
+        ("usage", encode(&Request::Usage)),
+    ];
+    let answers = vec![
+        ("found", reply(TaskReply::Found(Vec::new(), Some(1)))),
+        ("failures", reply(TaskReply::Failures(vec![group]))),
+        ("last_hour", reply(TaskReply::LastHour(hour.into()))),
+        ("usage", encode(&Answer::Usage((vec![("q".into(), 1, 2)], vec![("a".into(), 3)])))),
+    ];
+    [("request", requests), ("answer", answers)]
 }
 
 pub(super) fn all() -> [(&'static str, Samples); 4] {

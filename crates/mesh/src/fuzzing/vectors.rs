@@ -291,6 +291,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::of_version_3())
         .chain(super::task_vectors::of_signatures())
         .chain(super::task_vectors::of_exclusions())
+        .chain(super::task_vectors::of_inspection())
         .chain(of_copies())
     {
         for (name, bytes) in samples {

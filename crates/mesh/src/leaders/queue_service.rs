@@ -117,7 +117,7 @@ impl Voter {
         if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
-        let is_scan = matches!(task_query, TaskQuery::ChangesBy(_));
+        let is_scan = task_query.is_scan();
         let _alone = if is_scan { Some(self.scanning.lock().await) } else { None };
         let (mut changes, began) = (self.raft.metrics(), Instant::now());
         loop {
@@ -131,6 +131,7 @@ impl Voter {
                 }
                 let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
                 match task_query {
+                    TaskQuery::Search(search, _) if !search.is_bounded() => return None,
                     TaskQuery::Workers => TaskReply::Workers(lock(&self.workers).list(
                         &state.table.tasks,
                         name,

@@ -261,7 +261,7 @@ impl Context {
         admit(bytes).await;
         let answer = self.ask_untyped(region, query).await?;
         match &answer {
-            Answer::TaskReply(TaskReply::Tasks(tasks)) => {
+            Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
                 admit(tasks.iter().map(Task::weight).sum()).await;
             }
             Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {

@@ -37,7 +37,7 @@ use crate::members::{labels, members};
 use crate::node_task::observer::Services;
 use crate::node_task::spans::Spans;
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::Group;
+use crate::protocol::{Group, Usage};
 
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
 const FRESH: Duration = Duration::from_millis(500);
@@ -51,6 +51,9 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 const PROBE_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
 /// How often the observer gets a report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+
+/// The most agents whose unread messages a peer is told.
+const MAX_TOLD_AGENTS: usize = 256;
 
 /// The labels of the members. There may be thousands, so they are computed only if one is needed.
 type Names<'a> =
@@ -118,6 +121,14 @@ impl Monitor {
     pub(crate) async fn health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
         let monitor = Arc::clone(self);
         handle.read_with_usage(move |view, status, slots| monitor.assess(view, status, slots)).await
+    }
+
+    /// The answer to a peer that asks for the quotas and the unread messages.
+    pub(crate) async fn usage(self: &Arc<Self>, handle: &NodeHandle) -> Option<Usage> {
+        let quotas = self.health(handle).await?.quotas.into_iter();
+        let quotas = quotas.map(|it| (it.kind.name().into(), it.used as u64, it.limit as u64));
+        let unread = handle.unread_counts().await?.into_iter().take(MAX_TOLD_AGENTS);
+        Some((quotas.collect(), unread.map(|(agent, count)| (agent, count as u64)).collect()))
     }
 
     /// Like [`Monitor::health`], and probes the leaders in the background if that is due.

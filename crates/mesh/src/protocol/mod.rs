@@ -12,6 +12,7 @@ mod claims;
 pub(crate) mod copies;
 mod groups;
 mod inbox;
+pub(crate) mod inspection;
 mod raft_runtime;
 pub(crate) mod signatures;
 pub(crate) mod survey;
@@ -50,6 +51,9 @@ pub(crate) const TO_FORWARD: &str = knhk_mesh_core::mail::TO_FORWARD;
 
 /// Per scope: the hash of one author's records, and the total number of entries.
 pub(crate) type Holdings = [([u8; 32], u64); 2];
+
+/// The name, the use and the limit of each quota, and the unread messages of each agent.
+pub(crate) type Usage = (Vec<(String, u64, u64)>, Vec<(String, u64)>);
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and these types have none.
@@ -94,6 +98,8 @@ pub(crate) enum Request {
     Recover(String),
     /// From the same node: the table of the copy that was offered, from this byte on.
     CopyPart(String, copies::LogPosition, u64),
+    /// From any member to any other: its quotas, and the unread messages of its agents.
+    Usage,
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -156,4 +162,5 @@ pub(crate) enum Answer {
     LiveLog(Box<attempts::Logs>),
     Offer(Box<copies::Offer>),
     CopyPart(Vec<u8>),
+    Usage(Usage),
 }

@@ -10,6 +10,7 @@ use super::attempts::{
 };
 use super::changes::{ChangesQuery, Marks, WorkChange};
 use super::files::StoredName;
+use super::inspection::{FailureGroup, LastHour, Search};
 use super::signatures::Signature;
 use super::{Action, Holder, Name, NodeKey, TraceContext};
 
@@ -478,6 +479,11 @@ pub(crate) enum TaskQuery {
     SampleInFull,
     /// What a node did to the claims and the tasks of the region.
     ChangesBy(Box<ChangesQuery>),
+    /// One step of a search, which returns up to so many tasks.
+    Search(Box<Search>, u16),
+    /// The failed tasks, grouped by the cause of their errors.
+    Failures,
+    LastHour,
 }
 
 impl TaskQuery {
@@ -489,6 +495,11 @@ impl TaskQuery {
         } else {
             3
         }
+    }
+
+    /// Whether its time grows with the size of the table.
+    pub(crate) const fn is_scan(&self) -> bool {
+        matches!(self, Self::ChangesBy(_) | Self::Search(..) | Self::Failures | Self::LastHour)
     }
 
     /// An estimate of its encoded length in bytes; 0 if it is always short.
@@ -514,4 +525,8 @@ pub(crate) enum TaskReply {
     InUse(Vec<bool>, u64),
     /// Also tells whether the leaders have dropped some of these changes.
     Changes(Vec<WorkChange>, bool),
+    /// Also has the number after which the search goes on.
+    Found(Vec<Task>, Option<u64>),
+    Failures(Vec<FailureGroup>),
+    LastHour(Box<LastHour>),
 }

@@ -13,6 +13,7 @@ use openraft::{LogId, Vote};
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangesQuery, WorkChange};
 use super::copies::{LogPosition, Offer};
+use super::inspection::{FailureGroup, LastHour, Search};
 use super::survey::Report;
 use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -110,6 +111,10 @@ pub(crate) fn survey(path: Vec<NodeKey>) -> Typed<Report> {
 
 pub(crate) fn holdings() -> Typed<Holdings> {
     typed!(Request::Holdings, Answer::Holdings(holdings) => holdings)
+}
+
+pub(crate) fn usage() -> Typed<super::Usage> {
+    typed!(Request::Usage, Answer::Usage(usage) => usage)
 }
 
 pub(crate) fn seen_at() -> Typed<SocketAddr> {
@@ -250,6 +255,20 @@ pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, 
 pub(crate) fn changes_by(query: ChangesQuery) -> Typed<(Vec<WorkChange>, bool), TaskQuery> {
     let query = TaskQuery::ChangesBy(Box::new(query));
     typed!(query, Answer::TaskReply(TaskReply::Changes(page, has_gap)) => (page, has_gap))
+}
+
+/// The reply also has the number after which the search goes on.
+pub(crate) fn search(search: &Search, limit: u16) -> Typed<(Vec<Task>, Option<u64>), TaskQuery> {
+    let query = TaskQuery::Search(Box::new(search.clone()), limit);
+    typed!(query, Answer::TaskReply(TaskReply::Found(tasks, next)) => (tasks, next))
+}
+
+pub(crate) fn failures() -> Typed<Vec<FailureGroup>, TaskQuery> {
+    typed!(TaskQuery::Failures, Answer::TaskReply(TaskReply::Failures(groups)) => groups)
+}
+
+pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {
+    typed!(TaskQuery::LastHour, Answer::TaskReply(TaskReply::LastHour(hour)) => *hour)
 }
 
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {

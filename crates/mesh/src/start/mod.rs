@@ -181,9 +181,9 @@ async fn launch(
     let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
-    let (agents, live_logs) = serve_requests(&handle, &leaders, asked, &shared);
     let blob_settings = (folder.clone(), options.file_quota);
     let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, blob_settings).await;
+    let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
     let Shared { inboxes, spans, .. } = shared.clone();
     let parts = Parts {
         node,
@@ -214,7 +214,7 @@ async fn launch(
         name: options.config.name,
         local_addr,
         next_seed: AtomicU64::new(mix(random ^ 3)),
-        monitor: Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), spans.clone()),
+        monitor,
         blobs,
         live_logs,
         handle,
@@ -265,22 +265,28 @@ fn bind(
     Ok((transport, events))
 }
 
-/// Starts the task that answers requests and follows the leaders. Returns the tables from which it
+/// Starts the task that answers requests and follows the leaders. Returns the parts from which it
 /// answers.
 fn serve_requests(
     handle: &NodeHandle,
-    leaders: &Arc<Leaders>,
+    (leaders, blobs): (&Arc<Leaders>, &Arc<Blobs>),
     requests: mpsc::Receiver<(Caller, Call)>,
     shared: &Shared,
-) -> (Arc<Agents>, Arc<LiveLogs>) {
-    let sources: (Arc<Agents>, Arc<LiveLogs>) = Default::default();
-    let (agents, live_logs) = sources.clone();
-    let dispatcher =
-        Dispatcher { handle: handle.clone(), leaders: leaders.clone(), agents, live_logs };
+) -> (Arc<Agents>, Arc<LiveLogs>, Arc<Monitor>) {
+    let (agents, live_logs): (Arc<Agents>, Arc<LiveLogs>) = Default::default();
+    let monitor =
+        Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), shared.spans.clone());
+    let dispatcher = Dispatcher {
+        handle: handle.clone(),
+        leaders: leaders.clone(),
+        agents: agents.clone(),
+        live_logs: live_logs.clone(),
+        monitor: Arc::downgrade(&monitor),
+    };
     tokio::spawn(boxed(
         leaders.clone().run(dispatcher.serve(requests), shared.group_announced.clone()),
     ));
-    sources
+    (agents, live_logs, monitor)
 }
 
 /// Adds the tasks that publish the agents, forward envelopes, collect the stored contents of queue

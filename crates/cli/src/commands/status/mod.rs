@@ -8,8 +8,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use knhk_mesh::in_words;
 use knhk_mesh_core::RELEASE;
+use knhk_mesh_gateway::Access;
 use knhk_mesh_gateway::health::Health;
-use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetStatus};
+use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetPageAs, GetStatus};
 use knhk_mesh_gateway::{Copies, Digest, Path, Status, Versions, WholeStatus};
 
 use super::{print_json, show, without_controls};
@@ -26,10 +27,10 @@ const MAX_NAMED: usize = 3;
 pub(crate) enum Command {
     /// Print the state of a node
     Status(Options),
-    /// Print the address of the page that shows the mesh
+    /// Print the address of the page that shows the work and the mesh
     ///
     /// It contains the token for HTTP, which is a secret, and works until the node stops.
-    Page(ConnectionFlags),
+    Page(PageOptions),
     /// Print a hash of a node's records
     ///
     /// It is equal at nodes with equal records.
@@ -48,6 +49,18 @@ pub(crate) struct Options {
     connection: ConnectionFlags,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct PageOptions {
+    /// Print an address that can only look
+    #[arg(long)]
+    read_only: bool,
+    /// Print an address that can also freeze and unfreeze members, if this node may
+    #[arg(long, conflicts_with = "read_only")]
+    allow_freeze: bool,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Status(options) => {
@@ -61,8 +74,13 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             }
             if options.check { check(&answer.parse()?.status) } else { Ok(()) }
         }
-        Command::Page(connection) => {
-            show(&Link::to(&connection)?, GetPage::new(), json, |access| access.url + "\n").await
+        Command::Page(PageOptions { read_only, allow_freeze, connection }) => {
+            let (link, url) = (Link::to(&connection)?, |access: Access| access.url + "\n");
+            match (read_only, allow_freeze) {
+                (true, _) => show(&link, GetPageAs::new("read-only"), json, url).await,
+                (_, true) => show(&link, GetPageAs::new("freeze"), json, url).await,
+                _ => show(&link, GetPage::new(), json, url).await,
+            }
         }
         Command::Digest(at) => {
             let text = |Digest { scope, root, count }| format!("{scope} {root} {count}\n");

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use super::claims::{self, Claim};
 use super::faults;
 use crate::error::{Code, Error};
 use crate::operation::{Call, Needs, operation};
-use crate::state::Served;
+use crate::state::{AGENT_TOKEN_PREFIX, Served};
 use crate::types::Access;
 use crate::types::faults::Order;
 use crate::types::picture::Picture;
@@ -45,6 +46,30 @@ async fn get_page(_: GetPage, served: Served) -> Result<Access, Error> {
     access.ok_or_else(|| {
         Error::with_code(Code::NotFound, "this node does not listen on loopback", help)
     })
+}
+
+operation! {
+    /// Returns an address of the page with other rights: `read-only` can only look, and `freeze`
+    /// can also freeze members. Its token ends with the process.
+    GetPageAs {
+        route: get("/v1/page/{rights}").without_node(),
+        path: { rights: String = json!({ "enum": ["read-only", "freeze"] }) },
+        answer: Access,
+        errors: [],
+        needs: Needs::Socket,
+        handler: get_page_as,
+    }
+}
+
+async fn get_page_as(GetPageAs { rights }: GetPageAs, served: Served) -> Result<Access, Error> {
+    let token = match &*rights {
+        "read-only" => served.tokens.read_only.get(AGENT_TOKEN_PREFIX)?,
+        "freeze" => served.freeze_token.get("")?,
+        _ => return Err(Error::usage("the rights of a page are read-only or freeze")),
+    };
+    let Access { url, address, .. } = get_page(GetPage::new(), served).await?;
+    let page = url.split('#').next().unwrap_or_default();
+    Ok(Access { url: format!("{page}#token={token}"), address, token })
 }
 
 operation! {

@@ -53,7 +53,7 @@ impl Mesh {
         let verifier = &self.inner.leaders.context.verifier;
         let Some(lie) = lie else { return verifier.set_tamper(None) };
         verifier.set_tamper(Some(Box::new(move |answer| match answer {
-            Answer::TaskReply(TaskReply::Tasks(tasks)) => {
+            Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
                 tasks.iter_mut().for_each(|task| liar.tell(lie, task));
             }
             Answer::Outcomes(outcomes) => {

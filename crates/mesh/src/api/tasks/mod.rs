@@ -24,6 +24,7 @@
 mod add;
 mod attempt;
 pub(super) mod export;
+mod inspection;
 #[doc(hidden)]
 pub mod lies;
 mod logs;
@@ -40,6 +41,7 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 
 pub use attempt::{Attempt, Next, TakeOptions};
+pub use inspection::{Activity, Matches};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::{Purpose, fits_name};
 pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
@@ -50,6 +52,7 @@ use super::Mesh;
 use crate::leaders::FORGOTTEN_AT_ONCE;
 use crate::leaders::task_client::{MAX_ERROR, check_id, check_queue};
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
+pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, Name, NodeKey, Outcome, PAGE, Typed, typed};

@@ -5,6 +5,7 @@ mod attempts;
 mod authors;
 mod batch;
 mod exclusion;
+mod inspection;
 mod journal;
 mod merge;
 mod queue;
@@ -346,6 +347,19 @@ impl Tasks {
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
             TaskQuery::ChangesBy(_) => None,
+            TaskQuery::Search(search, limit) => {
+                let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
+                let (found, next) = step.unwrap_or_default();
+                return TaskReply::Found(found, next);
+            }
+            TaskQuery::Failures => {
+                return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
+            }
+            TaskQuery::LastHour => {
+                let now_ms = self.unix_ms(clock).unwrap_or(0);
+                let hour = queue.unwrap_or(&Queue::default()).last_hour(now_ms);
+                return TaskReply::LastHour(Box::new(hour));
+            }
             TaskQuery::Tasks(state, after) => page(*state, *after, Detail::Version2),
             TaskQuery::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
             TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),

@@ -2,6 +2,7 @@
 
 mod exclusion;
 mod fairness;
+mod inspection;
 
 use proptest::prelude::*;
 

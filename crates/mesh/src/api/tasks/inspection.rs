@@ -1,0 +1,141 @@
+//! Looks at a whole queue: a search, its failures by cause, and its last hour.
+
+use std::time::Duration;
+
+use knhk_mesh_core::time::WallMs;
+
+use super::verify::Source;
+use super::{AttemptInfo, FailureGroup, Queue, Search, TaskError, TaskInfo, TaskState};
+use crate::leaders::task_client::check_id;
+use crate::protocol::attempts::AttemptRecord;
+use crate::protocol::inspection::{
+    INTERVAL_MS, INTERVALS, LastHour, MAX_GROUPS, MAX_SPANS, Span, group_failures,
+};
+use crate::protocol::tasks::Task;
+use crate::protocol::{ClaimError, typed};
+
+/// How many pages of tasks one call reads from leaders that lack protocol version 3.
+const MAX_OLD_PAGES: usize = 8;
+
+/// One step of [`Queue::search`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Matches {
+    /// The tasks that were found. There may be none although more follow.
+    pub tasks: Vec<TaskInfo>,
+    /// The [`Search::after`] of the next step; `None` at the end of the queue.
+    pub next: Option<u64>,
+}
+
+/// The attempts of a queue in the last hour, as the leaders report them. Nothing here is signed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Activity {
+    /// The time at the leader.
+    pub now: WallMs,
+    /// The length of an interval. Each begins at a multiple of it, and the last contains `now`.
+    pub interval: Duration,
+    /// How many attempts succeeded in each interval, the oldest first.
+    pub done: Vec<u32>,
+    /// How many failed, timed out or were lost.
+    pub failed: Vec<u32>,
+    /// Up to 200 attempts with the ids of their tasks, and without their errors: those that run,
+    /// and then those that ended last.
+    pub attempts: Vec<(String, AttemptInfo)>,
+}
+
+impl Queue {
+    /// Finds up to `limit` tasks, in the order in which they were added. One call looks at a
+    /// bounded part of the queue.
+    ///
+    /// # Errors
+    /// Fails if a text is too long, or if no leader with a majority answers in time.
+    pub async fn search(&self, search: Search, limit: usize) -> Result<Matches, TaskError> {
+        if !search.is_bounded() {
+            return Err(ClaimError::Invalid("a search has up to 200 characters").into());
+        }
+        let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
+        let (mut found, mut next) = match self.task_query(typed::search(&search, limit)).await {
+            Err(ClaimError::Version(_)) => {
+                let (mut tasks, next) = self.old_pages(search.state, search.after).await?;
+                tasks.retain(search.matcher());
+                (tasks, next)
+            }
+            answer => answer?,
+        };
+        if found.len() > limit.into() {
+            found.truncate(limit.into());
+            next = found.last().map(|last| last.number);
+        }
+        let tasks = self.verified(found, Source::List).await?;
+        Ok(Matches { tasks, next: next.filter(|next| *next > search.after) })
+    }
+
+    /// The 25 largest groups of failed tasks, the largest first. Of a queue with more than 20,000
+    /// failures, those that were added last count, and fewer if the leaders need an upgrade.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time.
+    pub async fn failures(&self) -> Result<Vec<FailureGroup>, TaskError> {
+        let mut groups = match self.task_query(typed::failures()).await {
+            Err(ClaimError::Version(_)) => {
+                group_failures(self.old_pages(Some(TaskState::Failed), 0).await?.0.iter())
+            }
+            answer => answer?,
+        };
+        groups.retain(|group| check_id(&group.task).is_ok());
+        groups.truncate(MAX_GROUPS);
+        Ok(groups)
+    }
+
+    /// The attempts of the last hour.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    pub async fn activity(&self) -> Result<Activity, TaskError> {
+        let LastHour { now_ms, mut intervals, spans } = self.task_query(typed::last_hour()).await?;
+        intervals.resize(INTERVALS, [0; 2]);
+        let (done, failed) = intervals.into_iter().map(<(u32, u32)>::from).unzip();
+        let spans = spans.into_iter().filter(|span| check_id(&span.task).is_ok());
+        let attempts = spans.take(MAX_SPANS).map(attempt_of).collect();
+        let interval = Duration::from_millis(INTERVAL_MS);
+        Ok(Activity { now: WallMs(now_ms), interval, done, failed, attempts })
+    }
+
+    /// Some pages of tasks, and the number of the last task unless the end was reached.
+    async fn old_pages(
+        &self,
+        state: Option<TaskState>,
+        mut after: u64,
+    ) -> Result<(Vec<Task>, Option<u64>), ClaimError> {
+        let (context, mut all) = (&self.mesh.inner.leaders.context, Vec::new());
+        for _ in 0..MAX_OLD_PAGES {
+            let page = context.page(&self.name, (state, after), false).await?;
+            let Some(last) = page.last().filter(|last| last.number > after) else {
+                return Ok((all, None));
+            };
+            after = last.number;
+            all.extend(page);
+        }
+        Ok((all, Some(after)))
+    }
+}
+
+fn attempt_of(span: Span) -> (String, AttemptInfo) {
+    let Span { task, number, fence, worker: (node, agent), started_ms, duration_ms, end } = span;
+    let (worker, is_shared, error, logs) = Default::default();
+    let record = AttemptRecord {
+        number,
+        fence,
+        node,
+        agent,
+        worker,
+        is_shared,
+        started_ms,
+        duration_ms,
+        end,
+        error,
+        logs,
+    };
+    (task, record.into())
+}

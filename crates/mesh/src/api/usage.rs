@@ -1,0 +1,47 @@
+//! Asks a member how full its quotas are, and how much unread mail its agents have.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::identity::NodeId;
+
+use super::Mesh;
+use crate::error::Stopped;
+use crate::protocol::{RequestError, typed};
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a member says about its resources. It is not signed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Usage {
+    /// For each quota its [name](crate::health::QuotaKind::name), what is used, and the limit.
+    pub quotas: Vec<(String, u64, u64)>,
+    /// The numbers of unread messages of up to 256 agents. The empty name is the node itself.
+    pub unread: BTreeMap<String, u64>,
+}
+
+/// # Usage
+impl Mesh {
+    /// Asks `node`, which may be this one, for its usage. Returns `None` if it does not answer
+    /// within three seconds, or runs a release before protocol version 3.
+    ///
+    /// # Errors
+    /// Fails only if this node has stopped.
+    pub async fn usage_of(&self, node: NodeId) -> Result<Option<Usage>, Stopped> {
+        let protocol = self.handle().protocol_of(node).await.ok_or(Stopped)?;
+        if node != self.node_id() && protocol.is_none_or(|protocol| protocol < 3) {
+            return Ok(None);
+        }
+        let (mut quotas, mut unread) =
+            match self.handle().ask(node.0, typed::usage(), TIMEOUT).await {
+                Ok(usage) => usage,
+                Err(RequestError::Stopped) => return Err(Stopped),
+                Err(_) => return Ok(None),
+            };
+        quotas.retain(|(name, ..)| is_name(name));
+        unread.retain(|(agent, _)| agent.is_empty() || is_name(agent));
+        Ok(Some(Usage { quotas, unread: unread.into_iter().collect() }))
+    }
+}
