@@ -3,6 +3,7 @@
 
 pub(crate) mod claimant;
 pub(crate) mod former_member;
+pub(crate) mod git_task;
 pub(crate) mod known_folders;
 pub(crate) mod lease;
 pub(crate) mod letters;

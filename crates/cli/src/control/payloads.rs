@@ -89,6 +89,11 @@ impl Payload {
         Payload { data: data.clone(), file: file.clone(), hash: hash.clone() }
     }
 
+    /// The ordinary file `name`, which has to have `hash`.
+    pub(crate) fn of_file(name: String, hash: String) -> Self {
+        Payload { data: None, file: Some(name), hash: Some(hash) }
+    }
+
     /// Its bytes. Fails if they are in a file that has been replaced.
     pub(crate) async fn load(&self, link: &Link) -> Result<Vec<u8>, Failure> {
         self.load_up_to(link, MAX_PAYLOAD as u64).await

@@ -37,3 +37,16 @@ pub(crate) fn of_client(sessions: &Path, client: u32, cwd: &Path) -> Option<Stri
     });
     own.max().map(|(.., name)| name)
 }
+
+/// Removes the files of the sessions that ran in `folder` and have ended, and returns their agents.
+pub(crate) fn take_ended_in(sessions: &Path, folder: &Path) -> Vec<String> {
+    let ended = fs::read_dir(sessions).into_iter().flatten().flatten().filter_map(|file| {
+        let started: Started = serde_json::from_str(&text_file::read(file.path()).ok()?).ok()?;
+        if !started.folder.starts_with(folder) || is_locked(&file.path()) {
+            return None;
+        }
+        fs::remove_file(file.path()).ok()?;
+        file.file_name().into_string().ok()
+    });
+    ended.collect()
+}

@@ -5,8 +5,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, ValueEnum};
 
 use crate::failure::{Code, Failure};
 use crate::flags::{duration, millis};
@@ -16,6 +16,44 @@ const MAX_ARGUMENT: usize = (128 << 10) - 1;
 pub(crate) const TOO_LONG: &str =
     "the body is too long for an argument; without -I, the command gets it on standard input";
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+
+/// A coding agent that a worker can run.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Client {
+    Claude,
+    Codex,
+}
+
+impl Client {
+    pub(crate) fn program(self) -> &'static str {
+        match self {
+            Client::Claude => "claude",
+            Client::Codex => "codex",
+        }
+    }
+
+    /// The command that reads a prompt from standard input, and prints events as JSON. It may edit
+    /// its folder, unless `arguments` choose the permissions.
+    fn command(self, arguments: &[OsString]) -> Vec<OsString> {
+        let (fixed, permission, choices): (&[&str], _, &[&str]) = match self {
+            Client::Claude => (
+                &["--print", "--output-format=stream-json", "--verbose"],
+                "--permission-mode=acceptEdits",
+                &["--permission-mode", "--dangerously-skip-permissions"],
+            ),
+            Client::Codex => (
+                &["exec", "--json"],
+                "--sandbox=workspace-write",
+                &["-s", "--sandbox", "--approve-for-me", "--dangerously-bypass-approvals"],
+            ),
+        };
+        let is_choice =
+            |word: &OsString| choices.iter().any(|it| word.as_bytes().starts_with(it.as_bytes()));
+        let permission = (!arguments.iter().any(is_choice)).then_some(permission);
+        let words = [self.program()].into_iter().chain(fixed.iter().copied()).chain(permission);
+        words.map(OsString::from).chain(arguments.iter().cloned()).collect()
+    }
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct WorkOptions {
@@ -41,12 +79,32 @@ pub(crate) struct WorkOptions {
     /// Take only tasks that this node has signed: its id or its name; can be repeated
     #[arg(long = "author", value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) authors: Vec<String>,
+    /// Run the command in a new worktree of this clone, and commit what it leaves as the result
+    #[arg(long)]
+    worktree: bool,
+    /// Like --worktree, with this coding agent as the command; its own arguments follow --
+    #[arg(long, value_name = "CLIENT", conflicts_with = "replace")]
+    pub(crate) agent: Option<Client>,
+    /// A shell command that has to succeed after the command, such as 'cargo test'
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) check: Option<String>,
 }
 
 impl WorkOptions {
     /// The arguments that give these options to `work`.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let WorkOptions { jobs, replace, ok_exit, drain, ttl, as_agent, authors } = self;
+        let WorkOptions {
+            jobs,
+            replace,
+            ok_exit,
+            drain,
+            ttl,
+            as_agent,
+            authors,
+            worktree,
+            agent,
+            check,
+        } = self;
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
         all.push(format!("--ttl={}ms", millis(*ttl)));
@@ -54,7 +112,28 @@ impl WorkOptions {
         all.extend(drain.map(|time| format!("--drain={}ms", millis(time))));
         all.extend(as_agent.iter().map(|name| format!("--as={name}")));
         all.extend(authors.iter().map(|node| format!("--author={node}")));
+        all.extend(worktree.then(|| "--worktree".into()));
+        all.extend(agent.map(|client| format!("--agent={}", client.program())));
+        all.extend(check.iter().map(|command| format!("--check={command}")));
         all
+    }
+
+    pub(crate) fn has_worktrees(&self) -> bool {
+        self.worktree || self.agent.is_some()
+    }
+
+    /// The program and its arguments, given the `words` after `--`.
+    pub(crate) fn command(&self, words: &[OsString]) -> Vec<OsString> {
+        let mut command = self.agent.map_or_else(|| words.into(), |client| client.command(words));
+        // `./script` is the user's file, and not one in the worktree that a task has filled.
+        if let Some(program) = command.first_mut()
+            && self.worktree
+            && program.as_bytes().contains(&b'/')
+            && let Ok(path) = std::path::absolute(&*program)
+        {
+            *program = path.into();
+        }
+        command
     }
 
     /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body

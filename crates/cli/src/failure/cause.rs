@@ -10,6 +10,7 @@ use super::exit;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Local {
     Admission,
+    AgentUnavailable,
     Backup,
     BadConfiguration,
     Bind,
@@ -24,6 +25,7 @@ pub(crate) enum Local {
     Exercise,
     File,
     Folder,
+    Git,
     Identity,
     InUse,
     Input,
@@ -36,6 +38,8 @@ pub(crate) enum Local {
     Man,
     Mcp,
     Membership,
+    MissingCommit,
+    NeedsWorktree,
     NoSystemd,
     NodeStopped,
     NotAMember,

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::frames::{self, End, Request};
 use super::leftovers::{Leftovers, Verdict};
+use super::scratch;
 use super::tree::{self, Children, Process};
 use crate::process::{StopSignals, block_on_current_thread};
 
@@ -26,6 +28,8 @@ const CHUNK: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between SIGTERM and SIGKILL for what a command has left running.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(1);
+/// A `work` that is killed may close the socket this much earlier than the locks of its worktrees.
+const UNLOCK_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) fn main() -> ExitCode {
     // Without a controlling terminal, a command that opens /dev/tty fails at once. In the session
@@ -33,7 +37,13 @@ pub(super) fn main() -> ExitCode {
     let _ = rustix::process::setsid();
     tree::adopt_orphans();
     // The usual end is that the socket closes.
-    let _ = block_on_current_thread(async { Ok(serve(StopSignals::listen()?).await.is_ok()) });
+    let mut worktree = None;
+    let serving = async { Ok(serve(StopSignals::listen()?, &mut worktree).await.is_ok()) };
+    let _ = block_on_current_thread(serving);
+    if let Some(folder) = worktree.filter(|folder| folder.exists()) {
+        std::thread::sleep(UNLOCK_DELAY);
+        scratch::remove_if_abandoned(&folder);
+    }
     ExitCode::SUCCESS
 }
 
@@ -45,7 +55,8 @@ struct Supervisor {
     signals: StopSignals,
 }
 
-async fn serve(signals: StopSignals) -> io::Result<()> {
+/// `worktree` becomes that of the last request.
+async fn serve(signals: StopSignals, worktree: &mut Option<PathBuf>) -> io::Result<()> {
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     let (from, mut to) = UnixStream::from_std(socket)?.into_split();
@@ -53,7 +64,8 @@ async fn serve(signals: StopSignals) -> io::Result<()> {
     frames::write(&mut to, frames::READY, &[]).await?;
     let mut own = Supervisor { from: BufReader::new(from), to: Mutex::new(to), children, signals };
     loop {
-        let request = serde_json::from_slice(&frames::read(&mut own.from).await?.1)?;
+        let request: Request = serde_json::from_slice(&frames::read(&mut own.from).await?.1)?;
+        worktree.clone_from(&request.worktree);
         let input = frames::read(&mut own.from).await?.1;
         let end = own.run(&request, input).await.unwrap_or_else(|error| {
             End::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error()))
@@ -126,6 +138,11 @@ fn command(request: &Request) -> Command {
     let mut command = Command::new(&request.program);
     // In a group of its own, `kill 0` in a script does not reach the supervisor.
     command.args(&request.arguments).process_group(0);
+    if let Some(folder) = &request.worktree {
+        command.current_dir(folder).env("PWD", folder);
+        // These would point git at the user's own files.
+        command.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+    }
     for (name, value) in &request.environment {
         match value {
             Some(value) => command.env(name, value),

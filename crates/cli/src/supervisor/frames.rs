@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,8 @@ pub(crate) struct Request {
     pub(crate) arguments: Vec<OsString>,
     /// Variables to set, or to remove.
     pub(crate) environment: Vec<(String, Option<String>)>,
+    /// The scratch folder in which it runs. The supervisor removes it if `work` is killed.
+    pub(crate) worktree: Option<PathBuf>,
     /// The time between SIGTERM and SIGKILL.
     pub(crate) grace: Duration,
     /// The time after which the command will be stopped.

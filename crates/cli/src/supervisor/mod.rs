@@ -13,6 +13,7 @@ mod captured;
 pub(crate) mod foreground;
 mod frames;
 mod leftovers;
+pub(crate) mod scratch;
 pub(crate) mod slot;
 mod tree;
 

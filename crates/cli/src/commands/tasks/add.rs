@@ -8,9 +8,11 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
 
+use super::git::add::GitOptions;
 use super::{SCOPE, batch, lines, warn};
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
@@ -40,6 +42,8 @@ pub(crate) struct Add {
     lines: bool,
     #[command(flatten)]
     source: Source,
+    #[command(flatten)]
+    git: GitOptions,
     #[command(flatten)]
     settings: Settings,
     #[command(flatten)]
@@ -214,8 +218,13 @@ impl Add {
 pub(super) async fn run(mut add: Add, json: bool) -> Result<(), Failure> {
     add.recognise_null();
     add.lines |= add.source.null || add.source.from.is_some();
-    let bodies = add.bodies(json)?;
+    let mut bodies = add.bodies(json)?;
     let link = Link::in_scope(&add.at)?;
+    if add.git.git {
+        // Nothing is sent for a queue that cannot be used.
+        link.call_retrying(GetQueue::new(&add.queue)).await?;
+        bodies = add.git.bodies(&link, bodies, json).await?;
+    }
     if add.lines {
         list(&add, &link, bodies, json).await
     } else {

@@ -2,6 +2,7 @@
 
 mod add;
 mod batch;
+mod git;
 mod lines;
 mod logs;
 mod outcome;
@@ -53,6 +54,9 @@ pub(crate) enum Command {
     /// All that the command has started ends with it, and both are ended when the task is
     /// cancelled, lost or over its limit. Ctrl-C and SIGTERM end them too and give the tasks back,
     /// unless --drain lets them finish.
+    ///
+    /// In a clone, `knhk-mesh work shop --agent claude` gives each task of `task add --git` to a
+    /// coding agent in a worktree of its own. docs/BRANCHES.md is a guide.
     Work(work::Work),
 }
 
@@ -82,6 +86,11 @@ pub(crate) enum Task {
     /// Nothing is printed between them. The exit code is 1 if a task is unfinished, has failed, was
     /// cancelled, or was forgotten since the last `task clear`.
     Results(results::Results),
+    /// Make the local branch mesh/QUEUE/ID for each result of `task add --git`
+    ///
+    /// It prints each branch with the size of its change and its prompt. No branch that exists is
+    /// moved. The exit code is 1 if a task is done and gets no branch.
+    Fetch(git::fetch::Fetch),
     /// Show a task with its author, and each attempt with its worker, times and end
     Show(read::OneTask),
     /// Print what the command of a task has written to standard output and standard error
@@ -126,6 +135,9 @@ pub(crate) struct Chosen {
 pub(crate) struct Clear {
     /// The name of the queue
     queue: String,
+    /// Also if that drops branches which `task fetch` has not fetched on this machine
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     at: InScope,
 }
@@ -148,18 +160,26 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
         Task::Result(options) => read::result(options, json).await,
         Task::Run(options) => run::run(options, json).await,
         Task::Results(options) => results::run(options, json).await,
+        Task::Fetch(options) => git::fetch::run(options, json).await,
         Task::Show(options) => show::task(options, json).await,
         Task::Logs(options) => logs::run(options, json).await,
         Task::Workers(options) => show::workers(options, json).await,
         Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
         Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
-        Task::Clear(Clear { queue, at }) => {
-            super::show(&Link::in_scope(&at)?, ClearQueue::new(queue), json, |cleared| {
-                format!("forgot {}\n", counted(cleared.removed as usize, "task"))
-            })
-            .await
-        }
+        Task::Clear(options) => clear(options, json).await,
     }
+}
+
+async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Failure> {
+    let link = Link::in_scope(&at)?;
+    let markers = if force { Vec::new() } else { git::guards::check_clear(&link, &queue).await? };
+    super::show(&link, ClearQueue::new(queue), json, |cleared| {
+        format!("forgot {}\n", counted(cleared.removed as usize, "task"))
+    })
+    .await?;
+    // One that stays is an empty file in a cache.
+    markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
+    Ok(())
 }
 
 /// Writes a line to standard error. With `json`, it is an object.

@@ -7,6 +7,7 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::sync::oneshot;
 
+use super::git::view::{self, View};
 use super::table::{payload, shortened};
 use crate::control::link::Link;
 use crate::control::payloads;
@@ -91,14 +92,22 @@ fn abridged(error: &str) -> String {
 
 impl Outcome {
     pub(super) fn new(mut task: Task, result: Result<Vec<u8>, Failure>, json: bool) -> Outcome {
+        let mut git = View::of(&mut task);
+        let result = match &mut git {
+            Some(git) => result.and_then(|bytes| git.read(&mut task, &bytes)),
+            None => result,
+        };
         let end = if result.is_ok() { End::of(&task) } else { End::Unreadable };
         match &result {
-            Ok(bytes) if json && end == End::Done => task.result = Some(bytes[..].into()),
+            Ok(bytes) if json && end == End::Done && git.is_none() => {
+                task.result = Some(bytes[..].into())
+            }
             Ok(_) => {}
             Err(why) => task.error = Some(format!("its result cannot be read: {why}")),
         }
         if json {
-            return Outcome { end, output: json_line(&json!(task)), remark: String::new() };
+            let output = json_line(&view::to_json(&task, git.as_ref()));
+            return Outcome { end, output, remark: String::new() };
         }
         let error = task.error.as_deref().unwrap_or_default();
         let what = match end {

@@ -11,6 +11,8 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::git::guards;
+use super::git::view::{self, View};
 use super::{SCOPE, table};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
@@ -107,7 +109,10 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         })
         .await;
     };
-    let tasks = all(&link, &queue, state.as_deref()).await?;
+    let mut tasks = all(&link, &queue, state.as_deref()).await?;
+    if !json {
+        tasks.iter_mut().for_each(|task| view::for_list(&queue, task));
+    }
     if tasks.is_empty() && state.is_none() && !json {
         eprint(&format!("the queue {queue} has no tasks\n"));
     }
@@ -180,7 +185,7 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         bar.finish_and_clear();
         stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;
         if counts.failed + counts.cancelled == 0 {
-            return Ok(());
+            return guards::check_branches(&link, &queue, &ids).await;
         }
         let help = format!("`knhk-mesh task list {queue}` says why, and `task retry` tries again");
         Err(Failure::new(Code::Failed, &"not all tasks are done", &help))
@@ -232,7 +237,7 @@ async fn some_tasks(
 
 pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
-    let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
+    let mut task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
     if task.state != "done" {
         let why = task.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         let (code, help) = match task.state.as_str() {
@@ -247,13 +252,21 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
         let message = format!("{id} has no result, because its state is {}{why}", task.state);
         return Err(Failure::new(code, &message.trim_end(), &help));
     }
+    let mut git = View::of(&mut task);
+    let words = match &mut git {
+        Some(git) => Some(git.load(&link, &mut task).await?),
+        None => None,
+    };
     if json {
-        return stdout::print_line(&escaped_json(&json!(task).to_string()));
+        return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
     }
     if task.signed_by.is_some() && task.result_signed_by.is_none() {
         eprint("warning: the result is unsigned, so only the leader says who has reported it\n");
     }
-    let bytes = payloads::Payload::of(&task, Purpose::Result).load(&link).await?;
+    let bytes = match words {
+        Some(words) => words,
+        None => payloads::Payload::of(&task, Purpose::Result).load(&link).await?,
+    };
     let bytes = if stdout::is_terminal() { whole(&bytes[..].into(), true) } else { bytes };
     stdout::write(&bytes).map(drop)
 }

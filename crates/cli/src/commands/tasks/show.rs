@@ -10,9 +10,10 @@ use knhk_mesh_gateway::tasks::{PastAttempt, Task};
 use knhk_mesh_gateway::workers::Worker;
 use serde_json::json;
 
-use super::SCOPE;
+use super::git::view::{self, View};
 use super::read::OneTask;
 use super::table::{aligned, author, payload, worker};
+use super::{SCOPE, warn};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
@@ -88,11 +89,20 @@ fn attempts(history: &[PastAttempt]) -> String {
 }
 
 pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
-    let task = Link::in_scope(&at)?.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
-    if json {
-        return stdout::print_line(&escaped_json(&json!(task).to_string()));
+    let link = Link::in_scope(&at)?;
+    let mut task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
+    let mut git = View::of(&mut task);
+    if let Some(git) = &mut git
+        && let Err(why) = git.load(&link, &mut task).await
+    {
+        warn(&format!("warning: {id}: {why}"), json);
     }
-    let mut text = aligned(&facts(&task));
+    if json {
+        return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
+    }
+    let mut rows = facts(&task);
+    rows.extend(git.iter().flat_map(|git| git.facts(&queue, &id)));
+    let mut text = aligned(&rows);
     if !task.history.is_empty() {
         // Writing into a text cannot fail.
         let _ = write!(text, "\n{}", attempts(&task.history));

@@ -28,7 +28,7 @@ pub(super) fn aligned<const N: usize>(rows: &[[String; N]]) -> String {
     rows.iter().map(line).collect()
 }
 
-fn keep_start(text: &str, max_chars: usize) -> String {
+pub(super) fn keep_start(text: &str, max_chars: usize) -> String {
     if text.chars().count() <= max_chars {
         return text.into();
     }

@@ -72,6 +72,7 @@ enum Action {
 }
 
 #[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("what").args(["command", "agent"]).multiple(true)))]
 #[command(mut_group("WorkOptions", |group| group.requires("work")))]
 struct Install {
     #[command(flatten)]
@@ -80,7 +81,7 @@ struct Install {
     #[arg(long)]
     print: bool,
     /// Install a worker for this queue, and not the node
-    #[arg(long, value_name = "QUEUE", requires = "command")]
+    #[arg(long, value_name = "QUEUE", requires = "what")]
     work: Option<String>,
     #[command(flatten)]
     options: WorkOptions,

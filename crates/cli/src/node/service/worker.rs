@@ -13,7 +13,7 @@ use serde_json::json;
 use super::systemd::{self, Systemd};
 use super::{Node, failed, unit};
 use crate::control::known_folders;
-use crate::control::work_options::WorkOptions;
+use crate::control::work_options::{Client, WorkOptions};
 use crate::failure::{Code, Failure};
 use crate::flags::ScopeFlag;
 use crate::output::terminal::escaped_lines;
@@ -82,7 +82,9 @@ impl Worker<'_> {
         let Node { folder, manager } = self.node;
         let text = self.unit()?;
         self.node.check("install --work QUEUE")?;
-        if let Some(program) = self.command.first().filter(|program| !is_executable(program)) {
+        let program = self.options.agent.map(Client::program);
+        let program = program.or(self.command.first().map(String::as_str));
+        if let Some(program) = program.filter(|program| !is_executable(program)) {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));
         }
         let node_unit = systemd::name(&self.node.file()?);

@@ -1,8 +1,10 @@
 //! One attempt at a task: runs the command, keeps the lease, and reports the outcome.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -13,8 +15,10 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::client::Transcript;
 use super::logs::Logs;
 use super::{LONG_POLL, Phase, Shared, Work};
+use crate::control::git_task::{self, GitTask};
 use crate::control::lease::Held;
 use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::retry::Retry;
@@ -24,6 +28,7 @@ use crate::failure::{Code, Failure};
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::process::spawn_blocking;
+use crate::supervisor::scratch::Scratch;
 use crate::supervisor::slot::Slot;
 use crate::supervisor::{self, End, Request, Stream};
 
@@ -36,7 +41,7 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 const SPACE_RETRY: Duration = Duration::from_secs(2);
 
 /// What is to be reported.
-enum Outcome {
+pub(super) enum Outcome {
     Done(Vec<u8>),
     Failed(String),
     TimedOut,
@@ -49,12 +54,14 @@ enum Outcome {
 type Line = (&'static str, Option<String>);
 
 pub(super) struct Attempt<'a> {
-    shared: &'a Shared,
-    worker: &'a Worker,
-    task: &'a Task,
+    pub(super) shared: &'a Shared,
+    pub(super) worker: &'a Worker,
+    pub(super) task: &'a Task,
     limit: Instant,
-    logs: Logs<'a>,
+    pub(super) logs: Logs<'a>,
     lease: Held,
+    /// Its worktree, which is removed after the outcome is reported.
+    pub(super) place: Cell<Option<Scratch>>,
 }
 
 /// Whether the node cannot store a result that another one could.
@@ -66,7 +73,8 @@ impl<'a> Attempt<'a> {
     pub(super) fn new(shared: &'a Shared, worker: &'a Worker, task: &'a Task) -> Self {
         let limit = Instant::now() + Duration::from_millis(task.limit_ms);
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
-        Attempt { shared, worker, task, limit, logs, lease: worker.hold(&task.id, task.fence) }
+        let lease = worker.hold(&task.id, task.fence);
+        Attempt { shared, worker, task, limit, logs, lease, place: Cell::new(None) }
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
@@ -83,14 +91,18 @@ impl<'a> Attempt<'a> {
         };
         let line = working.await;
         self.lease.abandon();
-        if line.is_err() {
+        if let Err(why) = &line {
+            self.logs.append(Stream::Stderr, format!("knhk-mesh: given back: {why}\n").as_bytes());
             self.give_back().await;
+        }
+        if let Some(place) = self.place.take() {
+            self.shared.remove(place).await;
         }
         self.print(line?).await
     }
 
     /// Returns when the command has to end, with the reason.
-    async fn until_stopped(&self) -> Outcome {
+    pub(super) async fn until_stopped(&self) -> Outcome {
         tokio::select! {
             biased;
             () = sleep_until(self.limit) => Outcome::TimedOut,
@@ -118,7 +130,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Fails only if the command cannot be started.
+    /// Fails only if this worker cannot do the task.
     async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
         let body = tokio::select! {
             biased;
@@ -128,25 +140,102 @@ impl<'a> Attempt<'a> {
                 Err(why) => return Ok(Outcome::Failed(format!("the body cannot be read: {why}"))),
             },
         };
+        if let Some(repository) = &self.shared.repository {
+            return Box::pin(self.execute_in_worktree(slot, repository, &body)).await;
+        } else if GitTask::is_marked(&body) {
+            return Err(git_task::needs_worktree(&self.worker.queue, &self.task.id));
+        }
+        match self.run_command(slot, body, None, None).await? {
+            Outcome::Done(result) => self.check(slot, result, None).await,
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Runs the worker's command. With a `transcript`, that gets its standard output.
+    pub(super) async fn run_command(
+        &self,
+        slot: &mut Slot,
+        body: Vec<u8>,
+        worktree: Option<&Path>,
+        transcript: Option<&RefCell<Transcript>>,
+    ) -> Result<Outcome, Failure> {
         let Work { options, command, .. } = &self.shared.work;
         let hint = if options.replace.is_some() { hint_for_argument(&body) } else { "" };
         let (request, input) = match options.apply(&command[1..], body) {
-            Ok((arguments, input)) => (self.request(arguments), input),
+            Ok((arguments, input)) => (self.request(&command[0], arguments, worktree), input),
             Err(why) => return Ok(Outcome::Failed(why.into())),
         };
-        let (mut result, too_long, stopped) = (Vec::new(), Notify::new(), Cell::new(None));
+        let (mut result, enough) = (Vec::new(), Notify::new());
+        let output = async |stream, bytes: &[u8]| {
+            if let (Stream::Stdout, Some(transcript)) = (stream, transcript) {
+                let mut transcript = transcript.borrow_mut();
+                self.logs.append(stream, transcript.push(bytes).as_bytes());
+                if transcript.is_stuck {
+                    enough.notify_one();
+                }
+                return;
+            }
+            self.logs.append(stream, bytes);
+            match stream {
+                // The clients print notices at each start, so these go only to the log.
+                Stream::Stderr if transcript.is_some() => {}
+                Stream::Stderr => self.shared.stderr.write(bytes).await,
+                Stream::Stdout if result.len() <= MAX_PAYLOAD => result.extend(bytes),
+                Stream::Stdout => enough.notify_one(),
+            }
+        };
+        match self.supervise(slot, &request, input, &enough, output).await? {
+            Ok(end) => self.outcome_of(end, result, hint).await,
+            Err(outcome) => Ok(outcome),
+        }
+    }
+
+    /// Runs `--check`, which has to pass for `result` to count.
+    pub(super) async fn check(
+        &self,
+        slot: &mut Slot,
+        result: Vec<u8>,
+        worktree: Option<&Path>,
+    ) -> Result<Outcome, Failure> {
+        let Some(script) = &self.shared.work.options.check else {
+            return Ok(Outcome::Done(result));
+        };
+        let request = self.request(&"sh".into(), vec!["-c".into(), script.into()], worktree);
+        self.logs.append(Stream::Stderr, format!("[check] {script}\n").as_bytes());
+        let output = async |_, bytes: &[u8]| self.logs.append(Stream::Stderr, bytes);
+        let cause = match self.supervise(slot, &request, Vec::new(), &Notify::new(), output).await?
+        {
+            Ok(End::Exited { status: 0, was_signalled: false }) => {
+                return Ok(Outcome::Done(result));
+            }
+            Ok(End::NotStarted(code)) => {
+                let error = io::Error::from_raw_os_error(code);
+                return Err(supervisor::not_started(&request.program, &error));
+            }
+            Ok(_) if self.is_stop_signalled().await => return Ok(Outcome::Interrupted),
+            Ok(End::Exited { status, .. }) => ExitStatus::from_raw(status).to_string(),
+            Ok(End::Incomplete(why)) => why,
+            Ok(End::Stopped | End::SupervisorDied) => "its supervisor was killed".into(),
+            Err(outcome) => return Ok(outcome),
+        };
+        Ok(Outcome::Failed(self.logs.error(&format!("the check has failed: {cause}"))))
+    }
+
+    /// Runs a command until it ends, or `enough` is notified. The inner error is the outcome of an
+    /// attempt that was stopped meanwhile.
+    async fn supervise(
+        &self,
+        slot: &mut Slot,
+        request: &Request,
+        input: Vec<u8>,
+        enough: &Notify,
+        output: impl AsyncFnMut(Stream, &[u8]),
+    ) -> Result<Result<End, Outcome>, Failure> {
+        let stopped = Cell::new(None);
         let stop = async {
             tokio::select! {
                 outcome = self.until_stopped() => stopped.set(Some(outcome)),
-                () = too_long.notified() => {}
-            }
-        };
-        let output = async |stream, bytes: &[u8]| {
-            self.logs.append(stream, bytes);
-            match stream {
-                Stream::Stderr => self.shared.stderr.write(bytes).await,
-                Stream::Stdout if result.len() <= MAX_PAYLOAD => result.extend(bytes),
-                Stream::Stdout => too_long.notify_one(),
+                () = enough.notified() => {}
             }
         };
         let streaming = async {
@@ -154,21 +243,22 @@ impl<'a> Attempt<'a> {
             std::future::pending().await
         };
         let end = tokio::select! {
-            end = slot.run(&request, input, stop, output) => end,
+            end = slot.run(request, input, stop, output) => end,
             never = streaming => never,
         };
-        let end = match end {
-            Ok(end) => end,
-            Err(_) if self.is_stop_signalled().await => return Ok(Outcome::Interrupted),
-            Err(why) => return Err(why),
-        };
-        match stopped.take() {
-            Some(outcome) => Ok(outcome),
-            None => self.outcome_of(end, result, hint).await,
+        match end {
+            Ok(end) => Ok(stopped.take().map_or(Ok(end), Err)),
+            Err(_) if self.is_stop_signalled().await => Ok(Err(Outcome::Interrupted)),
+            Err(why) => Err(why),
         }
     }
 
-    fn request(&self, arguments: Vec<std::ffi::OsString>) -> Request {
+    fn request(
+        &self,
+        program: &OsString,
+        arguments: Vec<OsString>,
+        worktree: Option<&Path>,
+    ) -> Request {
         let Task { id, attempts, fence, traceparent, .. } = self.task;
         let mut environment = vec![
             ("KNHK_QUEUE".into(), Some(self.worker.queue.clone())),
@@ -181,9 +271,9 @@ impl<'a> Attempt<'a> {
             environment.push(("TRACESTATE".into(), None));
             environment.push(("TRACEPARENT".into(), traceparent.clone()));
         }
-        let program = self.shared.work.command[0].clone();
+        let (program, worktree) = (program.clone(), worktree.map(Path::to_owned));
         let (grace, limit) = (supervisor::grace(self.worker.ttl), self.limit - Instant::now());
-        Request { program, arguments, environment, grace, limit }
+        Request { program, arguments, environment, worktree, grace, limit }
     }
 
     /// The outcome of a command that has ended by itself.
@@ -229,7 +319,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Whether the worker has got a stop signal, or gets one within [`SIGNAL_DELAY`].
-    async fn is_stop_signalled(&self) -> bool {
+    pub(super) async fn is_stop_signalled(&self) -> bool {
         timeout(SIGNAL_DELAY, self.shared.until(Phase::Draining)).await.is_ok()
     }
 
@@ -311,7 +401,8 @@ impl<'a> Attempt<'a> {
     async fn end(&self, act: TaskAct) -> Result<(), Failure> {
         let link = self.shared.link.with_extra_timeout(LONG_POLL);
         let end = async || {
-            self.logs.flush(act.action == TaskVerb::Finish).await;
+            let is_result = act.action == TaskVerb::Finish && self.shared.repository.is_none();
+            self.logs.flush(is_result).await;
             link.call(self.worker.request(&self.task.id, act.clone())).await
         };
         self.shared.retry(end).await

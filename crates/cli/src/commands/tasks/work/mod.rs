@@ -3,12 +3,15 @@
 
 mod agent;
 mod attempt;
+mod client;
+mod in_worktree;
 mod logs;
 mod stderr;
 
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,31 +19,36 @@ use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::tasks::{Paused, Rejected, Taken};
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 
 use super::SCOPE;
+use super::git::repository::Repository;
 use super::read::has_no_tasks;
 use crate::control::link::Link;
 use crate::control::retry::Retry;
 use crate::control::work_options::WorkOptions;
 use crate::control::worker::{Worker, ids_of_authors};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::formatting::counted;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::process::StopSignals;
-use crate::supervisor::{self, slot::Slot};
+use crate::process::{StopSignals, spawn_blocking};
+use crate::supervisor::{self, scratch::Scratch, slot::Slot};
 use agent::Agent;
 use attempt::Attempt;
 use stderr::Stderr;
 
 /// How long one request waits for a task.
 const LONG_POLL: Duration = Duration::from_secs(60);
-/// The pauses of a job whose node has no space for results.
+/// The pauses of a job that can do no task: its node has no space, or its agent is unavailable.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+/// The pause of a job that cannot do one task, but may do the next.
+const SKIP_PAUSE: Duration = Duration::from_secs(5);
+/// How often a paused job with `--until-empty` looks at the queue.
+const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -55,7 +63,7 @@ pub(crate) struct Work {
     #[command(flatten)]
     at: InScope,
     /// The command and its arguments
-    #[arg(last = true, required = true)]
+    #[arg(last = true, required_unless_present = "agent")]
     command: Vec<OsString>,
 }
 
@@ -75,6 +83,10 @@ struct Shared {
     link: Link,
     /// The ids of `--author`.
     authors: Option<String>,
+    /// The clone, if attempts get worktrees.
+    repository: Option<Repository>,
+    /// A permit for each worktree that may be under removal while the next task runs.
+    removals: Arc<Semaphore>,
     json: bool,
     phase: watch::Sender<Phase>,
     stderr: Stderr,
@@ -84,10 +96,15 @@ struct Shared {
     paused_for: Cell<Option<u32>>,
 }
 
-pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
+pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
     }
+    work.command = work.options.command(&work.command);
+    let repository = match work.options.has_worktrees() {
+        true => Some(Repository::for_worker().await?),
+        false => None,
+    };
     let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
     // Only now does a missing node end the command. Later it means that the node restarts.
     match link.call(GetQueue::new(&work.queue)).await {
@@ -101,6 +118,8 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
     let signals = StopSignals::listen()?;
     let agent = Agent::new(&link);
     let shared = Rc::new(Shared {
+        removals: Arc::new(Semaphore::new(work.options.jobs.into())),
+        repository,
         work,
         link,
         authors,
@@ -122,6 +141,7 @@ pub(super) async fn run(work: Work, json: bool) -> Result<(), Failure> {
         result = jobs.run_until(Rc::clone(&shared).run_jobs()) => result,
     };
     agent.leave().await;
+    let _ = shared.removals.acquire_many(shared.work.options.jobs.into()).await;
     result
 }
 
@@ -230,6 +250,36 @@ impl Shared {
         self.stderr.write(format!("{line}\n").as_bytes()).await;
     }
 
+    /// Removes a worktree in the background.
+    async fn remove(&self, place: Scratch) {
+        if let Some(repository) = &self.repository {
+            repository.forget(&place).await;
+        }
+        let permit = Arc::clone(&self.removals).acquire_owned().await;
+        drop(spawn_blocking(move || drop((place, permit))));
+    }
+
+    /// Says why a job pauses, and waits. With `--until-empty`, an empty queue ends the pause.
+    async fn pause(&self, time: Duration, why: &Failure) {
+        if self.json {
+            let paused = json!({ "left_ms": time.as_millis() as u64, "error": why.to_json() });
+            let line = escaped_json(&json!({ "paused": paused }).to_string());
+            self.stderr.write(format!("{line}\n").as_bytes()).await;
+        }
+        self.notify(&format!("paused for {time:?}: {why}; {}", why.help)).await;
+        let until_empty = async {
+            let counts = || self.link.call(GetQueue::new(&self.work.queue));
+            while !counts().await.is_ok_and(|queue| queue.waiting + queue.held == 0) {
+                sleep(EMPTY_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = sleep(time) => {}
+            () = self.until(Phase::Draining) => {}
+            () = until_empty, if self.work.until_empty => {}
+        }
+    }
+
     /// Does one task after the other.
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
         let Work { queue, options, until_empty, .. } = &self.work;
@@ -256,11 +306,16 @@ impl Shared {
             };
             match Attempt::new(&self, &worker, &task).run(&mut slot).await {
                 Ok(()) => backoff.reset(),
+                Err(why) if why.is(Local::AgentUnavailable) => {
+                    self.pause(backoff.next_delay(), &why).await;
+                }
                 // With --until-empty, somebody waits for the end, which might never come.
-                Err(why) if attempt::is_out_of_space(&why) && !until_empty => {
-                    let pause = backoff.next_delay();
-                    self.notify(&format!("paused for {pause:?}: {why}; {}", why.help)).await;
-                    let _ = tokio::time::timeout(pause, self.until(Phase::Draining)).await;
+                Err(why) if *until_empty => return Err(why),
+                Err(why) if attempt::is_out_of_space(&why) => {
+                    self.pause(backoff.next_delay(), &why).await;
+                }
+                Err(why) if why.is(Local::MissingCommit) || why.is(Local::NeedsWorktree) => {
+                    self.pause(SKIP_PAUSE, &why).await;
                 }
                 Err(why) => return Err(why),
             }

@@ -1,0 +1,99 @@
+//! `task add --git`: turns prompts into git tasks at the current commit.
+
+use std::io::{Seek, Write};
+
+use clap::Args;
+use indicatif::HumanBytes;
+
+use super::super::warn;
+use super::base::upload;
+use super::repository::{Repository, unwritable};
+use crate::control::git_task::{GitTask, prompt_file};
+use crate::control::link::Link;
+use crate::failure::{Code, Failure};
+use crate::output::eprint;
+use crate::output::formatting::counted;
+
+#[derive(Debug, Args)]
+pub(crate) struct GitOptions {
+    /// Start from the current commit, and give a branch; for `work --worktree` and `task fetch`
+    #[arg(long)]
+    pub(crate) git: bool,
+    /// The workers have this commit, so send the later ones [default: those that origin lacks]
+    #[arg(long, value_name = "REV", requires = "git")]
+    since: Option<String>,
+}
+
+impl GitOptions {
+    /// Sends what the workers need, and returns a body for each prompt.
+    pub(crate) async fn bodies(
+        &self,
+        link: &Link,
+        prompts: Vec<Vec<u8>>,
+        json: bool,
+    ) -> Result<Vec<Vec<u8>>, Failure> {
+        let usage = |message: &str, help| Failure::new(Code::Usage, &message, help);
+        let prompts: Result<Vec<_>, _> = prompts.into_iter().map(String::from_utf8).collect();
+        let prompts = prompts.map_err(|_| usage("a prompt is not UTF-8", "save it as UTF-8"))?;
+        let repository = Repository::here().await?;
+        let head = repository.resolve("HEAD").await;
+        let head = head.ok_or_else(|| usage("the repository has no commit", "commit first"))?;
+        let since = match &self.since {
+            Some(name) => Some(repository.resolve(name).await.ok_or_else(|| {
+                usage(&format!("{name} is no commit of this repository"), "see `git log`")
+            })?),
+            None => None,
+        };
+        if prompts.is_empty() {
+            return Ok(Vec::new());
+        }
+        for warning in warnings(&repository).await {
+            warn(&format!("warning: {warning}"), json);
+        }
+        let mut said = format!("starting from {}", head.short());
+        if let Some((count, file)) = repository.send_base(link, &head, since.as_ref()).await? {
+            said += &format!("; sent {} ({})", counted(count, "commit"), HumanBytes(file.size));
+        }
+        if !json {
+            eprint(&format!("{said}\n"));
+        }
+        let mut bodies = Vec::new();
+        for prompt in prompts {
+            let task = GitTask::new(&prompt, &head);
+            if let Some(hash) = &task.prompt_hash {
+                let file = tempfile::tempfile().and_then(|mut file| {
+                    file.write_all(prompt.as_bytes())?;
+                    file.rewind().map(|()| file)
+                });
+                let file = file.map_err(|error| unwritable(std::env::temp_dir(), &error))?;
+                upload(link, &prompt_file(hash), file).await?;
+            }
+            bodies.push(task.encode());
+        }
+        Ok(bodies)
+    }
+}
+
+/// What the user has here, and a worktree will lack. A bare repository has none of it.
+async fn warnings(repository: &Repository) -> Vec<String> {
+    let lines = async |arguments: &[&str]| {
+        repository.git(arguments).text().await.unwrap_or_default().lines().count()
+    };
+    let mut all = Vec::new();
+    if let count @ 1.. = lines(&["status", "--porcelain", "--no-renames"]).await {
+        all.push(format!(
+            "the tasks do not get the uncommitted changes in {}",
+            counted(count, "path")
+        ));
+    }
+    if lines(&["cat-file", "blob", "HEAD:.gitmodules"]).await > 0 {
+        all.push("submodules are empty in a worktree, and a task that changes one fails".into());
+    }
+    let lfs = ["grep", "--cached", "-l", "filter=lfs", "--", ":(top,glob)**/.gitattributes"];
+    if lines(&lfs).await > 0 {
+        let text = "the contents of Git LFS files are not sent: workers get them from their LFS \
+                    server, and a task that changes one fails";
+        all.push(text.into());
+    }
+    all
+}

@@ -1,0 +1,78 @@
+//! The results from which a task with `--after` starts.
+
+use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::operations::GetTask;
+use knhk_mesh_gateway::tasks::Task;
+
+use super::super::{batch, read};
+use super::repository::Repository;
+use crate::control::git_task::{GitResult, GitTask, Oid};
+use crate::control::link::Link;
+use crate::control::payloads::Payload;
+use crate::failure::{Code, Failure, Local};
+
+/// The id of a task, and the commit of its result.
+pub(crate) type Dependency = (String, Oid);
+
+/// Gets the base of `task` and the results of its dependencies into the clone. A dependency that is
+/// no git task has only delayed it.
+pub(crate) async fn obtain(
+    repository: &Repository,
+    link: &Link,
+    (queue, task): (&str, &Task),
+    base: &Oid,
+) -> Result<Vec<Dependency>, Failure> {
+    let lock = repository.lock().await?;
+    repository.obtain(link, base).await?;
+    drop(lock);
+    let mut all = Vec::new();
+    for (earlier, git) in super::among(find(link, queue, task).await?) {
+        let result = import(repository, link, &earlier, &git).await.map_err(|mut why| {
+            why.message = format!("the dependency {}: {why}", earlier.id);
+            why
+        })?;
+        all.push((earlier.id, result.commit));
+    }
+    Ok(all)
+}
+
+/// Gets the result of a task that is done into the clone.
+pub(super) async fn import(
+    repository: &Repository,
+    link: &Link,
+    task: &Task,
+    git: &GitTask,
+) -> Result<GitResult, Failure> {
+    let bytes = Payload::of(task, Purpose::Result).load(link).await?;
+    let (result, bundle) = GitResult::parse(&bytes)?;
+    let _lock = repository.lock().await?;
+    repository.obtain(link, &git.base).await?;
+    repository.import_result(bundle, &git.base, &result.commit).await?;
+    Ok(result)
+}
+
+async fn find(link: &Link, queue: &str, task: &Task) -> Result<Vec<Task>, Failure> {
+    let get = async |id: &str| link.call(GetTask::new(format!("{queue}/{id}"))).await;
+    let mut all = Vec::new();
+    // A task that is taken comes without its dependencies.
+    for id in get(&task.id).await?.after {
+        let found = match get(&id).await {
+            Ok(earlier) if earlier.number < task.number => vec![earlier],
+            Err(why) if !why.is(Code::NotFound) => return Err(why),
+            _ => {
+                let mut tasks = read::all(link, queue, None).await?;
+                let index = |earlier: &Task| batch::index(&id, &earlier.id);
+                tasks.retain(|earlier| earlier.number < task.number && index(earlier).is_some());
+                let is_whole = tasks.iter().all(|earlier| index(earlier) < Some(tasks.len()));
+                if is_whole { tasks } else { Vec::new() }
+            }
+        };
+        if found.is_empty() || found.iter().any(|earlier| earlier.state != "done") {
+            let message = format!("the queue no longer has the result of the dependency {id}");
+            let help = "merge its branch, and add the task again without --after";
+            return Err(Failure::new(Local::Git, &message, help));
+        }
+        all.extend(found);
+    }
+    Ok(all)
+}

@@ -1,0 +1,83 @@
+//! Keeps `task clear` from dropping branches, and `task wait` from succeeding without them.
+
+use std::fs;
+use std::path::PathBuf;
+
+use knhk_mesh_gateway::tasks::Task;
+use serde_json::json;
+
+use super::super::read::{self, PAGE_SIZE};
+use super::repository::unwritable;
+use crate::control::git_task::{GitTask, NO_BRANCH, lacks_branch};
+use crate::control::link::Link;
+use crate::failure::{Code, Failure};
+use crate::output::formatting::counted;
+
+/// `task clear` reads no further if these first tasks of a queue have no git task among them.
+const MAX_SEARCHED: usize = 10_000;
+
+/// The git tasks of a queue, if there is one among its first `searched` tasks.
+async fn git_tasks(link: &Link, queue: &str, searched: usize) -> Result<Vec<Task>, Failure> {
+    let (mut found, mut after, mut seen) = (Vec::new(), 0, 0);
+    loop {
+        let page = read::page(link, queue, None, after).await?;
+        let is_last = page.len() < PAGE_SIZE;
+        (after, seen) = (page.last().map_or(after, |last| last.number), seen + page.len());
+        found.extend(page.into_iter().filter(|task| GitTask::of(task).is_some()));
+        if is_last || (found.is_empty() && seen >= searched) {
+            return Ok(found);
+        }
+    }
+}
+
+/// The empty file which says that this user has fetched the result of `task`. The name of a long
+/// result has its hash.
+fn marker(task: &Task) -> Result<PathBuf, Failure> {
+    let result = json!([task.id, task.result, task.result_file]).to_string();
+    Ok(super::cache("fetched")?.join(&blake3::hash(result.as_bytes()).to_hex()[..32]))
+}
+
+pub(super) fn note_fetched(task: &Task) -> Result<(), Failure> {
+    let file = marker(task)?;
+    let written = fs::create_dir_all(super::cache("fetched")?).and_then(|()| fs::write(&file, ""));
+    written.map_err(|error| unwritable(&file, &error))
+}
+
+/// Fails if clearing the queue could lose a branch. Otherwise returns the markers that it outdates.
+pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>, Failure> {
+    let tasks = git_tasks(link, queue, MAX_SEARCHED).await?;
+    let done = tasks.iter().filter(|task| task.state == "done" && !lacks_branch(task));
+    let markers = done.map(marker).collect::<Result<Vec<_>, _>>()?;
+    let unfetched = markers.iter().filter(|file| !file.exists()).count();
+    // One may finish before the request arrives, or need the result of a dependency.
+    let is_open =
+        |task: &&Task| task.state == "held" || (task.state == "waiting" && !task.after.is_empty());
+    let (message, first) = match (unfetched, tasks.iter().filter(is_open).count()) {
+        (0, 0) => return Ok(markers),
+        (0, open) => (
+            format!("it could lose the work of {}", counted(open, "running or dependent git task")),
+            "wait",
+        ),
+        _ => (format!("this machine has not fetched {}", counted(unfetched, "result")), "fetch"),
+    };
+    let help = format!("run `knhk-mesh task {first} {queue}` first, or clear it with --force");
+    Err(Failure::new(Code::Conflict, &format!("{queue} is not cleared: {message}"), &help))
+}
+
+/// Fails if one of the git tasks `ids`, or of all, is done without a branch. A worker of release
+/// 0.1.1 takes a git task for an ordinary one.
+pub(crate) async fn check_branches(
+    link: &Link,
+    queue: &str,
+    ids: &[String],
+) -> Result<(), Failure> {
+    // The wait has ended, so an outage of the leaders must not fail it now.
+    let tasks = git_tasks(link, queue, PAGE_SIZE).await.unwrap_or_default();
+    let is_chosen = |task: &Task| ids.is_empty() || ids.contains(&task.id);
+    let Some(task) = tasks.iter().find(|task| is_chosen(task) && lacks_branch(task)) else {
+        return Ok(());
+    };
+    let worker = task.holder.as_deref().unwrap_or_default();
+    let help = format!("stop or upgrade the worker at {worker}, and add the task with a new id");
+    Err(Failure::new(Code::Failed, &format!("{} is done, but {NO_BRANCH}", task.id), &help))
+}

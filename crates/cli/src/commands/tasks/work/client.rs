@@ -1,0 +1,271 @@
+//! Reads the events that Claude Code and Codex print, one JSON object a line. It turns them into a
+//! log for people, and notes the last words, the tokens, and whether the account is at fault.
+
+use serde_json::Value;
+
+use crate::control::git_task::Tokens;
+use crate::control::work_options::Client;
+use crate::failure::{Failure, Local};
+
+/// A longer line is skipped. It is the output of a tool.
+const MAX_LINE: usize = 8 << 20;
+/// How many characters of a tool's input or output the log has.
+const MAX_DETAIL: usize = 300;
+/// After so many refused requests, an agent that has done nothing yet is stopped. Claude Code would
+/// retry for minutes, and could reach the time limit of the attempt.
+const MAX_RETRIES: u64 = 3;
+/// Codex reports errors only as text. These are in lower case.
+const CODEX_LIMIT: [&str; 7] = [
+    "usage limit",
+    "rate limit",
+    "quota exceeded",
+    "out of credits",
+    "credit balance",
+    "status 429",
+    "status: 429",
+];
+const CODEX_LOGIN: [&str; 5] = [
+    "status 401",
+    "sign in again",
+    "log in again",
+    "refresh token",
+    "missing environment variable",
+];
+
+/// Why a client can do no task at present.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Obstacle {
+    Limit,
+    Login,
+    Outage,
+}
+
+pub(super) struct Transcript {
+    client: Client,
+    line: Vec<u8>,
+    has_begun: bool,
+    obstacle: Option<(Obstacle, String)>,
+    /// The error with which the turn has ended.
+    pub(super) error: Option<String>,
+    pub(super) last_words: String,
+    pub(super) tokens: Option<Tokens>,
+    /// The tools for which the agent had no permission.
+    pub(super) denied: Vec<String>,
+    /// Whether it is useless to let the client go on.
+    pub(super) is_stuck: bool,
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The start of `text`, in one line.
+fn brief(text: &str) -> String {
+    let start: String = text.trim().chars().take(MAX_DETAIL).collect();
+    let rest = if start.len() < text.trim().len() { "..." } else { "" };
+    start.replace('\n', " ") + rest
+}
+
+impl Transcript {
+    pub(super) fn new(client: Client) -> Self {
+        let (line, has_begun, obstacle, error, last_words, tokens, denied, is_stuck) =
+            Default::default();
+        Transcript {
+            client,
+            line,
+            has_begun,
+            obstacle,
+            error,
+            last_words,
+            tokens,
+            denied,
+            is_stuck,
+        }
+    }
+
+    /// Takes a part of the client's standard output, and returns the lines for the log.
+    pub(super) fn push(&mut self, bytes: &[u8]) -> String {
+        let mut log = Vec::new();
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            if self.line.len() < MAX_LINE {
+                self.line.extend(part);
+            }
+            if !part.ends_with(b"\n") {
+                break;
+            }
+            let line = std::mem::take(&mut self.line);
+            match (serde_json::from_slice::<Value>(&line), self.client) {
+                (Ok(event), Client::Claude) => self.claude(&event, &mut log),
+                (Ok(event), Client::Codex) => self.codex(&event, &mut log),
+                (Err(_), _) => log.push(brief(&String::from_utf8_lossy(&line))),
+            }
+        }
+        log.iter().filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect()
+    }
+
+    fn say(&mut self, words: &Value, log: &mut Vec<String>) {
+        text(words).trim().clone_into(&mut self.last_words);
+        log.push(self.last_words.clone());
+    }
+
+    fn claude(&mut self, event: &Value, log: &mut Vec<String>) {
+        let obstacle = match text(&event["error"]) {
+            "rate_limit" | "billing_error" => Some(Obstacle::Limit),
+            "authentication_failed" => Some(Obstacle::Login),
+            _ => None,
+        };
+        let blocks = items(&event["message"]["content"]);
+        match text(&event["type"]) {
+            "system" if event["subtype"] == "api_retry" => {
+                let (error, status) = (text(&event["error"]), &event["error_status"]);
+                let cause = format!("its requests fail with {error} (status {status})");
+                log.push(format!("[retry] {cause}"));
+                if !self.has_begun && event["attempt"].as_u64() >= Some(MAX_RETRIES) {
+                    self.obstacle = Some((obstacle.unwrap_or(Obstacle::Outage), cause));
+                    self.is_stuck = true;
+                }
+            }
+            "assistant" if event["error"].is_string() => {
+                let cause = blocks.first().map_or("", |block| text(&block["text"]));
+                log.push(format!("[error] {cause}"));
+                self.obstacle = obstacle.map(|obstacle| (obstacle, brief(cause)));
+            }
+            "assistant" => {
+                (self.has_begun, self.obstacle) = (true, None);
+                for block in blocks {
+                    if block["type"] == "text" {
+                        self.say(&block["text"], log);
+                    } else if let Some(tool) = block["name"].as_str() {
+                        let input = &block["input"];
+                        let main = input["command"].as_str().or(input["file_path"].as_str());
+                        log.push(format!("[{tool}] {}", brief(main.unwrap_or(&input.to_string()))));
+                    }
+                }
+            }
+            "user" => {
+                let failed = blocks.iter().filter(|block| block["is_error"] == true);
+                log.extend(failed.map(|it| format!("[failed] {}", brief(text(&it["content"])))));
+            }
+            "result" => self.claude_result(event, log),
+            _ => {}
+        }
+    }
+
+    fn claude_result(&mut self, event: &Value, log: &mut Vec<String>) {
+        let count = |name: &str| event["usage"][name].as_u64().unwrap_or(0);
+        let cached = count("cache_read_input_tokens");
+        let new = count("input_tokens").saturating_add(count("cache_creation_input_tokens"));
+        let input = new.saturating_add(cached);
+        self.count(Tokens { input, cached, output: count("output_tokens") }, log);
+        let denials = items(&event["permission_denials"]).iter();
+        self.denied = denials.map(|denial| text(&denial["tool_name"]).into()).collect();
+        self.denied.sort();
+        self.denied.dedup();
+        if event["is_error"] == true {
+            self.error = Some(brief(event["result"].as_str().unwrap_or(text(&event["subtype"]))));
+        } else {
+            self.obstacle = None;
+        }
+    }
+
+    fn codex(&mut self, event: &Value, log: &mut Vec<String>) {
+        let item = &event["item"];
+        match (text(&event["type"]), text(&item["type"])) {
+            ("item.completed", "agent_message") => self.say(&item["text"], log),
+            ("item.started", "command_execution") => {
+                log.push(format!("[shell] {}", brief(text(&item["command"]))));
+            }
+            ("item.completed", "command_execution") if item["exit_code"] != 0 => {
+                log.push(format!("[failed] {}", brief(text(&item["aggregated_output"]))));
+            }
+            ("item.completed", "file_change") => {
+                let changes = items(&item["changes"]).iter();
+                log.extend(
+                    changes.map(|it| format!("[{}] {}", text(&it["kind"]), text(&it["path"]))),
+                );
+            }
+            ("item.started", "mcp_tool_call") => {
+                let arguments = brief(&item["arguments"].to_string());
+                log.push(format!("[{}] {arguments}", text(&item["tool"])));
+            }
+            ("item.completed", "web_search") => {
+                log.push(format!("[search] {}", text(&item["query"])))
+            }
+            ("error", _) => log.push(format!("[error] {}", text(&event["message"]))),
+            ("turn.completed", _) => {
+                let count = |name: &str| event["usage"][name].as_u64().unwrap_or(0);
+                let (input, cached) = (count("input_tokens"), count("cached_input_tokens"));
+                self.count(Tokens { input, cached, output: count("output_tokens") }, log);
+            }
+            ("turn.failed", _) => {
+                let cause = text(&event["error"]["message"]);
+                let has = |any: &[&str]| any.iter().any(|it| cause.to_lowercase().contains(it));
+                let limit = has(&CODEX_LIMIT).then_some(Obstacle::Limit);
+                let obstacle = limit.or(has(&CODEX_LOGIN).then_some(Obstacle::Login));
+                self.obstacle = obstacle.map(|obstacle| (obstacle, brief(cause)));
+                self.error = Some(brief(cause));
+            }
+            _ => {}
+        }
+    }
+
+    fn count(&mut self, tokens: Tokens, log: &mut Vec<String>) {
+        self.tokens = Some(tokens);
+        log.push(format!("[tokens] {tokens}"));
+    }
+
+    /// Fails if the client has ended for a cause that any other task would meet too.
+    pub(super) fn check_available(&self) -> Result<(), Failure> {
+        let Some((obstacle, cause)) = &self.obstacle else { return Ok(()) };
+        let program = self.client.program();
+        let (what, help) = match obstacle {
+            Obstacle::Limit => {
+                ("has reached a usage limit", "the worker tries again by itself".into())
+            }
+            Obstacle::Login => ("is not logged in", format!("run `{program}` here, and log in")),
+            Obstacle::Outage => ("cannot reach its model", "check the network".into()),
+        };
+        Err(Failure::new(Local::AgentUnavailable, &format!("{program} {what}: {cause}"), &help))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(client: Client, events: &[Value]) -> (Transcript, String) {
+        let mut transcript = Transcript::new(client);
+        let bytes: String = events.iter().map(|event| format!("{event}\n")).collect();
+        let log = bytes.as_bytes().chunks(7).map(|part| transcript.push(part)).collect();
+        (transcript, log)
+    }
+
+    #[test]
+    fn what_an_agent_says_about_limits_does_not_pause_its_worker() {
+        let said = json!({ "type": "agent_message", "text": "I fixed the usage limit" });
+        let failed = |cause| json!({ "type": "turn.failed", "error": { "message": cause } });
+        let said = json!({ "type": "item.completed", "item": said });
+        let (transcript, log) = read(Client::Codex, &[said, failed("context window exceeded")]);
+        assert_eq!(log, "I fixed the usage limit\n");
+        assert!(transcript.check_available().is_ok() && transcript.error.is_some());
+        let (transcript, _) = read(Client::Codex, &[failed("You’ve hit your usage limit.")]);
+        assert!(transcript.check_available().unwrap_err().message.contains("usage limit"));
+    }
+
+    #[test]
+    fn retries_stop_an_agent_only_before_it_has_done_anything() {
+        let retry = json!({ "type": "system", "subtype": "api_retry", "attempt": 3, "error": "rate_limit" });
+        let tool = json!({ "type": "tool_use", "name": "Bash", "input": { "command": "ls" } });
+        let tool = json!({ "type": "assistant", "message": { "content": [tool] } });
+        let (transcript, log) = read(Client::Claude, &[tool, retry.clone()]);
+        assert!(!transcript.is_stuck && log.starts_with("[Bash] ls\n"), "{log}");
+        let (transcript, _) = read(Client::Claude, &[retry]);
+        assert!(transcript.is_stuck && transcript.check_available().is_err());
+    }
+}
