@@ -5,8 +5,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 
+use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, ValueEnum};
 
 use crate::failure::{Code, Failure};
 use crate::flags::{duration, millis};
@@ -18,7 +18,7 @@ pub(crate) const TOO_LONG: &str =
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
 
 /// A coding agent that a worker can run.
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Client {
     Claude,
     Codex,
@@ -55,6 +55,21 @@ impl Client {
     }
 }
 
+/// The value of `--agent`. In released commands, that is the old name of `--node`.
+#[derive(Clone, Copy, Debug)]
+enum AgentFlag {
+    Client(Client),
+    Node(usize),
+}
+
+fn agent_flag(text: &str) -> Result<AgentFlag, &'static str> {
+    match text {
+        "claude" => Ok(AgentFlag::Client(Client::Claude)),
+        "codex" => Ok(AgentFlag::Client(Client::Codex)),
+        _ => text.parse().map(AgentFlag::Node).or(Err("use claude or codex, or else --worktree")),
+    }
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct WorkOptions {
     /// How many tasks to do at a time, up to 100
@@ -82,9 +97,9 @@ pub(crate) struct WorkOptions {
     /// Run the command in a new worktree of this clone, and commit what it leaves as the result
     #[arg(long)]
     worktree: bool,
-    /// Like --worktree, with this coding agent as the command; its own arguments follow --
-    #[arg(long, value_name = "CLIENT", conflicts_with = "replace")]
-    pub(crate) agent: Option<Client>,
+    /// Like --worktree, with claude or codex as the command; its own arguments follow --
+    #[arg(long, value_name = "CLIENT", value_parser = agent_flag)]
+    agent: Option<AgentFlag>,
     /// A shell command that has to succeed after the command, such as 'cargo test'
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) check: Option<String>,
@@ -102,7 +117,7 @@ impl WorkOptions {
             as_agent,
             authors,
             worktree,
-            agent,
+            agent: _,
             check,
         } = self;
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
@@ -113,18 +128,27 @@ impl WorkOptions {
         all.extend(as_agent.iter().map(|name| format!("--as={name}")));
         all.extend(authors.iter().map(|node| format!("--author={node}")));
         all.extend(worktree.then(|| "--worktree".into()));
-        all.extend(agent.map(|client| format!("--agent={}", client.program())));
+        all.extend(self.client().map(|client| format!("--agent={}", client.program())));
         all.extend(check.iter().map(|command| format!("--check={command}")));
         all
     }
 
     pub(crate) fn has_worktrees(&self) -> bool {
-        self.worktree || self.agent.is_some()
+        self.worktree || self.client().is_some()
+    }
+
+    pub(crate) fn client(&self) -> Option<Client> {
+        if let Some(AgentFlag::Client(client)) = self.agent { Some(client) } else { None }
+    }
+
+    pub(crate) fn node_number(&self) -> Option<usize> {
+        if let Some(AgentFlag::Node(number)) = self.agent { Some(number) } else { None }
     }
 
     /// The program and its arguments, given the `words` after `--`.
     pub(crate) fn command(&self, words: &[OsString]) -> Vec<OsString> {
-        let mut command = self.agent.map_or_else(|| words.into(), |client| client.command(words));
+        let mut command =
+            self.client().map_or_else(|| words.into(), |client| client.command(words));
         // `./script` is the user's file, and not one in the worktree that a task has filled.
         if let Some(program) = command.first_mut()
             && self.worktree
@@ -139,6 +163,12 @@ impl WorkOptions {
     /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body
     /// into a shell script, or if `-I` seems to be missing.
     pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
+        if self.client().is_none() && command.is_empty() {
+            return Err(Failure::new(Code::Usage, &"there is no command", "name it after --"));
+        } else if self.client().is_some() && self.replace.is_some() {
+            let help = "leave out -I: the agent gets the prompt on standard input";
+            return Err(Failure::new(Code::Usage, &"-I and --agent exclude each other", help));
+        }
         let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
             let has_braces =
                 matches!(command, [program, .., last] if last == "{}" && program != "xargs");

@@ -21,6 +21,7 @@ use super::claims::TTL;
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
 use super::undo::lock;
+use crate::control::git_task::{GitTask, needs_worktree};
 use crate::control::lease::Held;
 use crate::control::payloads;
 use crate::control::retry::Retry;
@@ -229,6 +230,10 @@ async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
     let Some(task) = &taken.task else {
         return Ok(without_task(&session, &taken));
     };
+    if GitTask::of(task).is_some() {
+        worker.give_back().await;
+        return Err(needs_worktree(&queue, &task.id));
+    }
     let held = Attempt { lease: worker.hold(&task.id, task.fence), worker, fence: task.fence };
     lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
     let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });

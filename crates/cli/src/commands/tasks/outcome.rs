@@ -100,7 +100,7 @@ impl Outcome {
         let end = if result.is_ok() { End::of(&task) } else { End::Unreadable };
         match &result {
             Ok(bytes) if json && end == End::Done && git.is_none() => {
-                task.result = Some(bytes[..].into())
+                task.result = Some(bytes[..].into());
             }
             Ok(_) => {}
             Err(why) => task.error = Some(format!("its result cannot be read: {why}")),

@@ -82,7 +82,7 @@ impl Worker<'_> {
         let Node { folder, manager } = self.node;
         let text = self.unit()?;
         self.node.check("install --work QUEUE")?;
-        let program = self.options.agent.map(Client::program);
+        let program = self.options.client().map(Client::program);
         let program = program.or(self.command.first().map(String::as_str));
         if let Some(program) = program.filter(|program| !is_executable(program)) {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));

@@ -193,7 +193,7 @@ impl Transcript {
                 log.push(format!("[{}] {arguments}", text(&item["tool"])));
             }
             ("item.completed", "web_search") => {
-                log.push(format!("[search] {}", text(&item["query"])))
+                log.push(format!("[search] {}", text(&item["query"])));
             }
             ("error", _) => log.push(format!("[error] {}", text(&event["message"]))),
             ("turn.completed", _) => {

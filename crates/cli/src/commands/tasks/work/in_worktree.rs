@@ -101,7 +101,7 @@ impl Attempt<'_> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
-        let transcript = self.shared.work.options.agent.map(Transcript::new).map(RefCell::new);
+        let transcript = self.shared.work.options.client().map(Transcript::new).map(RefCell::new);
         let outcome = self.run_command(slot, prompt, Some(folder), transcript.as_ref()).await?;
         let transcript = transcript.map(RefCell::into_inner);
         if matches!(outcome, Outcome::Done(_) | Outcome::Failed(_)) {

@@ -52,6 +52,8 @@ const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+// Its alias `--agent` is an option of its own here.
+#[command(mut_arg("number", |arg| arg.alias(None)))]
 pub(crate) struct Work {
     /// The name of the queue
     queue: String,
@@ -100,6 +102,7 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
     }
+    work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
     let repository = match work.options.has_worktrees() {
         true => Some(Repository::for_worker().await?),
