@@ -99,12 +99,12 @@ def _screenshot(url: str, file: str) -> None:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1400, "height": 900})
         page.goto(url)
-        page.wait_for_selector("#queues p")
+        page.wait_for_selector("#queues .steps")
         print("ready", flush=True)
         bar = page.locator("#queues [role=progressbar]")
         while int(bar.get_attribute("aria-valuenow", timeout=60_000)) < TASKS // 4:
             page.wait_for_timeout(100)
-        page.wait_for_selector("#queues td .held")
+        page.wait_for_selector("#running td .held")
         page.screenshot(path=file, full_page=True)
 
 

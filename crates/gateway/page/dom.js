@@ -1,45 +1,79 @@
-// Helpers for elements and text. Strings only become text nodes, because other nodes choose them.
+// Builds and updates elements. Strings only become text nodes, because other nodes choose them.
 
 export const $ = (id) => document.getElementById(id);
 
+const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit"];
+// Control characters except tab and line feed, and those that reorder text.
+const INVISIBLE = /[^\P{Cc}\t\n]|[\u202a-\u202e\u2066-\u2069]/gu;
+
+function visible(character) {
+    const code = character.charCodeAt(0);
+    return code < 0x20 ? String.fromCharCode(0x2400 + code) : `<U+${code.toString(16)}>`;
+}
+
+const nodesOf = (children) =>
+    children
+        .flat(Infinity)
+        .filter((child) => child != null && child !== false && child !== "")
+        .map((child) =>
+            child instanceof Node ? child : new Text(String(child).replace(INVISIBLE, visible)),
+        );
+
 function build(element, attributes, children) {
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children.flat());
-  return element;
+    for (const [name, value] of Object.entries(attributes)) {
+        if (HANDLERS.includes(name)) element[name] = value;
+        else if (value != null && value !== false)
+            element.setAttribute(name, value === true ? "" : value);
+    }
+    element.append(...nodesOf(children));
+    return element;
 }
 
 export const html = (tag, attributes, ...children) =>
-  build(document.createElement(tag), attributes, children);
+    build(document.createElement(tag), attributes, children);
 
 export const svg = (tag, attributes, ...children) =>
-  build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+    build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
-// Unchanged nodes stay, so that a selection survives and a screen reader does not repeat it.
-export function fill(id, ...children) {
-  const shown = $(id);
-  const next = build(shown.cloneNode(), {}, children);
-  if (!next.isEqualNode(shown)) shown.replaceChildren(...next.childNodes);
+// Elements with different keys are never turned into each other, so that a click or the focus does
+// not land on another task.
+const keyOf = (node) => `${node.nodeName} ${node.id ?? ""} ${node.dataset?.key ?? ""}`;
+
+function patch(shown, next) {
+    if (next instanceof Text) {
+        if (shown.data !== next.data) shown.data = next.data;
+        return;
+    }
+    // Other code draws into such an element.
+    if (next.hasAttribute("data-keep")) return;
+    for (const name of shown.getAttributeNames()) {
+        if (!next.hasAttribute(name)) shown.removeAttribute(name);
+    }
+    for (const { name, value } of next.attributes) {
+        if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
+    }
+    for (const name of HANDLERS) shown[name] = next[name];
+    const { value } = next;
+    patchChildren(shown, [...next.childNodes]);
+    if (shown.matches("input, select") && shown.value !== value) shown.value = value;
 }
 
-// A paragraph in which text between backticks is shown as code.
-export function prose(text) {
-  const parts = text.split("`").map((part, i) => (i % 2 ? html("code", {}, part) : part));
-  return html("p", {}, parts);
+function patchChildren(parent, children) {
+    const unused = new Map();
+    for (const node of parent.childNodes) {
+        if (!unused.has(keyOf(node))) unused.set(keyOf(node), []);
+        unused.get(keyOf(node)).push(node);
+    }
+    const matches = children.map((next) => unused.get(keyOf(next))?.shift());
+    for (const node of [...unused.values()].flat()) node.remove();
+    let position = parent.firstChild;
+    children.forEach((next, i) => {
+        if (matches[i]) patch(matches[i], next);
+        const node = matches[i] ?? next;
+        if (node === position) position = node.nextSibling;
+        else parent.insertBefore(node, position);
+    });
 }
 
-export function table(titles, rows, ifEmpty) {
-  if (rows.length === 0) return prose(ifEmpty);
-  const row = (tag, cells) => html("tr", {}, cells.map((cell) => html(tag, {}, cell)));
-  const body = html("tbody", {}, rows.map((cells) => row("td", cells)));
-  return html("table", {}, html("thead", {}, row("th", titles)), body);
-}
-
-export const words = (name) => (name === "differs" ? "catching up" : name.replace("_", " "));
-export const badge = (state, text = words(state)) =>
-  html("span", { class: `state ${state}` }, text);
-export const number = new Intl.NumberFormat("en").format;
-export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
-export const sum = (counts) => Object.values(counts).reduce((a, b) => a + b, 0);
-export const clip = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
-
-export const isIndirect = ({ path }) => path === "relayed" || path === "tcp";
+// Changes only what differs, so that the focus, a selection and scroll positions survive.
+export const fill = (id, ...children) => patchChildren($(id), nodesOf(children));

@@ -1,210 +1,152 @@
-// Polls the node for the data of the page, while the page is visible.
+// Takes the token from the address, and draws the view that the address names while it is visible.
 
-import { $, badge, fill, prose } from "./dom.js";
-import { showQueues } from "./queues.js";
-import { showAgents, showClaims, showMessages, showPlaces, showSummary } from "./lists.js";
-import { draw, replay } from "./picture.js";
-import { MOST_ROWS, showFiles, showKeys } from "./stored.js";
+import { agentsView } from "./agents.js";
+import { dropUnused, isReadOnly, resetSession, session, useGet, useStatus } from "./api.js";
+import { $, fill, html } from "./dom.js";
+import { sentence } from "./format.js";
+import { machineView, machinesView } from "./machines.js";
+import { messagesView, stopListening } from "./messages.js";
+import { drawNetwork, networkProblems, networkView, usePicture } from "./network.js";
+import { overview } from "./overview.js";
+import { queueView } from "./queue.js";
+import { currentRoute, href } from "./route.js";
+import { storedView } from "./stored.js";
+import { taskView } from "./task.js";
+import { badge, bold, heading, link, loaded, prose } from "./widgets.js";
 
-const HISTORY_MS = 600_000;
-// Rate limit on the characters of messages that the page reads in a second. It skips the rest.
-const MOST_READ = 1_000_000;
+const TICK_MS = 250;
+// The views of a section are chosen by the length of the path.
+const SECTIONS = new Map([
+    ["queues", { title: "Work", views: [overview, queueView, taskView] }],
+    ["machines", { title: "Machines", views: [machinesView, machineView] }],
+    ["agents", { title: "Agents", views: [agentsView] }],
+    ["messages", { title: "Messages", views: [messagesView] }],
+    ["data", { title: "Data", views: [storedView] }],
+    ["network", { title: "Network", views: [networkView] }],
+]);
+const NO_TOKEN = "This tab has no valid token. Open the address that `knhk-mesh page` prints.";
+const UNREACHABLE =
+    "The node does not answer, so this may be out of date. If it has stopped, `knhk-mesh up` starts " +
+    "it. After a restart it has a new address, which `knhk-mesh page` prints.";
 
-const topics = { heard: [], hasSkipped: false, reading: null };
-// For each request besides the picture, when it may be made again.
-const due = new Map();
-let picture;
-let chosen = "";
 let isPaused = false;
+let isScheduled = false;
+let shownPath;
 
-const isWatched = () => !isPaused && !document.hidden;
-const chosenNode = () => picture.nodes.find((node) => node.name === chosen);
-
-// Remove the token from the address bar, where a screenshot would show it.
+// Removes the token from the address bar, where a screenshot would show it.
 function takeToken() {
-  const token = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (token) sessionStorage.setItem("token", token);
-  history.replaceState(null, "", location.pathname);
+    const token = new URLSearchParams(location.hash.slice(1)).get("token");
+    if (!token) return;
+    sessionStorage.setItem("token", token);
+    history.replaceState(null, "", location.pathname + (sessionStorage.wanted ?? ""));
+    sessionStorage.removeItem("wanted");
+    resetSession();
 }
 
-async function request(path, options = {}) {
-  const headers = { Authorization: `Bearer ${sessionStorage.token}`, ...options.headers };
-  const signal = AbortSignal.timeout(30_000);
-  const response = await fetch(`v1/${path}`, { signal, ...options, headers });
-  if (response.ok) return response;
-  if (response.status === 401) sessionStorage.removeItem("token");
-  const { error } = await response.json();
-  throw new Error(`${error.message}; ${error.help}`);
+const unknownView = () => [heading([], "No such view"), link(href([]), "Back to the work")];
+
+// Returns the elements of the view, and the problems above it.
+function content() {
+    if (!sessionStorage.token) {
+        sessionStorage.setItem("wanted", location.hash);
+        return [heading([], "Not connected"), [NO_TOKEN]];
+    }
+    const rights = useGet("rights", {}, { version: true, unchanged: 60_000, every: 500 });
+    session.rights = rights.data;
+    // In `knhk-mesh dev`, the first node may have been killed.
+    const needsPicture =
+        rights.data?.faults || rights.error?.code === "unreachable" || session.node > 0;
+    if (needsPicture) usePicture();
+    if (!rights.data) return [loaded(rights), []];
+    if (!location.hash && rights.data.faults) history.replaceState(null, "", href(["network"]));
+    const route = currentRoute();
+    const views = SECTIONS.get(route.parts[0] ?? "queues")?.views ?? [unknownView];
+    const view = views[Math.max(0, Math.min(route.parts.length, views.length) - 1)];
+    if (view !== messagesView) stopListening();
+    const picture = view === networkView ? usePicture().data : null;
+    const node = picture ?? useStatus().data;
+    const messages = [
+        ...(node?.problems ?? []).map((it) => it.message),
+        ...(node?.copies ?? []).map((it) => it.warning),
+    ];
+    fill(
+        "viewer",
+        node &&
+            html(
+                "span",
+                {},
+                bold(node.viewer ?? node.name),
+                html("span", { class: "mesh" }, ` in mesh ${node.mesh.slice(0, 8)}`),
+            ),
+        isReadOnly() && badge("waiting", "read-only"),
+    );
+    return [
+        view(route),
+        [...messages.filter(Boolean).map(sentence), ...(picture ? networkProblems(picture) : [])],
+    ];
 }
 
-const get = async (path, options) => (await request(path, options)).json();
-
-async function loadAgents() {
-  const query = new URLSearchParams({ node: picture.viewer_number, limit: 100 });
-  if ($("agent-state").value) query.set("state", $("agent-state").value);
-  if (chosen && !chosenNode()) query.set("region", chosen);
-  showAgents(await get(`agents?${query}`));
+function draw() {
+    isScheduled = false;
+    if (isPaused || document.hidden) return stopListening();
+    const [view, problems] = content();
+    const { parts } = currentRoute();
+    const path = parts.join("/");
+    const isStale = !session.isReachable && Boolean(sessionStorage.token);
+    fill(
+        "nav",
+        [...SECTIONS].map(([name, { title }]) =>
+            html(
+                "a",
+                { href: href([name]), "aria-current": name === (parts[0] ?? "queues") && "page" },
+                title,
+            ),
+        ),
+    );
+    fill(
+        "problems",
+        (isStale ? [UNREACHABLE] : problems).map((text) => prose(text, "warning")),
+    );
+    fill("view", html("div", { class: isStale ? "stack stale" : "stack", "data-key": path }, view));
+    drawNetwork();
+    dropUnused();
+    const title = document.querySelector("h1");
+    document.title = `${title?.textContent ?? "Connecting"} · knhk-mesh`;
+    if (title && path !== shownPath) {
+        if (shownPath !== undefined) title.focus();
+        shownPath = path;
+    }
 }
 
-async function loadQueues() {
-  showQueues(await get(`picture/queues?node=${picture.viewer_number}`));
+function schedule() {
+    if (!isScheduled) setTimeout(draw);
+    isScheduled = true;
 }
 
-async function loadClaims() {
-  showClaims(await get(`picture/claims?node=${picture.viewer_number}`));
+function setPaused(paused) {
+    isPaused = paused;
+    fill("pause", paused ? "Resume" : "Pause");
+    schedule();
 }
 
-// The answer is stale if the search has changed meanwhile.
-async function loadStored(what, show) {
-  const search = () => ({ prefix: $("prefix").value, scope: $("scope").value });
-  const wanted = search();
-  const [node, limit] = [picture.viewer_number, MOST_ROWS + 1];
-  const query = new URLSearchParams({ ...wanted, node, limit });
-  const found = await get(`${what}?${query}`);
-  if (JSON.stringify(wanted) !== JSON.stringify(search())) return loadStored(what, show);
-  show(found, wanted.prefix);
+// Only a tab that a script opens inherits the token of this one.
+function openInNewTab(event) {
+    const target = event.target.closest("a[href^='#']");
+    if (!target || !(event.button === 1 || event.ctrlKey || event.metaKey)) return;
+    event.preventDefault();
+    open(target.href);
 }
 
-const loadKeys = () => loadStored("keys", showKeys);
-const loadFiles = () => loadStored("files", showFiles);
-
-// Reading an inbox removes nothing from it.
-async function loadMessages() {
-  const viewer = { name: picture.viewer, number: picture.viewer_number };
-  const { name, number } = Number.isInteger(chosenNode()?.number) ? chosenNode() : viewer;
-  const lists = await Promise.all([get(`mail?node=${number}`), get(`inbox?node=${number}`)]);
-  showMessages(topics, name, ...lists);
-}
-
-async function listen() {
-  topics.reading = new AbortController();
-  const since = topics.hasSkipped ? "" : `&since_ms=${HISTORY_MS}`;
-  const options = { signal: topics.reading.signal, headers: { Prefer: "wait=86400" } };
-  const response = await request(`topics/*?node=${picture.viewer_number}${since}`, options);
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  if (since) topics.heard = [];
-  let [rest, read, start] = ["", 0, performance.now()];
-  while (read < MOST_READ) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    const lines = (rest + value).split("\n");
-    rest = lines.pop();
-    const events = lines.filter((line) => line.startsWith("data:")).slice(-50);
-    const messages = events.map((line) => JSON.parse(line.slice(5))).filter((one) => one.topic);
-    topics.heard = [...topics.heard, ...messages].slice(-50);
-    if (performance.now() > start + 1000) [read, start] = [0, performance.now()];
-    read += value.length;
-  }
-  topics.hasSkipped = true;
-  await reader.cancel();
-}
-
-// Runs `load` if it is due. The slower the node answers, the longer the next delay.
-async function refresh(load, list) {
-  const start = performance.now();
-  if (start < due.get(load)) return;
-  due.set(load, Infinity);
-  await load().catch((error) => list && fill(list, prose(`Not available: ${error.message}.`)));
-  const took = list ? performance.now() - start : 0;
-  due.set(load, performance.now() + 2 * picture.refresh_ms + Math.min(3 * took, 10_000));
-}
-
-function show() {
-  $("mesh").hidden = false;
-  $("mesh").classList.remove("stale");
-  $("drills").hidden = !picture.faults;
-  const places = picture.nodes.length ? picture.nodes : picture.regions;
-  if (!places.some((place) => place.name === chosen)) chosen = "";
-  showSummary(picture);
-  // The picture makes room for the problems, so that the buttons stay where they are.
-  $("stage").style.setProperty("--problems", `${$("problems").offsetHeight}px`);
-  showPlaces(picture, chosen);
-  draw(picture, chosen);
-}
-
-function showFailure(text) {
-  $("mesh").classList.add("stale");
-  fill("verdict", badge("silent", "Not connected"));
-  fill("problems", prose(text));
-}
-
-async function look() {
-  if (!sessionStorage.token) {
-    return showFailure("This page needs a token. Open the address that `knhk-mesh page` prints.");
-  }
-  const next = await get("picture", { signal: AbortSignal.timeout(10_000) }).catch(() => null);
-  if (!isWatched() || !sessionStorage.token) return;
-  if (!next) return showFailure("The node does not answer. `knhk-mesh up` starts it again.");
-  if (next.viewer !== picture?.viewer) topics.reading?.abort();
-  picture = next;
-  show();
-  replay(picture);
-  refresh(listen);
-  refresh(loadQueues, "queues");
-  refresh(loadAgents, "agents");
-  refresh(loadClaims, "claims");
-  refresh(loadMessages, "messages");
-  refresh(loadKeys, "keys");
-  refresh(loadFiles, "files");
-}
-
-async function keepLooking() {
-  try {
-    if (isWatched()) await look();
-    else topics.reading?.abort();
-  } finally {
-    setTimeout(keepLooking, picture?.refresh_ms ?? 400);
-  }
-}
-
-function reloadAgents() {
-  if (due.get(loadAgents) !== Infinity) due.delete(loadAgents);
-}
-
-function search() {
-  for (const [load, list] of [[loadKeys, "keys"], [loadFiles, "files"]]) {
-    if (due.get(load) !== Infinity) due.delete(load);
-    refresh(load, list);
-  }
-}
-
-function choose(name) {
-  chosen = name;
-  reloadAgents();
-  showPlaces(picture, chosen);
-  draw(picture, chosen);
-}
-
-// The nodes of a drill: the chosen ones, or else random ones.
-function whom(random) {
-  if (!chosen) return random;
-  return chosenNode() ? { nodes: [chosen] } : { region: chosen };
-}
-
-function act(method, path, body) {
-  fill("refusal");
-  request(path, { method, body }).catch((error) => fill("refusal", `Refused: ${error.message}.`));
-}
-
-const drill = (order) => act("POST", "faults", JSON.stringify(order));
-
-$("kill").onclick = () => drill({ kill: whom({ count: 1 }) });
-$("partition").onclick = () => drill({ partition: whom({ share: 0.3 }) });
-$("heal").onclick = () => act("DELETE", "faults");
-$("publish").onclick = () =>
-  act("POST", `topics/page?node=${chosenNode()?.number ?? picture.viewer_number}`, "hello");
-$("selection").onchange = ({ target }) => choose(target.value);
-$("picture").onclick = ({ target }) => choose(target.closest(".place")?.dataset.name ?? "");
-$("agent-state").onchange = reloadAgents;
-$("prefix").oninput = search;
-$("scope").onchange = search;
-$("pause").onclick = () => {
-  isPaused = !isPaused;
-  fill("pause", isPaused ? "Resume" : "Pause");
-};
-addEventListener("hashchange", takeToken);
-new ResizeObserver(() => picture && draw(picture, chosen)).observe($("stage"));
-
-fill("caption", "The next write or message shows its way here, in slow motion");
+$("pause").onclick = () => setPaused(!isPaused);
+addEventListener("hashchange", () => {
+    takeToken();
+    setPaused(false);
+});
+addEventListener("input", () => setPaused(false));
+addEventListener("click", openInNewTab);
+addEventListener("auxclick", openInNewTab);
+addEventListener("render", schedule);
+document.addEventListener("visibilitychange", schedule);
+setInterval(schedule, TICK_MS);
 takeToken();
-keepLooking();
+draw();

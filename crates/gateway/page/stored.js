@@ -1,60 +1,92 @@
 // The keys and the files of a scope.
 
-import { clip, count, fill, html, number, table } from "./dom.js";
+import { useGet } from "./api.js";
+import { address, clip, count, date, number, preview, size } from "./format.js";
+import { replaceQuery } from "./route.js";
+import {
+    actions,
+    bold,
+    card,
+    heading,
+    loaded,
+    mono,
+    quiet,
+    searchBox,
+    select,
+    table,
+} from "./widgets.js";
 
 // Limit on the rows of each list. One extra is fetched, to learn whether there are more.
-export const MOST_ROWS = 50;
-const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+const MAX_ROWS = 50;
 
-const quiet = (text) => html("span", { class: "quiet" }, text);
-const text = (data) => (typeof data === "string" ? clip(data, 80) : "(not text)");
-const time = (ms) => new Date(ms).toLocaleString("sv", { dateStyle: "short", timeStyle: "short" });
+const text = (data) => preview(data, 80);
+const author = ({ agent, author: id, author_name }) =>
+    address(agent, author_name ?? id?.slice(0, 8) ?? "");
 
-function author({ agent, author, author_name }) {
-  const node = author_name ?? author?.slice(0, 8) ?? "";
-  return agent ? `${agent}@${node}` : node;
+function valueOf({ value }) {
+    if (typeof value === "number") return number(value);
+    return Array.isArray(value) ? clip(value.slice(0, 40).map(text).join(", "), 80) : text(value);
 }
 
-function value({ value }) {
-  if (typeof value === "number") return number(value);
-  if (!Array.isArray(value)) return text(value);
-  return clip(value.slice(0, 40).map(text).join(", "), 80);
-}
+const KEYS = {
+    path: "keys",
+    title: "Keys",
+    noun: "key",
+    titles: ["Key", "Value", "Type", "Author", "Written"],
+    row: (key) => [
+        bold(text(key.key)),
+        mono(valueOf(key)),
+        quiet(key.type === "lww" ? "value" : key.type),
+        author(key),
+        key.at_ms ? quiet(date(key.at_ms)) : null,
+    ],
+    ifEmpty: "No keys. `knhk-mesh set KEY VALUE` sets one.",
+};
 
-function size(bytes) {
-  const power = Math.min(Math.floor(Math.log2(bytes || 1) / 10), UNITS.length - 1);
-  return `${power ? (bytes / 1024 ** power).toFixed(1) : bytes} ${UNITS[power]}`;
-}
+const FILES = {
+    path: "files",
+    title: "Files",
+    noun: "file",
+    titles: ["Name", "Size", "Copies", "Author", "Written", "Expires"],
+    row: (file) => [
+        bold(text(file.name)),
+        size(file.size),
+        clip(file.holders.join(", "), 80) || "none",
+        author(file),
+        quiet(date(file.at_ms)),
+        quiet(file.expires_ms ? date(file.expires_ms) : "never"),
+    ],
+    ifEmpty: "No files. `knhk-mesh file put NAME PATH` stores one.",
+};
 
-function show(id, noun, all, prefix, titles, row, ifEmpty) {
-  const amount = all.length > MOST_ROWS ? `the first ${MOST_ROWS}` : count(all.length, noun);
-  fill(`${id}-count`, all.length ? amount : []);
-  const none = prefix ? `No ${noun} begins like this.` : ifEmpty;
-  fill(id, table(titles, all.slice(0, MOST_ROWS).map(row), none));
-}
-
-export function showKeys(keys, prefix) {
-  const row = (key) => [
-    html("b", {}, text(key.key)),
-    value(key),
-    quiet(key.type === "lww" ? "value" : key.type),
-    author(key),
-    quiet(key.at_ms ? time(key.at_ms) : ""),
-  ];
-  const titles = ["Key", "Value", "Type", "Author", "Written"];
-  show("keys", "key", keys, prefix, titles, row, "No keys. `knhk-mesh set KEY VALUE` sets one.");
-}
-
-export function showFiles(files, prefix) {
-  const row = (file) => [
-    html("b", {}, text(file.name)),
-    size(file.size),
-    clip(file.holders.join(", "), 80) || "none",
-    author(file),
-    quiet(time(file.at_ms)),
-    quiet(file.expires_ms ? time(file.expires_ms) : "never"),
-  ];
-  const titles = ["Name", "Size", "Copies", "Author", "Written", "Expires"];
-  const ifEmpty = "No files. `knhk-mesh file put NAME PATH` stores one.";
-  show("files", "file", files, prefix, titles, row, ifEmpty);
+export function storedView({ query: { prefix, scope = "mesh" } }) {
+    const list = ({ path, title, noun, titles, row, ifEmpty }) => {
+        const found = useGet(path, { prefix, scope, limit: MAX_ROWS + 1 });
+        const length = found.data?.length;
+        const amount =
+            length > MAX_ROWS ? `the first ${MAX_ROWS}` : length > 0 && count(length, noun);
+        const none = prefix ? `No ${noun} begins like this.` : ifEmpty;
+        return card(
+            path,
+            title,
+            quiet(amount),
+            loaded(found, (all) => table(titles, all.slice(0, MAX_ROWS).map(row), none)),
+        );
+    };
+    const scopes = { mesh: "mesh", region: "region" };
+    return [
+        heading(
+            [],
+            "Data",
+            actions(
+                searchBox("prefix", "Search by prefix", prefix, (it) =>
+                    replaceQuery({ prefix: it }),
+                ),
+                select("scope", "Scope of keys and files", scopes, scope, (it) =>
+                    replaceQuery({ scope: it }),
+                ),
+            ),
+        ),
+        [KEYS, FILES].map(list),
+    ];
 }

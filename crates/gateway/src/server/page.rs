@@ -10,20 +10,42 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 9] = [
+const STYLE: &str = "text/css; charset=utf-8";
+
+/// The path, the type and the content of a file.
+macro_rules! page_file {
+    ($name:literal, $kind:expr) => {
+        (concat!("/", $name), $kind, include_str!(concat!("../../page/", $name)))
+    };
+}
+
+const FILES: &[(&str, &str, &str)] = &[
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
-    ("/page.css", "text/css; charset=utf-8", include_str!("../../page/page.css")),
-    ("/icon.svg", "image/svg+xml", include_str!("../../page/icon.svg")),
-    ("/main.js", SCRIPT, include_str!("../../page/main.js")),
-    ("/dom.js", SCRIPT, include_str!("../../page/dom.js")),
-    ("/lists.js", SCRIPT, include_str!("../../page/lists.js")),
-    ("/stored.js", SCRIPT, include_str!("../../page/stored.js")),
-    ("/picture.js", SCRIPT, include_str!("../../page/picture.js")),
-    ("/queues.js", SCRIPT, include_str!("../../page/queues.js")),
+    page_file!("icon.svg", "image/svg+xml"),
+    page_file!("page.css", STYLE),
+    page_file!("views.css", STYLE),
+    page_file!("actions.js", SCRIPT),
+    page_file!("agents.js", SCRIPT),
+    page_file!("api.js", SCRIPT),
+    page_file!("charts.js", SCRIPT),
+    page_file!("dom.js", SCRIPT),
+    page_file!("format.js", SCRIPT),
+    page_file!("machines.js", SCRIPT),
+    page_file!("main.js", SCRIPT),
+    page_file!("messages.js", SCRIPT),
+    page_file!("network.js", SCRIPT),
+    page_file!("overview.js", SCRIPT),
+    page_file!("picture.js", SCRIPT),
+    page_file!("queue.js", SCRIPT),
+    page_file!("route.js", SCRIPT),
+    page_file!("stored.js", SCRIPT),
+    page_file!("task.js", SCRIPT),
+    page_file!("widgets.js", SCRIPT),
+    page_file!("work.js", SCRIPT),
 ];
 
 pub(super) fn files() -> Router {
-    FILES.into_iter().fold(Router::new(), |router, (path, kind, content)| {
+    FILES.iter().fold(Router::new(), |router, &(path, kind, content)| {
         let headers = [
             (header::CONTENT_TYPE, kind),
             (header::CONTENT_SECURITY_POLICY, CSP),

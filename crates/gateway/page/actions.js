@@ -1,0 +1,203 @@
+// What a person can do from the page, with the dialogs that ask first.
+
+import { encode, get, invalidate, may, post, request, session } from "./api.js";
+import { $, fill, html } from "./dom.js";
+import { count, sentence } from "./format.js";
+import { queueHref } from "./route.js";
+import { actions, button, prose } from "./widgets.js";
+
+const TOAST_MS = 6000;
+const TASKS_PER_REQUEST = 100;
+const NAME = "[A-Za-z0-9][A-Za-z0-9._\\-]{0,63}";
+
+let toastTimer;
+
+function toast(text) {
+    fill("toast", text);
+    clearTimeout(toastTimer);
+    toastTimer = setTimeout(() => fill("toast"), TOAST_MS);
+}
+
+function openDialog(title, content, buttons, onsubmit) {
+    const dialog = $("dialog");
+    dialog.replaceChildren(
+        html(
+            "form",
+            { onsubmit },
+            html("h2", { id: "dialog-title" }, title),
+            content,
+            html("div", { id: "dialog-progress", class: "quiet" }),
+            html("div", { id: "dialog-error", role: "alert" }),
+            actions(
+                button("Close", () => dialog.close()),
+                buttons,
+            ),
+        ),
+    );
+    if (!dialog.open) dialog.showModal();
+}
+
+// Runs `act` when the person confirms. After an error, the dialog stays open with all that was typed.
+// `act` gets the fields, and a function that shows its progress and fails if the dialog was closed.
+function ask(title, content, verb, act, kind = "danger") {
+    openDialog(title, content, html("button", { class: kind }, verb), async (event) => {
+        event.preventDefault();
+        const { target: form, submitter } = event;
+        const isOpen = () => form.isConnected && $("dialog").open;
+        const progress = (text) => {
+            if (!isOpen()) throw new Error(`stopped after ${text}`);
+            fill("dialog-progress", text);
+        };
+        submitter.disabled = true;
+        try {
+            toast(await act(Object.fromEntries(new FormData(form)), progress));
+            if (isOpen()) $("dialog").close();
+        } catch (error) {
+            if (isOpen()) fill("dialog-error", prose(sentence(error.message)));
+            else toast(sentence(error.message));
+        }
+        submitter.disabled = false;
+        invalidate();
+    });
+}
+
+// Runs an action that needs no confirmation.
+export async function run(act) {
+    try {
+        toast(await act());
+    } catch (error) {
+        openDialog("That did not work", prose(sentence(error.message)));
+    }
+    invalidate();
+}
+
+const actOnTask = ({ name, scope }, id, action) =>
+    post(`tasks/${encode(name)}/${encode(id)}`, { scope }, { action });
+
+// Whoever may add can retry and cancel its own tasks.
+const mayManage = ({ name }) => may("manage", name) || may("add", name);
+
+export function taskButton(queue, { id, state, rejected }, kind) {
+    if (!mayManage(queue) || state === "done" || (rejected && state === "failed")) return null;
+    const act = (action, said) => () => actOnTask(queue, id, action).then(() => `${id} ${said}.`);
+    if (state === "failed" || state === "cancelled") {
+        return button("Retry", () => run(act("retry", "is in the queue again")), kind);
+    }
+    const stop = state === "held" ? "Its worker stops, and the work of this attempt is lost. " : "";
+    const text = prose(`${stop}Tasks that depend on it fail.`);
+    return button("Cancel", () =>
+        ask(`Cancel ${id}?`, text, "Cancel task", act("cancel", "is cancelled")),
+    );
+}
+
+async function retryAll(queue, cause, progress) {
+    let [after, retried, blocked] = [0, 0, 0];
+    while (after !== null) {
+        const query = { scope: queue.scope, state: "failed", cause, after };
+        const { tasks, next } = await get(`search/${encode(queue.name)}`, query);
+        // An empty cause cannot be a parameter.
+        for (const { id } of tasks.filter((task) => cause || !task.error?.trim())) {
+            progress(`${count(retried, "task")} retried`);
+            try {
+                await actOnTask(queue, id, "retry");
+                retried += 1;
+            } catch (error) {
+                if (error.code !== "conflict") throw error;
+                blocked += 1;
+            }
+        }
+        after = next;
+    }
+    const rest = blocked ? ` ${blocked} cannot be: they are done, or a dependency has failed.` : "";
+    return `${count(retried, "task")} retried.${rest}`;
+}
+
+export function retryAllButton(queue, group) {
+    const text = ["Each task with this error gets all its attempts again.", group.example];
+    const act = (_, progress) => retryAll(queue, group.cause, progress);
+    const content = text.map((line) => html("p", {}, line));
+    const open = () =>
+        ask(`Retry ${count(group.count, "task")}?`, content, "Retry", act, "primary");
+    return mayManage(queue) && button("Retry all", open);
+}
+
+// The ids are chosen before the first try, so that a second one adds nothing twice.
+async function addTasks(queue, bodies, batch, progress) {
+    const tasks = bodies.map((body, i) => ({ body, id: `${batch}-${i + 1}` }));
+    if (tasks.length === 0) throw new Error("all lines are empty, so nothing was added");
+    for (let at = 0; at < tasks.length; at += TASKS_PER_REQUEST) {
+        if (at > 0) progress(`${count(at, "task")} added`);
+        const part = tasks.slice(at, at + TASKS_PER_REQUEST);
+        await post(`queues/${encode(queue.name)}`, { scope: queue.scope }, { tasks: part });
+    }
+    location.hash = queueHref(queue, { text: batch });
+    return `${count(tasks.length, "task")} added to ${queue.name}.`;
+}
+
+export function addButton({ name, scope } = {}) {
+    const open = () => {
+        const batch = crypto.randomUUID().slice(0, 8);
+        const title = "1 to 64 letters, digits, dots, dashes and underscores";
+        const fields = [
+            html(
+                "label",
+                {},
+                "Queue",
+                html("input", { name: "queue", value: name, required: true, pattern: NAME, title }),
+            ),
+            html(
+                "label",
+                {},
+                "What to do",
+                html("textarea", {
+                    name: "body",
+                    rows: 6,
+                    required: true,
+                    autofocus: Boolean(name),
+                }),
+            ),
+            html(
+                "label",
+                { class: "check" },
+                html("input", { name: "lines", type: "checkbox" }),
+                "One task for each line",
+            ),
+        ];
+        const add = ({ queue, body, lines }, progress) => {
+            const bodies = lines ? body.split("\n").filter((line) => line.trim()) : [body];
+            return addTasks({ name: queue, scope }, bodies, batch, progress);
+        };
+        ask("Add tasks", fields, "Add", add, "primary");
+    };
+    return may("add", name) && button("Add tasks", open, "primary");
+}
+
+export function reopenButton({ name, state, scope }) {
+    const text = prose("It no longer counts as done, so the next agent does this work again.");
+    const reopen = async () => {
+        await request(`claims/${encode(name)}`, { scope }, { method: "DELETE" });
+        return `${name} is free.`;
+    };
+    const open = () => ask(`Reopen ${name}?`, text, "Reopen", reopen);
+    return state === "done" && may("claim", name) && button("Reopen", open);
+}
+
+export function freezeButton({ name, node, frozen }) {
+    const verb = frozen ? "Unfreeze" : "Freeze";
+    const effect = frozen
+        ? "It gets its links back, and all that it wrote counts again."
+        : "It loses its links, its tasks are hidden, and all nodes ignore what it wrote, until you " +
+          "unfreeze it.";
+    const act = async () => {
+        await post(`freezes/${encode(node)}`, {}, { frozen: !frozen });
+        return `${name} is ${frozen ? "unfrozen" : "frozen"}.`;
+    };
+    const missing =
+        "The token of this tab cannot. On an admin, or on the machine that founded the mesh, open the " +
+        `address of \`knhk-mesh page --allow-freeze\`, or run \`knhk-mesh ${verb.toLowerCase()} ${node}\`.`;
+    const open = () =>
+        session.rights.freeze
+            ? ask(`${verb} ${name}?`, prose(effect), verb, act)
+            : openDialog(`${verb} ${name}`, [prose(effect), prose(missing)]);
+    return !session.rights.token && button(verb, open);
+}

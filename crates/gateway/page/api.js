@@ -1,0 +1,102 @@
+// Requests to the node, and the cache from which the views are drawn. Only drawing starts a request,
+// so a page that is hidden or paused costs its node nothing.
+
+import { withQuery } from "./route.js";
+
+const TIMEOUT_MS = 30_000;
+const UNUSED_MS = 30_000;
+// After a slow answer, the next request waits this many times as long, up to a limit.
+const SLOWDOWN = 10;
+const MAX_SLOWDOWN_MS = 5000;
+
+// `node` is the number of the node in `knhk-mesh dev`.
+export const session = { node: 0, rights: null, isReachable: true };
+const cache = new Map();
+
+export const encode = encodeURIComponent;
+export const render = () => dispatchEvent(new Event("render"));
+
+// The token is kept for each tab, so that tabs with different rights stay apart.
+export async function request(path, query = {}, options = {}) {
+    const { token } = sessionStorage;
+    const headers = { Authorization: `Bearer ${token}`, ...options.headers };
+    const target = withQuery(`v1/${path}`, { node: session.node, ...query });
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
+    const response = await fetch(target, { signal, ...options, headers }).catch(() => {
+        if (!options.signal?.aborted) session.isReachable = false;
+        throw new Error("the node does not answer");
+    });
+    session.isReachable = true;
+    if (response.ok) return response;
+    if (response.status === 401 && token === sessionStorage.token)
+        sessionStorage.removeItem("token");
+    const { error } = await response.json();
+    throw Object.assign(new Error(`${error.message}; ${error.help}`), { code: error.code });
+}
+
+export const get = async (path, query) => (await request(path, query)).json();
+export const post = (path, query, body) =>
+    request(path, query, { method: "POST", body: JSON.stringify(body) });
+
+async function refresh(entry, load, version) {
+    const start = performance.now();
+    Object.assign(entry, { isLoading: true, isInvalid: false, version });
+    try {
+        Object.assign(entry, { data: await load(entry.data), error: undefined });
+    } catch (error) {
+        // While the node is away, the last state stays on the screen.
+        if (session.isReachable || entry.data === undefined) entry.error = error;
+    }
+    const at = performance.now();
+    const pause = Math.min(SLOWDOWN * (at - start), MAX_SLOWDOWN_MS);
+    Object.assign(entry, { isLoading: false, at, pause });
+    render();
+}
+
+// Returns `{ data, error }` as last loaded, and loads it again after `every` ms. While `version`
+// stays the same, it waits `unchanged` ms instead. `load` gets the previous data.
+export function use(key, load, { every = 2000, version, unchanged = 30_000, isCheap } = {}) {
+    if (!cache.has(key)) cache.set(key, { isInvalid: true });
+    const [entry, now] = [cache.get(key), performance.now()];
+    const isSame = version !== undefined && version === entry.version && !entry.error;
+    const wait = Math.max(isSame ? unchanged : every, isCheap ? 0 : entry.pause);
+    entry.usedAt = now;
+    if (!entry.isLoading && (entry.isInvalid || now >= entry.at + wait))
+        refresh(entry, load, version);
+    return entry;
+}
+
+export const useGet = (path, query = {}, options = {}) =>
+    use(withQuery(path, query), () => get(path, query), options);
+
+export function dropUnused() {
+    for (const [key, entry] of cache) {
+        if (entry.usedAt < performance.now() - UNUSED_MS) cache.delete(key);
+    }
+}
+
+export function invalidate() {
+    for (const entry of cache.values()) entry.isInvalid = true;
+    render();
+}
+
+export function resetSession() {
+    cache.clear();
+    Object.assign(session, { node: 0, rights: null });
+}
+
+function allows(rights, verb, name) {
+    const wanted = `${verb}:${name ?? ""}`;
+    const covers = (right) => {
+        if (name === undefined) return right.startsWith(wanted);
+        return right.endsWith("*") ? wanted.startsWith(right.slice(0, -1)) : right === wanted;
+    };
+    return !rights || rights.some(covers);
+}
+
+// Whether to offer an action: for `name`, or without one for any name. The node decides.
+export const may = (verb, name) =>
+    allows(session.rights.node, verb, name) && allows(session.rights.token?.rights, verb, name);
+
+export const isReadOnly = () => session.rights?.token?.rights.length === 0;
+export const useStatus = () => useGet("status", {}, { every: 3000 });

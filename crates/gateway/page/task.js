@@ -1,0 +1,249 @@
+// One task: its body, its attempts with their output, and its result or its branch.
+
+import { taskButton } from "./actions.js";
+import { encode, get, request, use, useGet } from "./api.js";
+import { html } from "./dom.js";
+import { bytesOf, count, date, decode, duration, lastLine, plain, size } from "./format.js";
+import { changedHref, href, queueHref, taskHref } from "./route.js";
+import {
+    actions,
+    badge,
+    block,
+    card,
+    facts,
+    heading,
+    link,
+    loaded,
+    mono,
+    prose,
+    quiet,
+    table,
+} from "./widgets.js";
+import { GIT_RESULT, gitTaskOf, parseMarked, textOf } from "./work.js";
+
+// How much of a body, a result or an output is shown. The head and the diff of a branch fit.
+const MAX_BYTES = 128 << 10;
+const MAX_DIFF_LINES = 3000;
+const STREAMS = { stdout: "Standard output", stderr: "Standard error" };
+
+const join = (a, b) => {
+    const both = new Uint8Array(a.length + b.length);
+    both.set(a);
+    both.set(b, a.length);
+    return both;
+};
+
+async function readStart(file, query) {
+    const response = await request(`files/${encode(file)}`, query);
+    const reader = response.body.getReader();
+    let bytes = new Uint8Array();
+    while (bytes.length < MAX_BYTES) {
+        const { value, done } = await reader.read();
+        if (done) break;
+        bytes = join(bytes, value);
+    }
+    await reader.cancel();
+    return {
+        bytes: bytes.slice(0, MAX_BYTES),
+        length: Number(response.headers.get("Content-Length")),
+    };
+}
+
+// `part` is `body` or `result`. With the hash, the node refuses a file that was replaced.
+function usePayload({ scope }, task, part) {
+    const [file, hash] = [task[`${part}_file`], task[`${part}_hash`]];
+    if (!file) return { data: { bytes: bytesOf(task[part] ?? ""), length: 0 } };
+    const options = { version: file, unchanged: Infinity };
+    return use(`file ${scope} ${hash} ${file}`, () => readStart(file, { scope, hash }), options);
+}
+
+function payload(label, { bytes, length }, file) {
+    if (bytes.length === 0) return prose("Empty.", "empty");
+    const rest = file ? ` All of it is in the file ${file}.` : "";
+    if (bytes.includes(0)) {
+        return html(
+            "p",
+            { class: "empty" },
+            `${size(length || bytes.length)} that are not text.${rest}`,
+        );
+    }
+    return html(
+        "div",
+        { class: "content" },
+        block(label, plain(decode(bytes))),
+        length > bytes.length &&
+            quiet(`The first ${size(bytes.length)} of ${size(length)}.${rest}`),
+    );
+}
+
+function diffLines(diff) {
+    let isInHunk = false;
+    return diff.split(/\r?\n/, MAX_DIFF_LINES).map((line) => {
+        if (line.startsWith("diff ")) isInHunk = false;
+        if (line.startsWith("@@")) isInHunk = true;
+        const inHunk = { "+": "added", "-": "removed", "@": "hunk" }[line[0]];
+        const kind = isInHunk ? inHunk : line.startsWith("diff ") ? "file" : "hunk";
+        return html("span", { class: kind }, `${line}\n`);
+    });
+}
+
+function result(queue, task, content) {
+    const git = gitTaskOf(task) && parseMarked(decode(content.bytes), GIT_RESULT);
+    if (!git) return payload("Result", content, task.result_file);
+    const amount = (value) => (Number.isSafeInteger(value) ? value : 0);
+    const start = content.bytes.indexOf(10) + 1;
+    const diff = decode(content.bytes.slice(start, start + amount(git.diff_bytes))).trimEnd();
+    const lines = diffLines(diff);
+    const scope = queue.scope ? " --scope region" : "";
+    return html(
+        "div",
+        { class: "content" },
+        git.message ? html("p", { class: "text" }, plain(textOf(git.message))) : null,
+        facts({
+            Commit: mono(textOf(git.commit).slice(0, 12)),
+            Changes: `${count(amount(git.files), "file")}, +${amount(git.insertions)} −${amount(git.deletions)}`,
+            "Get the branch": html(
+                "code",
+                {},
+                `knhk-mesh task fetch ${queue.name} ${task.id}${scope}`,
+            ),
+        }),
+        diff && block("Diff", lines, "diff"),
+        (git.diff_truncated || lines.length === MAX_DIFF_LINES) &&
+            quiet("This is the start of the diff. The branch has all of it."),
+    );
+}
+
+// Asks only for what follows the output that it has.
+async function readLog(path, query, known) {
+    const ends = Object.keys(STREAMS).map((name) => [name, known?.[name].end]);
+    const log = await get(path, { ...query, ...Object.fromEntries(ends) });
+    for (const [name, end] of ends) {
+        const [{ offset }, bytes] = [log[name], bytesOf(log[name].data)];
+        const all = offset === end ? join(known[name].bytes, bytes) : bytes;
+        log[name] = { bytes: all.slice(-MAX_BYTES), end: offset + bytes.length };
+    }
+    return log;
+}
+
+function output({ scope }, path, { fence, end }) {
+    const options = { every: 1000, ...(end && { version: end, unchanged: 5000 }) };
+    const load = (known) =>
+        known?.ended ? known : readLog(`logs/${path}`, { scope, fence }, known);
+    return loaded(use(`log ${scope} ${path} ${fence}`, load, options), (log) => {
+        const written = Object.entries(STREAMS).filter(([name]) => log[name].bytes.length > 0);
+        if (written.length === 0) return prose(end ? "No output." : "No output so far.", "empty");
+        return html(
+            "div",
+            { class: "content" },
+            written.map(([name, title]) => [
+                html(
+                    "h3",
+                    {},
+                    title,
+                    log[name].end > log[name].bytes.length && quiet(" (its end)"),
+                ),
+                block(title, plain(decode(log[name].bytes)), "end"),
+            ]),
+        );
+    });
+}
+
+function attemptTable(history, chosen) {
+    const row = ({ number, fence, worker, started_ms, duration_ms, end, error }) => ({
+        key: fence,
+        cells: [
+            html(
+                "a",
+                { href: changedHref({ fence }), "aria-current": fence === chosen?.fence && "true" },
+                `Attempt ${number}`,
+            ),
+            badge(end ?? "held", end ?? "running"),
+            worker,
+            date(started_ms),
+            duration(duration_ms),
+            mono(lastLine(error ?? "")),
+        ],
+    });
+    const titles = ["Output of", "End", "Worker", "Started", "Took", "Error"];
+    return table(titles, history.map(row), "None is recorded.");
+}
+
+// A dependency may be a batch, which only a search finds.
+const dependencies = (queue, { after }) =>
+    after.map((id, i) => [i > 0 && ", ", link(queueHref(queue, { text: id }), id)]);
+
+function details(queue, task, path, fence) {
+    const history = task.history ?? [];
+    const chosen = history.find((attempt) => String(attempt.fence) === fence) ?? history.at(-1);
+    const git = gitTaskOf(task);
+    const body = git?.prompt_hash
+        ? usePayload(queue, { body_file: `git/prompts/${textOf(git.prompt_hash)}` }, "body")
+        : usePayload(queue, git ? { body: textOf(git.prompt) } : task, "body");
+    const blocker = /^its dependency (\S+) failed/.exec(task.error ?? "")?.[1];
+    return [
+        html(
+            "section",
+            { id: "about", class: "card content", "aria-label": "About" },
+            facts({
+                Author: task.author ?? (task.rejected === "task" ? "rejected" : "unsigned"),
+                Added: task.added_ms ? date(task.added_ms) : null,
+                Worker: task.holder,
+                Attempts: `${task.attempts} of ${task.max_attempts}`,
+                "Time limit": duration(task.limit_ms),
+                Priority: task.priority || null,
+                "Ready in":
+                    task.state === "waiting" && task.left_ms ? duration(task.left_ms) : null,
+                "Based on": git && mono(textOf(git.base).slice(0, 12)),
+                "Depends on": task.after.length > 0 && dependencies(queue, task),
+            }),
+        ),
+        task.error &&
+            task.state !== "done" &&
+            card(
+                "error",
+                task.state === "failed" ? "Error" : "Last error",
+                blocker && link(taskHref(queue, blocker), `Open ${blocker}`),
+                html("div", { class: "content" }, block("Error", plain(task.error), "end bad")),
+            ),
+        task.rejected !== "task" &&
+            card(
+                "body",
+                git ? "Prompt" : "Body",
+                null,
+                loaded(body, (it) => payload("Body", it, task.body_file)),
+            ),
+        task.state === "done" &&
+            card(
+                "result",
+                "Result",
+                null,
+                loaded(usePayload(queue, task, "result"), (content) =>
+                    result(queue, task, content),
+                ),
+            ),
+        card("attempts", "Attempts", null, attemptTable(history, chosen)),
+        chosen &&
+            card(
+                "output",
+                `Output of attempt ${chosen.number}`,
+                !chosen.end && badge("held", "live"),
+                output(queue, path, chosen),
+            ),
+    ];
+}
+
+export function taskView({ parts: [, name, ...rest], query: { scope, fence } }) {
+    const [queue, id] = [{ name, scope }, rest.join("/")];
+    const path = `${encode(name)}/${encode(id)}`;
+    const found = useGet(`tasks/${path}`, { scope }, { every: 1000 });
+    const task = !found.error && found.data;
+    return [
+        heading(
+            [link(href([]), "Work"), link(queueHref(queue), name)],
+            id,
+            task && [badge(task.state), actions(taskButton(queue, task, "primary"))],
+        ),
+        loaded(found, () => details(queue, task, path, fence)),
+    ];
+}
