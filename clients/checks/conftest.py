@@ -117,6 +117,19 @@ def browser():
 
 
 @pytest.fixture
+def page(browser):
+    """An empty tab. An error in its console fails the test, unless its node has stopped."""
+    context = browser.new_context(viewport={"width": 1400, "height": 900})
+    context.set_default_timeout(PATIENCE * 1000)
+    page, errors = context.new_page(), []
+    page.on("console", lambda line: line.type == "error" and errors.append(line.text))
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    yield page
+    context.close()
+    assert [error for error in errors if "net::ERR_" not in error] == []
+
+
+@pytest.fixture
 def axe():
     """The source of axe-core, for `page.evaluate`."""
     return (ROOT / "target/clients/node_modules/axe-core/axe.min.js").read_text()

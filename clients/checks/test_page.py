@@ -7,29 +7,8 @@ import time
 
 import pytest
 from conftest import PATIENCE, ROOT
+from page_tools import check_looks, go, shows
 from playwright.sync_api import expect
-
-DESKTOP = {"width": 1280, "height": 760}
-PHONE = {"width": 360, "height": 740}
-
-expect.set_options(timeout=PATIENCE * 1000)
-
-
-@pytest.fixture
-def page(browser):
-    """An empty page. An error in its console fails the test."""
-    page = browser.new_page(viewport=DESKTOP)
-    page.set_default_timeout(PATIENCE * 1000)
-    errors = []
-    page.on("console", lambda line: line.type == "error" and errors.append(line))
-    page.on("pageerror", lambda error: errors.append(error))
-    yield page
-    page.close()
-    assert errors == []
-
-
-def shows(page, selector, text, seconds=PATIENCE):
-    expect(page.locator(selector)).to_contain_text(text, timeout=seconds * 1000)
 
 
 def keep_waves(page):
@@ -40,7 +19,7 @@ def keep_waves(page):
             const caption = document.getElementById("caption");
             const trails = () => document.querySelectorAll("#wave .trail").length;
             const keep = () => waves.push([caption.textContent, trails()]);
-            new MutationObserver(keep).observe(caption, { childList: true });
+            new MutationObserver(keep).observe(caption, { childList: true, characterData: true, subtree: true });
         }"""
     )
 
@@ -56,22 +35,12 @@ def showed_wave(page, caption, trails):
 
 def shows_verdict(page, start, verdict, limit):
     """Polls more often than Playwright does. The limit needs an idle machine, and so TIMED=1."""
-    while page.evaluate("document.getElementById('verdict').textContent") != verdict:
+    while page.evaluate("document.getElementById('verdict')?.textContent") != verdict:
         assert time.monotonic() - start < PATIENCE, page.inner_text("body")
         time.sleep(0.03)
     took = time.monotonic() - start
     print(f"{verdict} after {took:.2f} s")
     assert took < limit or "TIMED" not in os.environ
-
-
-def check_looks(page, axe, name):
-    page.evaluate(axe)
-    for size, scheme in (PHONE, "light"), (DESKTOP, "dark"):
-        page.set_viewport_size(size)
-        page.emulate_media(color_scheme=scheme)
-        assert page.evaluate("axe.run().then((result) => result.violations)") == []
-        assert page.evaluate("document.documentElement.scrollWidth") <= size["width"]
-        page.screenshot(path=ROOT / f"target/page/{name}-{scheme}.png", full_page=True)
 
 
 def test_ten_nodes_appear_within_3_s_and_a_killed_one_within_2_s(machine, page):
@@ -125,19 +94,24 @@ def test_a_node_shows_the_work_of_others_as_text_and_keeps_its_inbox(ada, bob, p
     bob.run("claim", "issue-42", "--", "true")
     bob.run("send", "ada", "for ada")
     page.goto(ada.json("page")["url"])
+    go(page, "/network")
     shows(page, "#verdict", "2 of 2 nodes converged")
     keep_waves(page)
     ada.run("pub", "review", markup)
     # Only bob can have told this.
     showed_wave(page, "A message from ada reached 1 node", 1)
-    shows(page, "#agents", f"tester@bobworking{markup}")
-    shows(page, "#claims", "issue-42donebob")
-    shows(page, "#messages", markup)
-    shows(page, "#messages", "for ada")
     expect(page.locator("#drills")).to_be_hidden()
     check_looks(page, axe, "two")
+    go(page, "/agents")
+    shows(page, "#agents", f"tester@bobworking0{markup}")
+    shows(page, "#claims", "issue-42donebob")
+    check_looks(page, axe, "agents")
+    go(page, "/messages")
+    shows(page, "#messages", markup)
+    shows(page, "#messages", "for ada")
     assert "for ada" in ada.run("inbox").stdout
 
+    go(page, "/network")
     bob.run("down")
     shows_verdict(page, time.monotonic(), "1 of 2 nodes converged", 2)
     shows(page, "#problems", "Silent: bob.")
@@ -151,6 +125,7 @@ def test_a_page_asks_nothing_without_a_token_or_while_it_is_hidden(ada, page):
     shows(page, "#problems", "knhk-mesh page")
     assert asked == []
     page.goto(url)
+    go(page, "/messages")
     shows(page, "#messages", "No recent messages")
     # Returns the requests that the page makes until it has seen five times that it is hidden.
     hide = """() => new Promise((resolve) => {
@@ -175,7 +150,9 @@ def test_560_nodes_are_drawn_as_regions(machine, page, axe):
         machine.run("page")
     page.goto(machine.json("page")["url"])
     shows(page, "#figures", "Nodes560Agents1,000,000", 180)
-    shows(page, "#agents-count", "100 of 1,000,000", 30)
+    go(page, "/agents")
+    shows(page, "#agents .title", "100 of 1,000,000", 30)
+    go(page, "/network")
     expect(page.locator(".place")).to_have_count(10)
     page.click("#publish")
     shows(page, "#caption", "A message from", 30)
@@ -199,13 +176,14 @@ def test_keys_and_files_are_shown_as_text_and_searched_by_prefix(ada, bob, page,
     ada.run("incr", "runs", "1234")
     ada.run("set", "near", "x", "--scope", "region")
     page.goto(ada.json("page")["url"])
+    go(page, "/data")
     shows(page, "#keys", "<img src=x>")
     shows(page, "#keys", "1,234")
     shows(page, "#files", "build/<b>log4.8 MiBada, bob")
     check_looks(page, axe, "stored")
     page.fill("#prefix", "build/")
-    shows(page, "#keys-count", "1 key")
-    shows(page, "#files-count", "1 file")
+    shows(page, "#keys .title", "1 key")
+    shows(page, "#files .title", "1 file")
     page.fill("#prefix", "")
     page.select_option("#scope", "region")
     shows(page, "#keys", "near")
