@@ -126,12 +126,15 @@ async function readLog(path, query, known) {
     return log;
 }
 
+// If a worker wrote no output, the node gives its result instead, which may be a git bundle.
+const isWorthShowing = (bytes) => bytes.length > 0 && !decode(bytes).startsWith(GIT_RESULT);
+
 function output({ scope }, path, { fence, end }) {
     const options = { every: 1000, ...(end && { version: end, unchanged: 5000 }) };
     const load = (known) =>
         known?.ended ? known : readLog(`logs/${path}`, { scope, fence }, known);
     return loaded(use(`log ${scope} ${path} ${fence}`, load, options), (log) => {
-        const written = Object.entries(STREAMS).filter(([name]) => log[name].bytes.length > 0);
+        const written = Object.entries(STREAMS).filter(([name]) => isWorthShowing(log[name].bytes));
         if (written.length === 0) return prose(end ? "No output." : "No output so far.", "empty");
         return html(
             "div",
