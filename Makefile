@@ -43,9 +43,9 @@ test-build:
 binary:
 	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh
 
-tools-test: ## Runs the tests that need curl, promtool and prometheus.
-	@.ci/install curl prometheus
-	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored with_curl operations::prom
+tools-test: ## Runs the tests that need curl, git, promtool and prometheus.
+	@.ci/install curl git prometheus
+	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored branches:: with_curl operations::prom
 
 verify: test lint ## Runs test and lint.
 

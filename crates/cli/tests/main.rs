@@ -9,6 +9,7 @@
 mod addresses;
 mod admission;
 mod ask;
+mod branches;
 mod chaos;
 mod claims;
 mod command;

@@ -1,0 +1,209 @@
+//! Git tasks from `task add --git` to `task fetch`. These need git, so `make tools-test` runs them.
+//! labs/agents has the real coding agents.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, json, program, text, until};
+
+use crate::common::Connection;
+
+/// A node, the repository `ada` without a remote, and its clone `bob`, which lacks the last commit.
+struct Site {
+    node: Node,
+    folder: Folder,
+}
+
+impl Site {
+    fn new() -> Self {
+        let folder = Folder::new();
+        let node = Node::start(&folder.path("node"), &["--name", "ada"]);
+        node.tell(&["leaders", "init"]);
+        fs::write(folder.path(".gitconfig"), "[user]\nname = Ada\nemail = ada@example.org\n")
+            .unwrap();
+        let site = Site { node, folder };
+        site.sh(".", "git init -q ada; cd ada; seq 9 >a; git add .; git commit -qm one");
+        site.sh(".", "git clone -q ada bob; git -C bob remote remove origin");
+        site.sh("ada", "echo two >b; git add .; git commit -qm two");
+        site
+    }
+
+    fn within(&self, clone: &str, mut command: Command) -> Command {
+        command.current_dir(self.folder.path(clone)).env("HOME", self.folder.root());
+        command.env_remove("XDG_CACHE_HOME").env_remove("XDG_CONFIG_HOME");
+        command
+    }
+
+    #[track_caller]
+    fn sh(&self, clone: &str, script: &str) -> String {
+        said(&self.within(clone, program("sh")).args(["-ec", script]).finish(), true)
+    }
+
+    fn mesh(&self, clone: &str, line: &str) -> Command {
+        let words = shlex::split(line).unwrap();
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        let (own, rest) = words.split_at(words.iter().take_while(|word| **word != "--").count());
+        let mut command = self.within(clone, self.node.command(own));
+        command.args(rest);
+        command
+    }
+
+    #[track_caller]
+    fn ok(&self, clone: &str, line: &str) -> String {
+        said(&self.mesh(clone, line).finish(), true)
+    }
+
+    #[track_caller]
+    fn fails(&self, clone: &str, line: &str) -> String {
+        said(&self.mesh(clone, line).finish(), false)
+    }
+
+    /// The prompts are shell scripts.
+    fn add(&self, id: &str, script: &str, more: &str) -> String {
+        self.ok("ada", &format!("task add q '{script}' --git --attempts 1 --id {id} {more}"))
+    }
+
+    fn work(&self, more: &str) -> String {
+        self.ok("bob", &format!("work q --worktree --until-empty {more} -- sh"))
+    }
+
+    fn show(&self, id: &str) -> serde_json::Value {
+        json(&self.mesh("ada", &format!("task show q {id} -o json")).finish().stdout)
+    }
+
+    fn has_no_worktree(&self) -> bool {
+        let is_empty =
+            |path| fs::read_dir(self.folder.path(path)).into_iter().flatten().count() == 0;
+        is_empty(".cache/knhk-mesh/worktrees") && is_empty("bob/.git/worktrees")
+    }
+}
+
+#[track_caller]
+fn said(output: &Output, succeeds: bool) -> String {
+    let both = text(&output.stdout) + &text(&output.stderr);
+    assert_eq!(output.status.success(), succeeds, "{both}");
+    both
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "no {part:?} in {text}");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn results_become_branches_and_nothing_of_the_user_changes() {
+    let site = Site::new();
+    site.sh("bob", "echo mine >>a; git config core.hooksPath hooks");
+    let hooks = "mkdir hooks; for it in post-checkout post-merge reference-transaction; do \
+                 printf '#!/bin/sh\\ntouch ~/hooked\\n' >hooks/$it; done; chmod +x hooks/*";
+    site.sh("ada", &format!("{hooks}; git add .; git commit -qm hooks; echo dirty >>b"));
+    let state = "git status --porcelain; git rev-parse HEAD; git branch --list 'm[!e]*'; cat a";
+    let before = ["ada", "bob"].map(|clone| site.sh(clone, state));
+    has(&site.add("x", "echo x >x; echo made x", ""), "uncommitted changes in 1 path");
+    let own_commit = "echo y >y; git add y; git -c core.hooksPath=/no commit -qm own; rm a";
+    assert!(!site.add("x/../y.lock", own_commit, "").contains("sent"));
+    site.add("z", &format!("cat x y b >z # {}", "long ".repeat(2_000)), "--after x,x/../y.lock");
+    site.work("-j 2");
+
+    has(&site.fails("ada", "task clear q"), "has not fetched 3 results");
+    has(&site.ok("ada", "task fetch q"), "2 files, +1 -9");
+    assert_eq!(site.sh("ada", "git show mesh/q/z:z"), "x\ny\ntwo\n");
+    has(&site.sh("ada", "git log --format=%s mesh/q/x%2F%2E.%2Fy%2Elock"), "\nown\nhooks\n");
+    assert_eq!(site.ok("ada", "task results q"), "made x\n");
+    assert_eq!(site.ok("ada", "task logs q x"), "> echo x >x; echo made x\n\nmade x\n");
+    assert_eq!(["ada", "bob"].map(|clone| site.sh(clone, state)), before);
+    assert!(site.has_no_worktree() && !site.folder.path("hooked").exists());
+
+    site.sh(
+        "ada",
+        "git init -q --bare ../up; git remote add up ../up; git branch -f mesh/q/x HEAD~",
+    );
+    site.sh("ada", "git branch -D mesh/q/z; git branch mesh/q/z");
+    has(&site.fails("ada", "task fetch q --push=up"), "mesh/q/z has other commits");
+    assert_eq!(site.sh("up", "git branch").lines().count(), 2);
+    has(&site.ok("ada", "task clear q"), "forgot 3 tasks");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn what_gives_no_whole_branch_fails_with_its_cause() {
+    let site = Site::new();
+    site.sh("ada", "echo '*.psd filter=lfs' >.gitattributes; echo '# lib' >.gitmodules; git add .");
+    site.sh(
+        "ada",
+        "mkdir lib; git update-index --add --cacheinfo 160000,$(git rev-parse HEAD),lib",
+    );
+    site.sh("ada", "git commit -qm more");
+    let warnings = site.add("p-1", "echo 1 >a", "");
+    assert!(warnings.contains("Git LFS") && warnings.contains("submodules"), "{warnings}");
+    site.add("p-2", "echo 2 >a", "");
+    site.ok("ada", "task add q 'touch c' --id plain --attempts 1");
+    let cases = [
+        (
+            "both",
+            "touch c",
+            "--after p",
+            "p-2 conflicts with the base or an earlier dependency, in a",
+        ),
+        ("idle", "echo all is well", "", "changed no file; its last words: all is well"),
+        ("bad", "touch broken", "", "the check has failed"),
+        ("lfs", "echo 1 >c.psd", "", "c.psd is a file of Git LFS"),
+        ("sub", "touch c lib/c", "", "lib is a submodule"),
+    ];
+    for (id, script, more, _) in cases {
+        site.add(id, script, more);
+    }
+    site.work("--check 'touch built; test ! -e broken'");
+    for (id, .., cause) in cases {
+        has(site.show(id)["error"].as_str().unwrap(), cause);
+    }
+    has(site.show("plain")["error"].as_str().unwrap(), "task add --git");
+    assert_eq!(site.show("p-1")["git"]["files"], 1);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_commit_is_sent_once_and_a_worker_that_cannot_do_a_task_costs_no_attempt() {
+    let site = Site::new();
+    site.sh("ada", "echo three >c; git add .; git commit -qm three");
+    has(&site.add("x", "touch x", "--since HEAD~"), "sent 1 commit ");
+    has(&site.fails("bob", "work q --until-empty -- cat"), "it needs a worktree");
+    has(&site.fails("bob", "work q --until-empty --worktree -- sh"), "cannot get the commit");
+    assert_eq!(site.show("x")["attempts"], 0);
+
+    site.sh("bob", "git remote add origin ../ada");
+    site.work("");
+    assert_eq!(site.sh("bob", "git branch --remotes"), "");
+    site.sh("bob", "git remote remove origin");
+    for (id, change) in
+        [("y", "commit -qm four --allow-empty"), ("z", "commit -qm five --amend --allow-empty")]
+    {
+        site.sh("ada", &format!("git {change}"));
+        has(&site.add(id, "touch x", ""), "sent 1 commit ");
+    }
+    site.work("");
+    assert_eq!(site.ok("ada", "task fetch q").lines().count(), 3);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_killed_worker_leaves_no_worktree_and_a_result_without_a_branch_is_reported() {
+    let site = Site::new();
+    site.add("x", "touch ~/began; sleep 600", "");
+    let mut worker = site.mesh("bob", "work q --worktree -- sh").spawn().unwrap();
+    until("the command", || site.folder.path("began").exists().then_some(()));
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+    until("the removal", || site.has_no_worktree().then_some(()));
+
+    // This is what a worker of release 0.1.1 does.
+    let act =
+        serde_json::json!({ "action": "finish", "fence": site.show("x")["fence"], "result": "ok" });
+    let request = Request::named(Method::POST, "/v1/tasks/q", "x").body(act.to_string());
+    Connection::open(&site.node.data).unwrap().ask(request, TIMEOUT).unwrap();
+    for line in ["task wait q", "task fetch q", "task results q"] {
+        has(&site.fails("ada", line), "a worker without --worktree");
+    }
+}
