@@ -263,7 +263,7 @@ def test_100000_tasks_appear_within_1_s_and_cost_under_5_percent_of_a_core(ada, 
         list(pool.map(work, [http(ada) for _ in range(16)]))
     # A slow job goes on, so that the counts change and the page keeps asking.
     add(node, "q", [{} for _ in range(1000)])
-    ada.spawn("work", "q", "--", "sleep", "0.5", stderr=subprocess.DEVNULL)
+    ada.spawn("work", "q", "--", "sleep", "0.5", stdout=subprocess.DEVNULL)
     url, idle = ada.json("page")["url"], cpu_share(ada, page)
     start = time.monotonic()
     page.goto(url)

@@ -6,7 +6,8 @@ import { withQuery } from "./route.js";
 const TIMEOUT_MS = 30_000;
 const UNUSED_MS = 30_000;
 // After a slow answer, the next request waits this many times as long, up to a limit.
-const SLOWDOWN = 10;
+// Requests with a version are those that scan a queue.
+const [SLOWDOWN, SCAN_SLOWDOWN] = [10, 30];
 const MAX_SLOWDOWN_MS = 5000;
 
 // `node` is the number of the node in `knhk-mesh dev`.
@@ -48,7 +49,8 @@ async function refresh(entry, load, version) {
         if (session.isReachable || entry.data === undefined) entry.error = error;
     }
     const at = performance.now();
-    const pause = Math.min(SLOWDOWN * (at - start), MAX_SLOWDOWN_MS);
+    const slowdown = version === undefined ? SLOWDOWN : SCAN_SLOWDOWN;
+  const pause = Math.min(slowdown * (at - start), MAX_SLOWDOWN_MS);
     Object.assign(entry, { isLoading: false, at, pause });
     render();
 }

@@ -224,6 +224,8 @@ export function networkView({ query }) {
 // The drawing needs the size of its element, so it follows the rest of the view.
 export function drawNetwork() {
     if (!$("picture")) return;
-    draw(picture, currentRoute().query.chosen);
+    // The picture makes room for the problems, so that the buttons stay where they are.
+  $("view").style.setProperty("--top", `${$("stage").offsetTop}px`);
+  draw(picture, currentRoute().query.chosen);
     replay(picture);
 }

@@ -1,5 +1,5 @@
-//! Queries that look at a whole queue: a search, its failures by cause, and its last hour. They need
-//! protocol version 3. Beside older leaders, the reader applies the same rules to pages of tasks.
+//! Queries that look at a whole queue: a search, its failures by cause, and its last hour. They
+//! need protocol version 3. Beside older leaders, the reader applies the rules to pages of tasks.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
