@@ -54,7 +54,7 @@ enum Action {
     /// With --work, the unit is one for `knhk-mesh work`, and the node stays as it is. The command
     /// runs in the current folder, with the current PATH and no other variable of this shell:
     /// `knhk-mesh service install --work review --drain 5m -- ./review-it`
-    Install(Install),
+    Install(Box<Install>),
     /// List the units of the node and its workers, with their states
     Status {
         /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else ~/.local/share/knhk-mesh]
@@ -113,7 +113,8 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
         false => stdout::print(&text),
     };
     match action {
-        Action::Install(Install { target, print: only_print, work, options, scope, command }) => {
+        Action::Install(install) => {
+            let Install { target, print: only_print, work, options, scope, command } = *install;
             let node = target.node()?;
             let Some(queue) = &work else {
                 return if only_print { print(node.unit()?) } else { node.install(json).await };

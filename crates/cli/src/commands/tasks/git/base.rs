@@ -28,7 +28,7 @@ const TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// A new task relies only on bundles that have this much time left.
 const MIN_TTL: Duration = Duration::from_secs(14 * 24 * 3_600);
 const MAX_CHAIN: usize = 256;
-/// A task reaches a node by Raft and the name of its bundle by gossip, which may be this much later.
+/// A task reaches a node by Raft and its bundle's name by gossip, which may take this much longer.
 const NAME_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The last base that a worker had to get. It saves git from walking that history for each task.
@@ -190,7 +190,7 @@ impl Repository {
     }
 
     /// Fetches the remote's branches, and leaves the user's remote-tracking branches as they are,
-    /// on which `push --force-with-lease` relies. Returns what an error has to say about the remote.
+    /// on which `push --force-with-lease` relies. Returns the outcome, for an error message.
     async fn fetch_remote(&self) -> String {
         let Ok(Some(remote)) = self.remote().await else { return "the clone has no remote".into() };
         let options = ["--quiet", "--no-tags", "--no-write-fetch-head", "--prune", "--refmap="];

@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn retries_stop_an_agent_only_before_it_has_done_anything() {
-        let retry = json!({ "type": "system", "subtype": "api_retry", "attempt": 3, "error": "rate_limit" });
+        let retry = json!({ "type": "system", "subtype": "api_retry", "attempt": 3 });
         let tool = json!({ "type": "tool_use", "name": "Bash", "input": { "command": "ls" } });
         let tool = json!({ "type": "assistant", "message": { "content": [tool] } });
         let (transcript, log) = read(Client::Claude, &[tool, retry.clone()]);

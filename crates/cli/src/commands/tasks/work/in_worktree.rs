@@ -1,4 +1,4 @@
-//! An attempt at a git task: prepares a worktree, runs the command there, and commits what it leaves.
+//! An attempt at a git task: prepares a worktree, runs the command there, and commits.
 
 use std::cell::RefCell;
 use std::path::Path;
