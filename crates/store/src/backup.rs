@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 
-use super::file::{self, FILE_NAME, StateFile};
+use super::file::{self, FILE_NAME, Records, StateFile};
 use super::packed::PackedFiles;
 use super::restored::NoteFile;
 use super::with_files::{self, Head};
@@ -148,13 +148,17 @@ pub enum Trust {
     Newest,
 }
 
-/// Writes a backup of `store` to `to`.
-pub(super) fn write(store: &StateFile, to: &Path) -> Result<Summary, BackupError> {
+/// Writes a backup of `store`, with the records `pending` from its log, to `to`.
+pub(super) fn write(
+    store: &StateFile,
+    pending: &Records,
+    to: &Path,
+) -> Result<Summary, BackupError> {
     let failed = |reason: String| BackupError::Io { path: to.into(), reason };
     let found = store.read().map_err(|error| failed(error.to_string()))?;
     let (copy, file) = NewFile::create(to).map_err(|error| failed(error.to_string()))?;
     let records =
-        store.copy_to(file, Trust::AskPeers).map_err(|error| failed(error.to_string()))?;
+        store.copy_to(pending, file, Trust::AskPeers).map_err(|error| failed(error.to_string()))?;
     copy.finish().map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => BackupError::Exists { path: to.into() },
         _ => failed(error.to_string()),
@@ -250,7 +254,8 @@ pub fn restore_for(
     let (store, incarnation, note, packed) = read.map_err(RestoreError::Copy)?;
     // A new file, because the free pages of the copy would still hold the keys.
     let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
-    let records = store.copy_to(file, trust).map_err(|error| failed(error.to_string()))?;
+    let records =
+        store.copy_to(&Records::new(), file, trust).map_err(|error| failed(error.to_string()))?;
     with_files::unpack(from, folder)?;
     // The store comes last, so that the same command completes a restore that was interrupted.
     let unpacked = packed.unpack(folder).and_then(|()| note.write(folder));

@@ -1,4 +1,4 @@
-//! The writer thread of `state.redb`, with group commit: batches that arrive while the disk is busy
+//! The writer thread of the store, with group commit: batches that arrive while the disk is busy
 //! share the next commit. Only the newest value of each key is queued, so a stalled disk needs
 //! bounded memory.
 //!
@@ -27,9 +27,11 @@ use knhk_mesh_core::messages::sink::PersistId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Answer;
-use super::backup::{self, BackupError, Summary};
-use super::file::{Changes, StateFile};
+use super::backup::{BackupError, Summary};
+use super::file::Changes;
+use super::logged::LoggedState;
 use super::repeats::Remembered;
+use crate::dropped::Dropped;
 use crate::fs::StoreError;
 
 /// The maximum number of queued backups.
@@ -115,13 +117,13 @@ impl Queue {
 impl DiskThread {
     /// Starts the thread with an open file. After a failure, `open` opens it again.
     pub(super) fn start(
-        file: StateFile,
-        open: impl Fn() -> Result<StateFile, StoreError> + Send + 'static,
+        file: LoggedState,
+        open: impl Fn() -> Result<LoggedState, StoreError> + Send + 'static,
     ) -> Result<DiskThread, StoreError> {
         let queue = Arc::new(Queue::default());
-        let path = file.path().to_owned();
+        let path = file.database().path().to_owned();
         let (sender, answers) = mpsc::channel(1);
-        let disk = Disk::Good(file);
+        let disk = Disk::Good(Box::new(file));
         let compact_at = Some(Instant::now() + COMPACTION_DELAY);
         let worker =
             Worker { queue: Arc::clone(&queue), open, disk, freed: 0, compact_at, answers: sender };
@@ -133,10 +135,11 @@ impl DiskThread {
         Ok(DiskThread { queue, answers, needs_wake, remembered: Remembered::default() })
     }
 
-    pub(super) fn persist(&self, batch: Persist) {
+    pub(super) fn persist(&self, batch: Persist, needs_sync: bool) {
         let mut state = self.queue.lock();
         let (last, changes) = state.waiting.get_or_insert((batch.id, Changes::default()));
         *last = batch.id;
+        changes.needs_sync |= needs_sync;
         let records = batch.records.into_iter().map(|record| (record.key, record.bytes));
         changes.add(batch.incarnation, records);
         self.needs_wake.store(true, Ordering::Relaxed);
@@ -171,7 +174,7 @@ impl DiskThread {
 }
 
 enum Disk {
-    Good(StateFile),
+    Good(Box<LoggedState>),
     Failed { kept: Changes, retry: Instant },
 }
 
@@ -187,7 +190,7 @@ struct Worker<O> {
     answers: mpsc::Sender<Answer>,
 }
 
-impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
+impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
     fn run(mut self) {
         loop {
             let timer = match &self.disk {
@@ -198,7 +201,7 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                 Work::Commit(last, changes) => self.commit(last, changes),
                 Work::BackUp(to, reply) => {
                     let done = match &self.disk {
-                        Disk::Good(file) => backup::write(file, &to),
+                        Disk::Good(file) => file.back_up(&to),
                         Disk::Failed { .. } => Err(BackupError::Failed),
                     };
                     // The caller may have stopped waiting. The file is complete all the same.
@@ -206,9 +209,16 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                 }
                 Work::Timer if matches!(self.disk, Disk::Good(_)) => self.compact(),
                 Work::Timer => self.retry(),
-                // After a failure this is the last chance to write what was kept.
-                Work::End => return self.retry(),
+                Work::End => return self.close(),
             }
+        }
+    }
+
+    fn close(mut self) {
+        // After a failure this is the last chance to write what was kept.
+        self.retry();
+        if let Disk::Good(file) = self.disk {
+            file.close().or_warn("state.wal stays until the next start");
         }
     }
 
@@ -219,7 +229,7 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
                     self.freed = self.freed.saturating_add_signed(freed);
                     if freed > 0
                         && self.freed >= MIN_FREED_BYTES
-                        && self.freed >= file.len() / MIN_FREED_FRACTION
+                        && self.freed >= file.database().len() / MIN_FREED_FRACTION
                     {
                         self.compact_at = Some(Instant::now() + COMPACTION_DELAY);
                     }
@@ -247,7 +257,8 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     }
 
     /// Closes the file. The failure is visible in the store's health before any batch is answered.
-    fn fail(&mut self, kept: Changes, fault: StoreFault) -> StoreFault {
+    fn fail(&mut self, mut kept: Changes, fault: StoreFault) -> StoreFault {
+        kept.needs_sync = true;
         self.queue.lock().failure = Some(fault.clone());
         let retry = Instant::now() + MIN_RETRY_DELAY;
         self.disk = Disk::Failed { kept, retry };
@@ -258,13 +269,13 @@ impl<O: Fn() -> Result<StateFile, StoreError>> Worker<O> {
     fn retry(&mut self) {
         let Disk::Failed { kept, retry } = &mut self.disk else { return };
         let begun = Instant::now();
-        let stored = (self.open)().map_err(|error| error.to_string()).and_then(|file| {
+        let stored = (self.open)().map_err(|error| error.to_string()).and_then(|mut file| {
             file.commit(kept).map_err(|error| error.to_string())?;
             Ok(file)
         });
         match stored {
             Ok(file) => {
-                self.disk = Disk::Good(file);
+                self.disk = Disk::Good(Box::new(file));
                 self.queue.lock().failure = None;
             }
             Err(reason) => {

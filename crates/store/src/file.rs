@@ -2,6 +2,7 @@
 //! two-phase, so a crash leaves the newest commit intact. A file that does not verify is therefore
 //! damaged, and is reported instead of being rolled back.
 
+use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,12 +11,16 @@ use bytes::{Bytes, BytesMut};
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 use knhk_mesh_core::node::Restored;
 use knhk_mesh_core::time::WallMs;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{
+    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
+};
 
 use super::backup::Trust;
 use super::database::{self, CACHE_BYTES, FORMAT, META};
+use super::logged;
 use super::packed::PackedFiles;
 use super::repeats::{self, Remembered};
+use super::wal::Generation;
 use crate::fs::StoreError;
 
 pub(super) use super::database::catch_panic;
@@ -27,9 +32,16 @@ const MESH: &str = "mesh";
 const NODE: &str = "node";
 /// Present in a restored backup until an incarnation is committed.
 const OUTDATED: &str = "outdated";
+/// The generation of `state.wal` that holds the latest commits. Present in [`FORMAT_LOGGED`].
+const WAL: &str = "wal";
 
-/// The current format version. It also changes with the signature scheme (docs/adr/0018).
-pub(super) const FORMAT_KNOWN: u64 = 3;
+/// The format of a file that is complete: a backup, or the store of a node that was stopped. It
+/// also changes with the signature scheme (docs/adr/0018).
+const FORMAT_COMPLETE: u64 = 3;
+/// The format of a file that is incomplete without `state.wal`.
+const FORMAT_LOGGED: u64 = 4;
+/// The newest format.
+pub(super) const FORMAT_KNOWN: u64 = FORMAT_LOGGED;
 /// The version of a file that has no version row.
 const FORMAT_FIRST: u64 = 1;
 /// The oldest format that a release wrote. It is migrated before the store is opened.
@@ -52,12 +64,16 @@ pub(super) struct StateFile {
     path: PathBuf,
 }
 
+/// Values by key. Empty bytes delete the key.
+pub(super) type Records = BTreeMap<Bytes, Bytes>;
+
 /// What one commit writes.
 #[derive(Clone, Default)]
 pub(super) struct Changes {
     pub(super) incarnation: Option<Incarnation>,
-    /// By key. Empty bytes delete the key.
-    pub(super) records: std::collections::BTreeMap<Bytes, Bytes>,
+    pub(super) records: Records,
+    /// Whether the commit has to survive a power loss, and not only the end of the process.
+    pub(super) needs_sync: bool,
 }
 
 impl StateFile {
@@ -78,20 +94,15 @@ impl StateFile {
     fn check_owner(&self, node: NodeId, mesh: MeshId) -> Result<(), StoreError> {
         let checked = (|| -> Result<Option<Mismatch>, redb::Error> {
             let transaction = self.begin_write()?;
-            let mismatch = {
-                let mut meta = transaction.open_table(META)?;
+            let mut meta = transaction.open_table(META)?;
+            let mismatch = mismatch(&meta, Some(node), Some(mesh))?;
+            if mismatch.is_none() && meta.get(NODE)?.is_none() {
                 transaction.open_table(OWN)?;
-                let mismatch = mismatch(&meta, Some(node), Some(mesh))?;
-                if mismatch.is_none() && meta.get(NODE)?.is_none() {
-                    meta.insert(FORMAT, FORMAT_KNOWN.to_le_bytes().as_slice())?;
-                    meta.insert(NODE, node.0.as_slice())?;
-                    meta.insert(MESH, mesh.0.as_slice())?;
-                }
-                mismatch
-            };
-            match mismatch {
-                None => transaction.commit()?,
-                Some(_) => transaction.abort()?,
+                set_log(&mut meta, None)?;
+                meta.insert(NODE, node.0.as_slice())?;
+                meta.insert(MESH, mesh.0.as_slice())?;
+                drop(meta);
+                transaction.commit()?;
             }
             Ok(mismatch)
         })();
@@ -102,36 +113,49 @@ impl StateFile {
         database::begin_write(&self.database)
     }
 
-    /// Commits `changes` atomically and durably. Committing an incarnation clears the outdated
-    /// mark. Returns by how many bytes the records have shrunk, which may be negative.
-    pub(super) fn commit(&self, changes: &Changes) -> Result<i64, redb::Error> {
+    /// Commits `records` atomically and durably, with the generation of the log that continues
+    /// them. Committing an incarnation clears the outdated mark.
+    pub(super) fn commit(
+        &self,
+        records: &Records,
+        incarnation: Option<Incarnation>,
+        log: Option<Generation>,
+    ) -> Result<(), redb::Error> {
         let transaction = self.begin_write()?;
-        let mut freed = 0;
         {
-            let mut own = transaction.open_table(OWN)?;
-            repeats::write(&transaction, &changes.records)?;
-            for (key, bytes) in &changes.records {
-                if repeats::number_in(key).is_some() {
-                    continue;
-                }
-                let old = if bytes.is_empty() {
-                    own.remove(key.as_ref())?
-                } else {
-                    own.insert(key.as_ref(), bytes.as_ref())?
-                };
-                freed += old.map_or(0, |old| old.value().len()) as i64 - bytes.len() as i64;
-            }
+            repeats::write(&transaction, records)?;
+            apply(&mut transaction.open_table(OWN)?, records)?;
             let mut meta = transaction.open_table(META)?;
-            if let Some(incarnation) = changes.incarnation {
-                // Skip an unchanged value, since each dirty page has to be written and synced.
-                if number(&meta, INCARNATION)? != Some(incarnation.0) {
-                    meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
-                }
+            set_log(&mut meta, log)?;
+            if let Some(incarnation) = incarnation {
+                meta.insert(INCARNATION, incarnation.0.to_le_bytes().as_slice())?;
                 meta.remove(OUTDATED)?;
             }
         }
-        transaction.commit()?;
+        Ok(transaction.commit()?)
+    }
+
+    /// By how many bytes `records` are smaller than those that they replace in `pending` or here.
+    pub(super) fn freed_by(
+        &self,
+        records: &Records,
+        pending: &Records,
+    ) -> Result<i64, redb::Error> {
+        let own = self.database.begin_read()?.open_table(OWN)?;
+        let mut freed = 0;
+        for (key, bytes) in own_records(records) {
+            let old = match pending.get(key) {
+                Some(old) => old.len(),
+                None => own.get(key.as_ref())?.map_or(0, |old| old.value().len()),
+            };
+            freed += old as i64 - bytes.len() as i64;
+        }
         Ok(freed)
+    }
+
+    /// The generation of the log that continues this file, unless it is complete.
+    pub(super) fn log_generation(&self) -> Result<Option<Generation>, StoreError> {
+        log_generation(&self.database).map_err(|error| failure(&self.path, error))
     }
 
     /// The size of the file in bytes; 0 if it is not known.
@@ -139,12 +163,14 @@ impl StateFile {
         self.path.metadata().map_or(0, |file| file.len())
     }
 
+    /// Whether the file is large enough for a compaction.
+    pub(super) fn may_be_sparse(&self) -> bool {
+        self.len() >= MIN_FREE_BYTES
+    }
+
     /// Returns the free space to the file system, if most of the file is free. Reads every page.
     pub(super) fn compact_if_sparse(&mut self) -> Result<(), redb::Error> {
         let len = self.len();
-        if len < MIN_FREE_BYTES {
-            return Ok(());
-        }
         let transaction = self.begin_write()?;
         let stats = transaction.stats()?;
         transaction.abort()?;
@@ -164,20 +190,25 @@ impl StateFile {
         Remembered::read(&self.database).map_err(|error| damaged(&self.path, &error))
     }
 
-    /// Copies the store into the empty file `to`, and marks the copy as outdated unless it is the
-    /// newest. Returns the number of records.
-    pub(super) fn copy_to(&self, to: File, trust: Trust) -> Result<u64, redb::Error> {
+    /// Copies the store and `pending` into the empty file `to`, and marks the copy as outdated
+    /// unless it is the newest. Returns the number of records.
+    pub(super) fn copy_to(
+        &self,
+        pending: &Records,
+        to: File,
+        trust: Trust,
+    ) -> Result<u64, redb::Error> {
         let copy = Database::builder().set_cache_size(CACHE_BYTES).create_file(to)?;
         let source = self.database.begin_read()?;
         let mut transaction = copy.begin_write()?;
         transaction.set_two_phase_commit(true);
-        let mut records = 0;
-        {
+        let records = {
             let mut meta = transaction.open_table(META)?;
             for entry in source.open_table(META)?.iter()? {
                 let (name, value) = entry?;
                 meta.insert(name.value(), value.value())?;
             }
+            set_log(&mut meta, None)?;
             match trust {
                 Trust::AskPeers => drop(meta.insert(OUTDATED, [1].as_slice())?),
                 Trust::Newest => drop(meta.remove(OUTDATED)?),
@@ -186,9 +217,10 @@ impl StateFile {
             for entry in source.open_table(OWN)?.iter()? {
                 let (key, bytes) = entry?;
                 own.insert(key.value(), bytes.value())?;
-                records += 1;
             }
-        }
+            apply(&mut own, pending)?;
+            own.len()?
+        };
         transaction.commit()?;
         Ok(records)
     }
@@ -201,6 +233,42 @@ impl StateFile {
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// The records that belong in [`OWN`]: all but the idempotency keys.
+fn own_records(records: &Records) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+    records.iter().filter(|(key, _)| repeats::number_in(key).is_none())
+}
+
+fn apply(own: &mut Table<'_, &[u8], &[u8]>, records: &Records) -> Result<(), redb::Error> {
+    for (key, bytes) in own_records(records) {
+        if bytes.is_empty() {
+            own.remove(key.as_ref())?;
+        } else {
+            own.insert(key.as_ref(), bytes.as_ref())?;
+        }
+    }
+    Ok(())
+}
+
+/// Stores the generation of the log, and the format that goes with it.
+fn set_log(meta: &mut Table<'_, &str, &[u8]>, log: Option<Generation>) -> Result<(), redb::Error> {
+    let format = if log.is_some() { FORMAT_LOGGED } else { FORMAT_COMPLETE };
+    meta.insert(FORMAT, format.to_le_bytes().as_slice())?;
+    match log {
+        Some(generation) => meta.insert(WAL, generation.to_bytes().as_slice())?,
+        None => meta.remove(WAL)?,
+    };
+    Ok(())
+}
+
+fn log_generation(database: &Database) -> Result<Option<Generation>, redb::Error> {
+    if database::format_of(database)? != Some(FORMAT_LOGGED) {
+        return Ok(None);
+    }
+    let held = database.begin_read()?.open_table(META)?.get(WAL)?;
+    let generation = held.and_then(|held| Generation::from_bytes(held.value()));
+    generation.map(Some).ok_or_else(|| redb::Error::Corrupted("it does not name its log".into()))
 }
 
 /// Why this node cannot use a file.
@@ -217,7 +285,7 @@ fn mismatch(
 ) -> Result<Option<Mismatch>, redb::Error> {
     let is_new = meta.get(NODE)?.is_none();
     let format = number(meta, FORMAT)?.unwrap_or(FORMAT_FIRST);
-    if format != FORMAT_KNOWN && !is_new {
+    if !matches!(format, FORMAT_COMPLETE | FORMAT_LOGGED) && !is_new {
         return Ok(Some(Mismatch::Format(format)));
     }
     let differs = |name: &str, value: &[u8]| -> Result<bool, redb::Error> {
@@ -241,8 +309,15 @@ fn to_result(path: &Path, result: Result<Option<Mismatch>, redb::Error>) -> Resu
         Ok(Some(Mismatch::Format(found))) => {
             Err(StoreError::Version { path: path.into(), found, known: FORMAT_KNOWN })
         }
-        Err(redb::Error::Io(reason)) => Err(StoreError::Unusable { path: path.into(), reason }),
-        Err(error) => Err(damaged(path, &error)),
+        Err(error) => Err(failure(path, error)),
+    }
+}
+
+/// Converts redb's error from using the file at `path`.
+pub(super) fn failure(path: &Path, error: redb::Error) -> StoreError {
+    match error {
+        redb::Error::Io(reason) => StoreError::Unusable { path: path.into(), reason },
+        error => damaged(path, &error),
     }
 }
 
@@ -331,8 +406,8 @@ pub enum Age {
     Current,
 }
 
-/// Verifies the store in `folder`, and compares it with `node` and `mesh` unless they are `None`.
-/// Changes nothing.
+/// Verifies the store in `folder` with its log, and compares it with `node` and `mesh` unless they
+/// are `None`. Changes nothing.
 pub fn age_of_state(
     folder: &Path,
     node: Option<NodeId>,
@@ -342,7 +417,12 @@ pub fn age_of_state(
     let age = database::look(&path, FORMAT_KNOWN, |copy| {
         match database::format_of(copy).map_err(|error| damaged(&path, &error))? {
             Some(FORMAT_MIGRATED) => Ok(Age::Older(FORMAT_MIGRATED)),
-            Some(_) => compare(copy, &path, node, mesh).map(|()| Age::Current),
+            Some(_) => {
+                compare(copy, &path, node, mesh)?;
+                let log = log_generation(copy).map_err(|error| failure(&path, error))?;
+                log.map_or(Ok(()), |generation| logged::inspect(folder, generation))?;
+                Ok(Age::Current)
+            }
             None => compare(copy, &path, node, mesh).map(|()| Age::Unused),
         }
     });

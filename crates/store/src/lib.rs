@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   own records, denials, incarnation: every write is acknowledged
-//!   node task ──Persist──> DiskThread: one transaction, one fsync ──> state.redb
+//!   node task ──Persist──> DiskThread: one append, one fsync ──> state.wal ──> state.redb
 //!                             │ after a failure: reported in `Health`, tried again
 //!                             └─ backup: a copy of the file, marked as outdated
 //!
@@ -21,6 +21,7 @@ pub mod database;
 mod disk_thread;
 mod file;
 pub mod legacy;
+mod logged;
 mod others;
 mod others_thread;
 mod overlay;
@@ -28,6 +29,7 @@ pub mod packed;
 pub mod repeats;
 pub mod restored;
 mod topics;
+pub mod wal;
 pub mod with_files;
 
 use std::path::{Path, PathBuf};
@@ -41,7 +43,9 @@ use knhk_mesh_core::node::Restored;
 use tokio::sync::oneshot;
 
 use disk_thread::DiskThread;
+use logged::LoggedState;
 use repeats::Remembered;
+use wal::WalFile;
 
 pub use crate::fs::StoreError;
 pub use database::CHECK_THREAD;
@@ -73,7 +77,7 @@ pub type Answer = (PersistId, Result<(), StoreFault>);
 pub enum Store {
     /// No data folder: batches are acknowledged at once and discarded.
     Memory,
-    /// `state.redb`, behind its writer thread.
+    /// `state.redb` and its log, behind their writer thread.
     Disk(DiskThread),
 }
 
@@ -86,21 +90,29 @@ impl Store {
     ) -> Result<(Store, Restored), StoreError> {
         let folder = folder.to_owned();
         let path = folder.join(file::FILE_NAME);
-        Self::open_with(path, node, mesh, move || file::open_in(&folder, node, mesh))
+        Self::open_with(path, logged::log_in(&folder), node, mesh, move || {
+            file::open_in(&folder, node, mesh)
+        })
     }
 
-    /// Opens the store in the database that `open` returns. `open` is called again after a failure.
+    /// Opens the store in the database that `open` returns, with its write-ahead log. `open` is
+    /// called again after a failure.
     pub fn open_with(
         path: PathBuf,
+        log: WalFile,
         node: NodeId,
         mesh: MeshId,
         open: impl Fn() -> Result<redb::Database, StoreError> + Send + Sync + 'static,
     ) -> Result<(Store, Restored), StoreError> {
-        let open =
-            move || file::catch_panic(&path, || file::StateFile::check(open()?, &path, node, mesh));
+        let open = move || {
+            file::catch_panic(&path, || {
+                LoggedState::open(file::StateFile::check(open()?, &path, node, mesh)?, log.clone())
+            })
+        };
         let state = open()?;
-        let found = file::catch_panic(state.path(), || state.read())?;
-        let remembered = state.remembered()?;
+        let database = state.database();
+        let found = file::catch_panic(database.path(), || database.read())?;
+        let remembered = database.remembered()?;
         let mut disk = DiskThread::start(state, open)?;
         disk.remembered = remembered;
         Ok((Store::Disk(disk), found))
@@ -116,10 +128,20 @@ impl Store {
 
     /// Queues a batch. Without a disk the answer is returned here; otherwise by [`Store::answer`].
     pub fn persist(&self, batch: Persist) -> Option<Answer> {
+        self.queue(batch, true)
+    }
+
+    /// Like [`Store::persist`], but the batch gets no sync of its own. Until the next sync it
+    /// survives the end of the process, and may not survive a power loss.
+    pub fn persist_unsynced(&self, batch: Persist) -> Option<Answer> {
+        self.queue(batch, false)
+    }
+
+    fn queue(&self, batch: Persist, needs_sync: bool) -> Option<Answer> {
         match self {
             Store::Memory => Some((batch.id, Ok(()))),
             Store::Disk(disk) => {
-                disk.persist(batch);
+                disk.persist(batch, needs_sync);
                 None
             }
         }

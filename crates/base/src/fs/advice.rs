@@ -30,6 +30,11 @@ pub fn for_damage(path: &Path) -> String {
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
         "leaders.redb" => recover(""),
         "leaders-region.redb" => recover(" --scope region"),
+        "state.wal" => "it holds the latest writes of the node. If this folder is a copy, copy \
+            state.redb and state.wal again while the node is stopped. Otherwise move state.redb \
+            away, which lacks only those writes, and run `knhk-mesh restore FILE` with it: the \
+            node then gets its newest records from its peers. If it has no peers, add `--newest`"
+            .into(),
         "membership" => "put a copy of it back. Or move it away, and run `knhk-mesh up` if the \
             folder has the file operator.key, and otherwise `knhk-mesh join` with a new invitation"
             .into(),

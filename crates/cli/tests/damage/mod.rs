@@ -255,7 +255,7 @@ fn a_newer_file_is_called_newer_and_no_file_of_its_folder_is_changed() {
             "state.redb" | "leaders.redb" | "leaders-region.redb" => {
                 let database = Database::open(path).unwrap();
                 let transaction = database.begin_write().unwrap();
-                let format = 4_u64.to_le_bytes();
+                let format = 5_u64.to_le_bytes();
                 transaction.open_table(META).unwrap().insert("format", &format[..]).unwrap();
                 transaction.commit().unwrap();
             }

@@ -154,6 +154,11 @@ pub trait Sink {
     fn send(&mut self, to: &[PeerIx], lane: Lane, message: &Message);
     /// Writes a batch to disk. [`Input::Persisted`] acknowledges one or several batches in order.
     fn persist(&mut self, batch: Persist);
+    /// Like [`Sink::persist`], for a batch that a power loss may undo, unless a later batch is
+    /// durable. It needs no sync of its own.
+    fn persist_unsynced(&mut self, batch: Persist) {
+        self.persist(batch);
+    }
     /// Announces the writes in the batch of the next [`Sink::persist`]. They have not been sent to
     /// any peer yet.
     fn storing(&mut self, _writes: &[(WriteId, Receipt)]) {}

@@ -346,11 +346,23 @@ impl Node {
         records: Vec<Stored>,
         sink: &mut impl Sink,
     ) -> PersistId {
+        let batch = self.next_batch(writes, records, sink);
+        let id = batch.id;
+        sink.persist(batch);
+        id
+    }
+
+    /// Makes the batch that has to be given to `sink` next.
+    pub(super) fn next_batch(
+        &mut self,
+        writes: Vec<(WriteId, Receipt)>,
+        records: Vec<Stored>,
+        sink: &mut impl Sink,
+    ) -> Persist {
         sink.storing(&writes);
         let id = self.writer.store(writes);
         let incarnation = (self.phase != Phase::Recovering).then_some(self.writer_incarnation());
-        sink.persist(Persist { id, incarnation, records });
-        id
+        Persist { id, incarnation, records }
     }
 
     pub(super) fn on_persisted(

@@ -211,6 +211,27 @@ impl Effects {
         }
     }
 
+    /// Hands a batch to the store, with the idempotency keys of its writes.
+    fn queue_batch(&mut self, mut batch: Persist, mut needs_sync: bool) {
+        let id = batch.id;
+        if let Some((keys, earliest)) = self.dedup.take_unsaved() {
+            batch.records.push(keys);
+            needs_sync = true;
+            // Without a disk, nothing outlasts a crash.
+            if matches!(self.store, Store::Disk(_)) {
+                self.withheld.storing(id, earliest);
+            }
+        }
+        let store = if needs_sync { Store::persist } else { Store::persist_unsynced };
+        match store(&self.store, batch) {
+            Some(answer) => self.stored.push_back(answer),
+            None => {
+                self.storing = Some(id);
+                self.writes.disk_asked();
+            }
+        }
+    }
+
     fn send_bytes(&mut self, to: &[PeerIx], lane: Lane, bytes: &Bytes) {
         for &peer in to {
             // A closed link needs no answer: the node is told about its end.
@@ -248,22 +269,12 @@ impl Sink for Effects {
         self.mail_traces.storing(writes);
     }
 
-    fn persist(&mut self, mut batch: Persist) {
-        let id = batch.id;
-        if let Some((keys, earliest)) = self.dedup.take_unsaved() {
-            batch.records.push(keys);
-            // Without a disk, nothing outlasts a crash.
-            if matches!(self.store, Store::Disk(_)) {
-                self.withheld.storing(id, earliest);
-            }
-        }
-        match self.store.persist(batch) {
-            Some(answer) => self.stored.push_back(answer),
-            None => {
-                self.storing = Some(id);
-                self.writes.disk_asked();
-            }
-        }
+    fn persist(&mut self, batch: Persist) {
+        self.queue_batch(batch, true);
+    }
+
+    fn persist_unsynced(&mut self, batch: Persist) {
+        self.queue_batch(batch, false);
     }
 
     fn keep(&mut self, message: &Bytes) {

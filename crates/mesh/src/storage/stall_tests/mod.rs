@@ -11,6 +11,7 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId};
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::node::{Phase, Restored};
+use knhk_mesh_store::wal::WalFile;
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
 use tempfile::TempDir;
@@ -23,6 +24,7 @@ use crate::{Identity, Mesh, TransportKind};
 #[derive(Clone, Debug, Default)]
 struct FakeDisk {
     bytes: Arc<InMemoryBackend>,
+    log: Arc<InMemoryBackend>,
     state: Arc<Mutex<DiskState>>,
     changed: Arc<Condvar>,
 }
@@ -69,7 +71,9 @@ impl StorageBackend for FakeDisk {
 fn open_for(disk: &FakeDisk, node: NodeId, mesh: MeshId) -> Result<(Store, Restored), StoreError> {
     let disk = disk.clone();
     let path = PathBuf::from("fake");
-    Store::open_with(path.clone(), node, mesh, move || {
+    let backend = Arc::new(FakeDisk { bytes: Arc::clone(&disk.log), ..disk.clone() });
+    let log = WalFile { path: "fake log".into(), size: 1 << 20, backend: Some(backend) };
+    Store::open_with(path.clone(), log, node, mesh, move || {
         let opened = Database::builder().create_with_backend(disk.clone());
         opened.map_err(|error| database::refused(&path, error))
     })

@@ -1,127 +1,26 @@
 //! Tests of a store on a disk that fails, fills up, loses power or damages its content.
 
+mod disk;
+mod power_loss;
+
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::Incarnation;
 use knhk_mesh_core::messages::sink::Stored;
 use proptest::prelude::*;
-use redb::{Database, StorageBackend};
+use redb::Database;
 
 use super::backup::{BackupError, RestoreError, Trust, restore};
 use super::file::FILE_NAME;
 use super::tests::{answer, close};
 use super::*;
+use disk::FakeDisk;
 use tempfile::TempDir;
 
 const NODE: NodeId = NodeId([1; 32]);
 const MESH: MeshId = MeshId([2; 32]);
-
-/// A disk in memory. After a loss of power, any of the writes since the last sync may be missing.
-#[derive(Clone, Debug, Default)]
-struct FakeDisk(Arc<Mutex<DiskState>>);
-
-#[derive(Debug, Default)]
-struct DiskState {
-    synced: Vec<u8>,
-    /// The content as the process sees it.
-    now: Vec<u8>,
-    /// Writes since the last sync.
-    unsynced: Vec<(usize, Vec<u8>)>,
-    /// The size limit in bytes.
-    capacity: Option<u64>,
-    /// Operations that succeed before the disk fails.
-    healthy_for: Option<usize>,
-}
-
-impl DiskState {
-    fn operate(&mut self) -> io::Result<()> {
-        if let Some(left) = &mut self.healthy_for {
-            *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the disk failed"))?;
-        }
-        Ok(())
-    }
-}
-
-impl FakeDisk {
-    fn with<R>(&self, change: impl FnOnce(&mut DiskState) -> R) -> R {
-        change(&mut self.0.lock().unwrap())
-    }
-
-    fn fail_after(&self, operations: usize) {
-        self.with(|disk| disk.healthy_for = Some(operations));
-    }
-
-    fn repair(&self) {
-        self.with(|disk| (disk.healthy_for, disk.capacity) = (None, None));
-    }
-
-    /// The disk after a loss of power. Of the writes since the last sync it has those that are
-    /// `kept`.
-    fn after_power_loss(&self, kept: &[bool]) -> FakeDisk {
-        self.with(|disk| {
-            let mut left = disk.synced.clone();
-            left.resize(disk.now.len(), 0);
-            for ((at, bytes), _) in disk.unsynced.iter().zip(kept).filter(|(_, kept)| **kept) {
-                left[*at..*at + bytes.len()].copy_from_slice(bytes);
-            }
-            FakeDisk(Arc::new(Mutex::new(DiskState {
-                synced: left.clone(),
-                now: left,
-                ..DiskState::default()
-            })))
-        })
-    }
-}
-
-impl StorageBackend for FakeDisk {
-    fn len(&self) -> io::Result<u64> {
-        self.with(|disk| Ok(disk.now.len() as u64))
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.with(|disk| {
-            disk.operate()?;
-            let at = offset as usize;
-            let held = disk.now.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-            out.copy_from_slice(held);
-            Ok(())
-        })
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.with(|disk| {
-            disk.operate()?;
-            if disk.capacity.is_some_and(|capacity| len > capacity) {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            disk.now.resize(len as usize, 0);
-            disk.unsynced.retain(|(at, bytes)| at + bytes.len() <= len as usize);
-            Ok(())
-        })
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.with(|disk| {
-            disk.operate()?;
-            (disk.synced, disk.unsynced) = (disk.now.clone(), Vec::new());
-            Ok(())
-        })
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.with(|disk| {
-            disk.operate()?;
-            let at = offset as usize;
-            disk.now[at..at + data.len()].copy_from_slice(data);
-            disk.unsynced.push((at, data.to_vec()));
-            Ok(())
-        })
-    }
-}
 
 fn open_on(disk: &FakeDisk) -> Result<(Store, Restored), StoreError> {
     open_for(disk, NODE, MESH)
@@ -130,7 +29,7 @@ fn open_on(disk: &FakeDisk) -> Result<(Store, Restored), StoreError> {
 fn open_for(disk: &FakeDisk, node: NodeId, mesh: MeshId) -> Result<(Store, Restored), StoreError> {
     let disk = disk.clone();
     let path = PathBuf::from("fake");
-    Store::open_with(path.clone(), node, mesh, move || {
+    Store::open_with(path.clone(), disk.log(), node, mesh, move || {
         let opened = Database::builder().create_with_backend(disk.clone());
         opened.map_err(|error| database::refused(&path, error))
     })
@@ -185,7 +84,7 @@ fn after_a_failure_batches_are_refused_and_kept_until_the_disk_works_again() {
 fn a_full_disk_is_reported_as_full() {
     let disk = FakeDisk::default();
     let (mut store, _) = open_on(&disk).unwrap();
-    disk.with(|disk| disk.capacity = Some(disk.now.len() as u64));
+    disk.with(|disk| disk.capacity = Some(disk.files[0].now.len() as u64));
     let large = vec![7; 16 << 10];
     let fault = (0..2_000).find_map(|i| stored(&mut store, batch(i, 16 + i as u16, &large)).err());
     let fault = fault.expect("32 MB do not fit").0;
@@ -210,7 +109,7 @@ fn a_failure_at_any_operation_of_a_commit_loses_nothing_that_was_acknowledged() 
         assert!(held == "second" || (second.is_err() && held == "first"), "{held:?} {healthy}");
         close(store);
         if second.is_ok() {
-            assert!(healthy > 3, "the disk did not fail");
+            assert!(healthy > 2, "the disk did not fail");
             return;
         }
     }
@@ -258,7 +157,8 @@ proptest! {
                 acknowledged.insert(slot, (i, value));
             }
         }
-        let left = disk.after_power_loss(&kept);
+        let mut kept = kept.into_iter().cycle();
+        let left = disk.after_power_loss(|| kept.next().unwrap());
         disk.fail_after(0);
         close(store);
         let (store, found) = open_on(&left).expect("a crash does not damage the file");
@@ -286,6 +186,7 @@ proptest! {
         let whole = before.1.records.clone();
         close(before.0);
         disk.with(|disk| {
+            let disk = &mut disk.files[0];
             let at = at.index(disk.now.len());
             if truncate { disk.now.truncate(at) } else { disk.now[at] ^= flip }
             disk.synced.clone_from(&disk.now);
@@ -323,11 +224,11 @@ fn a_store_of_another_version_is_refused() {
         write.commit().unwrap();
     };
     close(open_on(&disk).unwrap().0);
-    for (format, old) in [(Some(4), 4), (None, 1)] {
+    for (format, old) in [(Some(5), 5), (None, 1)] {
         set_format(format);
         let refused = open_on(&disk).err();
         assert!(
-            matches!(refused, Some(StoreError::Version { found, known: 3, .. }) if found == old),
+            matches!(refused, Some(StoreError::Version { found, known: 4, .. }) if found == old),
             "{refused:?}"
         );
     }

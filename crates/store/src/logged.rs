@@ -1,0 +1,180 @@
+//! `state.redb` with its write-ahead log `state.wal`. A commit is one entry of the log, and takes
+//! one sync. A checkpoint applies all entries to the database in one transaction.
+//!
+//! ```text
+//!   open    apply the log that a crash has left, or create one   database: format 4
+//!   commit  append and sync; a checkpoint if the log is full
+//!   close   a checkpoint, then delete the log                    database: format 3
+//! ```
+//!
+//! Releases that do not know the log refuse format 4. An entry is a list of keys and values, each
+//! preceded by its length as u32, little endian.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use knhk_mesh_core::identity::Incarnation;
+
+use super::backup::{self, BackupError, Summary};
+use super::file::{Changes, Records, StateFile, damaged, failure};
+use super::wal::{Generation, Wal, WalFile};
+use crate::dropped::Dropped;
+use crate::fs::StoreError;
+
+/// The log inside the data folder.
+pub(super) const FILE_NAME: &str = "state.wal";
+/// Writes wait for a checkpoint, so a larger log would mean fewer but longer pauses.
+const LOG_BYTES: usize = 2 << 20;
+
+/// The log of the database in `folder`.
+pub(super) fn log_in(folder: &Path) -> WalFile {
+    WalFile { path: folder.join(FILE_NAME), size: LOG_BYTES, backend: None }
+}
+
+/// Verifies the log in `folder`. Changes nothing.
+pub(super) fn inspect(folder: &Path, generation: Generation) -> Result<(), StoreError> {
+    let log = log_in(folder);
+    replay(&log.read(generation)?, &log.path).map(drop)
+}
+
+/// An open store. It must not be used after an error; opening it again recovers it.
+pub(super) struct LoggedState {
+    file: StateFile,
+    log: WalFile,
+    /// `None` if the log could not be created. Every commit is a checkpoint then.
+    wal: Option<Wal>,
+    /// What is in the log, and not yet in the database.
+    pending: Records,
+    /// The incarnation that was committed since the store was opened.
+    incarnation: Option<Incarnation>,
+}
+
+impl LoggedState {
+    /// Afterwards the database holds all that was committed.
+    pub(super) fn open(file: StateFile, log: WalFile) -> Result<Self, StoreError> {
+        let (wal, pending) = match file.log_generation()? {
+            Some(generation) => {
+                let (wal, entries) = log.recover(generation)?;
+                (Some(wal), replay(&entries, &log.path)?)
+            }
+            None => {
+                let wal = log.create().or_warn("cannot create state.wal, so writes take two syncs");
+                if wal.is_none() {
+                    // It may have filled the disk.
+                    log.remove().or_debug("the unfinished state.wal cannot be deleted");
+                }
+                (wal, Records::new())
+            }
+        };
+        let mut state = LoggedState { file, log, wal, pending, incarnation: None };
+        state.checkpoint(None).map_err(|error| failure(state.file.path(), error))?;
+        Ok(state)
+    }
+
+    /// The database, which lacks what is only in the log.
+    pub(super) const fn database(&self) -> &StateFile {
+        &self.file
+    }
+
+    /// Commits `changes` atomically. Returns by how many bytes the records have shrunk, which may
+    /// be negative.
+    pub(super) fn commit(&mut self, changes: &Changes) -> Result<i64, redb::Error> {
+        let freed = self.file.freed_by(&changes.records, &self.pending)?;
+        self.pending.extend(changes.records.iter().map(|(k, v)| (k.clone(), v.clone())));
+        // The incarnation is never only in the log, so the database alone is a valid backup.
+        let new_incarnation = changes.incarnation.filter(|new| Some(*new) != self.incarnation);
+        let len = encoded_len(&changes.records);
+        match &mut self.wal {
+            Some(wal) if new_incarnation.is_none() && wal.has_room(len) => {
+                wal.append(&encode(&changes.records))?;
+                if changes.needs_sync {
+                    wal.sync()?;
+                }
+            }
+            _ => self.checkpoint(new_incarnation)?,
+        }
+        Ok(freed)
+    }
+
+    fn checkpoint(&mut self, incarnation: Option<Incarnation>) -> Result<(), redb::Error> {
+        let generation = self.wal.as_mut().map(Wal::restart);
+        self.file.commit(&std::mem::take(&mut self.pending), incarnation, generation)?;
+        self.incarnation = incarnation.or(self.incarnation);
+        Ok(())
+    }
+
+    /// Returns the free space to the file system, if most of the database is free.
+    pub(super) fn compact_if_sparse(&mut self) -> Result<(), redb::Error> {
+        if !self.file.may_be_sparse() {
+            return Ok(());
+        }
+        if !self.pending.is_empty() {
+            self.checkpoint(None)?;
+        }
+        self.file.compact_if_sparse()
+    }
+
+    /// Writes a backup without a checkpoint, for which the disk may have no room.
+    pub(super) fn back_up(&self, to: &Path) -> Result<Summary, BackupError> {
+        backup::write(&self.file, &self.pending, to)
+    }
+
+    /// Leaves only the database, in the format that older releases read.
+    pub(super) fn close(mut self) -> Result<(), redb::Error> {
+        if self.wal.take().is_some() {
+            self.checkpoint(None)?;
+            self.log.remove()?;
+        }
+        Ok(())
+    }
+}
+
+fn encoded_len(records: &Records) -> usize {
+    records.iter().map(|(key, value)| 2 * size_of::<u32>() + key.len() + value.len()).sum()
+}
+
+fn encode(records: &Records) -> Vec<u8> {
+    let mut entry = Vec::with_capacity(encoded_len(records));
+    for field in records.iter().flat_map(|(key, value)| [key, value]) {
+        entry.extend_from_slice(&(field.len() as u32).to_le_bytes());
+        entry.extend_from_slice(field);
+    }
+    entry
+}
+
+/// The newest value of each key in `entries`.
+fn replay(entries: &[Bytes], path: &Path) -> Result<Records, StoreError> {
+    let mut records = Records::new();
+    for mut entry in entries.iter().cloned() {
+        while !entry.is_empty() {
+            let record = take_field(&mut entry).zip(take_field(&mut entry));
+            let (key, value) = record.ok_or_else(|| damaged(path, &"a record is cut off"))?;
+            records.insert(key, value);
+        }
+    }
+    Ok(records)
+}
+
+fn take_field(entry: &mut Bytes) -> Option<Bytes> {
+    let (len, rest) = entry.split_first_chunk()?;
+    let (field, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+    let field = entry.slice_ref(field);
+    *entry = entry.slice_ref(rest);
+    Some(field)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_records_never_change_and_a_cut_one_is_refused() {
+        let records = Records::from([("a".into(), "one".into()), ("gone".into(), Bytes::new())]);
+        let entry = Bytes::from(encode(&records));
+        assert_eq!(entry, "\x01\0\0\0a\x03\0\0\0one\x04\0\0\0gone\0\0\0\0");
+        assert_eq!(entry.len(), encoded_len(&records));
+        let replayed = |len| replay(&[entry.slice(..len)], Path::new(FILE_NAME));
+        assert_eq!(replayed(entry.len()).unwrap(), records);
+        assert_eq!(Vec::from_iter((0..24).filter(|len| replayed(*len).is_ok())), [0, 12]);
+    }
+}
