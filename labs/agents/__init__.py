@@ -1,1 +1,1 @@
-"""Runs Claude Code, Codex and agent frameworks against a scripted model on loopback."""
+"""Runs Claude Code and Codex against a scripted model on loopback."""
