@@ -207,3 +207,26 @@ fn a_killed_worker_leaves_no_worktree_and_a_result_without_a_branch_is_reported(
         has(&site.fails("ada", line), "a worker without --worktree");
     }
 }
+
+#[test]
+#[ignore = "needs git"]
+fn a_sparse_clone_loses_no_change() {
+    let site = Site::new();
+    site.sh("ada", "mkdir in out; touch in/f out/f; git add .; git commit -qm folders");
+    site.sh("bob", "git sparse-checkout set in");
+    site.add("x", "mkdir -p out; echo one >in/f; echo two >out/f", "");
+    site.work("");
+    site.ok("ada", "task fetch q");
+    assert_eq!(site.sh("ada", "git show mesh/q/x:in/f mesh/q/x:out/f"), "one\ntwo\n");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_later_task_does_not_rely_on_a_bundle_of_since() {
+    let site = Site::new();
+    site.sh("ada", "echo three >c; git add .; git commit -qm three");
+    site.add("partial", "echo x >x", "--since HEAD~1");
+    site.add("whole", "echo y >y", "");
+    site.work("");
+    assert_eq!(site.show("whole")["state"], "done");
+}

@@ -80,7 +80,7 @@ async fn warnings(repository: &Repository) -> Vec<String> {
         repository.git(arguments).text().await.unwrap_or_default().lines().count()
     };
     let mut all = Vec::new();
-    if let count @ 1.. = lines(&["status", "--porcelain", "--no-renames"]).await {
+    if let count @ 1.. = lines(&["status", "--porcelain", "--no-renames", "-unormal"]).await {
         all.push(format!(
             "the tasks do not get the uncommitted changes in {}",
             counted(count, "path")

@@ -110,7 +110,10 @@ impl Repository {
             return Ok(None);
         }
         let mut name = format!("{PREFIX}{}", &**head);
-        if since.is_none() {
+        if let Some(since) = since {
+            // Without a parent in its name, later tasks would take the bundle for complete.
+            name = format!("{name}-{}", &**since);
+        } else {
             let all = bundles(link).await?;
             if is_reliable(&all, head) {
                 return Ok(None);

@@ -21,6 +21,9 @@ pub(crate) struct Worktree<'a> {
     start: Oid,
 }
 
+/// In a sparse checkout, `git add` would silently skip changes outside the patterns.
+const NOT_SPARSE: [&str; 2] = ["-c", "core.sparseCheckout=false"];
+
 fn refused(message: &str, help: &str) -> Failure {
     Failure::new(Local::Git, &message, help)
 }
@@ -41,7 +44,8 @@ impl<'a> Worktree<'a> {
             (own.start, rest) = (commit.clone(), later);
         }
         let lock = repository.lock().await?;
-        let add = repository.git(&["worktree", "add", "--quiet", "--detach", "--no-checkout"]);
+        let add = repository.git(&NOT_SPARSE).arguments(["worktree", "add"]);
+        let add = add.arguments(["--quiet", "--detach", "--no-checkout"]);
         add.arguments([folder]).arguments([&*own.start]).bytes().await?;
         drop(lock);
         // Files are written on all cores.
@@ -55,7 +59,7 @@ impl<'a> Worktree<'a> {
     }
 
     fn git(&self, arguments: &[&str]) -> Git<'a> {
-        self.repository.git(arguments).in_worktree(self.folder)
+        self.repository.git(&NOT_SPARSE).arguments(arguments).in_worktree(self.folder)
     }
 
     async fn merge(&mut self, (id, commit): &Dependency) -> Result<(), Failure> {

@@ -119,7 +119,11 @@ impl Attempt<'_> {
             let Some(commit) = tree.commit(&self.commit_message(&text)).await? else {
                 return Ok(None);
             };
-            tree.result(commit, end_of(&words, MAX_MESSAGE), tokens).await.map(Some)
+            let message = match denied.is_empty() {
+                true => words.clone(),
+                false => format!("{words}\n\nThe agent was denied: {}", denied.join(", ")),
+            };
+            tree.result(commit, end_of(&message, MAX_MESSAGE), tokens).await.map(Some)
         };
         match self.step(committing).await {
             // What the check builds is no part of the result.
