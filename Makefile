@@ -7,7 +7,8 @@ SHELL := bash
 .PHONY: help test test-build tools-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
-	clients-typescript eslint clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
+	clients-typescript eslint typescript-build typescript-types typescript-test \
+	clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
 	compat-upgrade api-accept released-source released-binary
 
 export CARGO ?= cargo
@@ -135,6 +136,23 @@ $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package.json
 
 eslint: clients-typescript ## Lints all JavaScript and TypeScript, or ESLINT_FILES.
 	$(TYPESCRIPT)/node_modules/.bin/eslint --max-warnings 0 $(or $(ESLINT_FILES),.)
+
+TYPESCRIPT_TESTS ?= *
+GENERATE_TYPES = node $(TYPESCRIPT)/scripts/generate-types.js "$${KNHK_MESH_BIN:-target/debug/knhk-mesh}"
+typescript-build: clients-typescript
+	cd $(TYPESCRIPT) && npm run --silent build
+
+typescript-types: binary clients-typescript ## Generates the types of the TypeScript client from the OpenAPI document.
+	$(GENERATE_TYPES) $(TYPESCRIPT)/src/schema.ts
+
+# A copy of the source has to compile with today's types too, which may have more than it knows.
+typescript-test: binary typescript-build ## Type-checks and tests the TypeScript client; TYPESCRIPT_TESTS=restart.
+	rm -rf target/typescript && mkdir -p target/typescript
+	cp -r $(addprefix $(TYPESCRIPT)/,src package.json tsconfig.json) target/typescript
+	ln -s $(abspath $(TYPESCRIPT))/node_modules target/typescript
+	$(GENERATE_TYPES) target/typescript/src/schema.ts
+	$(TYPESCRIPT)/node_modules/.bin/tsc --noEmit -p target/typescript
+	node --test --test-concurrency=4 --test-reporter=spec $(TYPESCRIPT)/test/$(TYPESCRIPT_TESTS).test.js
 
 clients: clients-python clients-typescript ## Installs what clients-test needs into target/clients; needs Python 3.10 or newer, and npm.
 	npm install --silent --no-audit --no-fund --prefix target/clients axe-core@4

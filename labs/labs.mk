@@ -1,6 +1,6 @@
 # The targets of the labs. The Makefile includes this file, so run them from the repository's root.
 
-.PHONY: faults faults-rules networks cluster agents-lab s3-lab unit-check bench-peers bench-clients \
+.PHONY: faults faults-rules networks cluster agents agents-lab s3-lab unit-check bench-peers bench-clients \
 	bench-queues bench-work bench-files bench-room bench-checker bench-turnover release-binary \
 	survival bad-line at-rest partition-time failover-time calibration bench-operations bench-churn
 
@@ -44,6 +44,10 @@ networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies;
 cluster: $(LAB_BUILD) ## Runs the Helm chart on a real control plane; needs root; CASES, BINARY.
 	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(CASES)
 
+agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scripted model; BINARY, SCRIPTS.
+	@.ci/install git ip jq npm python tmux
+	labs/agents/run $(LAB_BINARY) $(SCRIPTS)
+
 agents-lab: $(LAB_BUILD) clients-python ## Lets three MCP clients behind routers do 200 tasks, and takes a screenshot of the page; BINARY.
 	target/clients/bin/python -B -m labs.networks $(LAB_BINARY) agents
 
@@ -72,6 +76,10 @@ bench-clients: release-binary clients-python ## Measures Python agents beside NA
 
 bench-queues: release-binary clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
+
+.PHONY: bench-typescript
+bench-typescript: release-binary clients-python typescript-build ## Compares a TypeScript worker with a Python worker; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).typescript $(BENCH_BINARY) $(BENCH_ARGS)
 
 bench-work: release-binary ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
 	@$(PYTHON) -B -m labs.bench.clients.work $(BENCH_BINARY) $(BENCH_ARGS)

@@ -1,37 +1,33 @@
-"""The example in clients/typescript compiles against the node's OpenAPI document, and runs."""
+"""The TypeScript package packs on its own, and runs its README outside the checkout."""
 
 import os
 import shutil
 import subprocess
 
-import httpx
 from conftest import PATIENCE, ROOT
 
-EXAMPLE = ROOT / "clients/typescript"
+PACKAGE = ROOT / "clients/typescript"
 
 
-def test_the_example_runs_with_a_generated_client_and_prints_what_its_page_says(ada):
-    folder = shutil.copytree(EXAMPLE, ada.home / "example")
-    modules = ROOT / "target/typescript/node_modules"
-    assert modules.is_dir(), "run `make clients-typescript` first"
-    (folder / "node_modules").symlink_to(modules)
-    page = ada.json("page")
-    document = httpx.get(
-        f"http://{page['address']}/v1/openapi.json",
-        headers={"Authorization": f"Bearer {page['token']}"},
-        trust_env=False,
+def run(*command, cwd, env=None):
+    done = subprocess.run(
+        command, cwd=cwd, env=env, capture_output=True, text=True, timeout=2 * PATIENCE
     )
-    (folder / "openapi.json").write_bytes(document.raise_for_status().content)
-    env = os.environ | {"MESH_ADDRESS": page["address"], "MESH_TOKEN": page["token"]}
-    for script in ["generate", "start"]:
-        done = subprocess.run(
-            ["npm", "run", "--silent", script],
-            cwd=folder,
-            env=env,
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE,
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-    shown = (EXAMPLE / "README.md").read_text().split("npm start\n")[1].split("```")[0]
-    assert done.stdout == shown
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_the_packed_client_compiles_and_runs_its_example(ada):
+    built = shutil.ignore_patterns("node_modules", "dist")
+    copy = shutil.copytree(PACKAGE, ada.home / "copy", ignore=built)
+    (copy / "node_modules").symlink_to(PACKAGE / "node_modules")
+    archive = copy / run("npm", "pack", "--silent", cwd=copy).strip()
+    (project := ada.home / "project").mkdir()
+    (project / "package.json").write_text('{"type": "module"}')
+    run("npm", "install", "--prefer-offline", "--no-audit", archive, cwd=project)
+    example = (PACKAGE / "README.md").read_text().split("```js\n")[1].split("```")[0]
+    (project / "example.ts").write_text(example)
+    options = ["--strict", "--module", "nodenext", "--target", "es2022"]
+    run(PACKAGE / "node_modules/.bin/tsc", *options, "example.ts", cwd=project)
+    printed = run("node", "example.js", cwd=project, env=os.environ | ada.env)
+    assert printed == "please look at issue-7\nthe bug was in parser.rs\n"

@@ -1,0 +1,34 @@
+// Requests about a lease as plain data, so that the program's thread or the keeper can send them.
+
+import type { Client, Query } from "./client.js";
+import type { Name } from "./data.js";
+import { hasCode } from "./errors.js";
+import { store } from "./payloads.js";
+
+export interface Action {
+    method: string;
+    path: string;
+    query?: Query;
+    json?: Record<string, unknown>;
+    /** The output of an attempt, which is sent first. */
+    logs?: Action[];
+    /** A result, which goes into `json`, or into a file if it is long. */
+    result?: { queue: string; data: Name };
+}
+
+/** Sends an action once. */
+export async function perform<T>(client: Client, action: Action): Promise<T> {
+    if (action.result) {
+        const field = await store(client, action.result.queue, "result", action.result.data);
+        action.json = { ...action.json, ...field };
+        action.result = undefined;
+    }
+    try {
+        for (const log of action.logs ?? []) await perform(client, log);
+    } catch (error) {
+        // A log that the node refuses must not cost the result.
+        if (hasCode(error, "unreachable")) throw error;
+    }
+    const { method, path, query, json } = action;
+    return client.ask<T>(method, path, { query, json, once: true });
+}

@@ -1,0 +1,185 @@
+// Adds tasks to queues.
+
+import { randomBytes } from "node:crypto";
+import type { Client } from "./client.js";
+import {
+    asBytes,
+    escape,
+    requireList,
+    serialize,
+    type Data,
+    type Input,
+    type Wire,
+} from "./data.js";
+import { MeshError } from "./errors.js";
+import { store } from "./payloads.js";
+import { ms, type Abortable, type Duration } from "./time.js";
+
+/** The limits of one request, whose tasks are added atomically. */
+const [MAX_BATCH_TASKS, MAX_BATCH_BYTES] = [256, 40_000];
+
+export interface TaskOptions {
+    /** The earlier tasks or batches that have to be done first. */
+    after?: readonly string[];
+    /** How often it may be tried. The default is 3. */
+    attempts?: number;
+    /** How long an attempt may take. The default is 30 minutes. */
+    limit?: Duration;
+    /** A higher one is taken first. The default is 0. */
+    priority?: number;
+    /** How long it waits before it can be taken. */
+    delay?: Duration;
+}
+
+/** A task for `addTasks` with an id or options of its own. */
+export class NewTask {
+    constructor(
+        readonly body: Input,
+        readonly options: TaskOptions & { id?: string } = {},
+    ) {}
+}
+
+export interface AddTasksOptions extends TaskOptions, Abortable {
+    /** With `"x"`, the ids are `x-1`, `x-2` and so on, and `after: ["x"]` waits for them all. */
+    batch?: string;
+}
+
+type Prepared = TaskOptions & { id?: string | undefined; body: Data };
+
+export function abbreviate(ids: string[]): string {
+    return ids.slice(0, 3).join(", ") + (ids.length > 3 ? ` and ${ids.length - 3} more` : "");
+}
+
+async function toFields(
+    client: Client,
+    queue: string,
+    task: Prepared,
+    signal?: AbortSignal,
+): Promise<object> {
+    requireList("after", task.after);
+    return {
+        // With an id, a repetition adds nothing twice.
+        id: task.id ?? randomBytes(8).toString("hex"),
+        after: task.after,
+        attempts: task.attempts,
+        limit_ms: ms(task.limit),
+        priority: task.priority || undefined,
+        delay_ms: ms(task.delay) || undefined,
+        ...(await store(client, queue, "body", task.body, signal)),
+    };
+}
+
+function post(
+    client: Client,
+    queue: string,
+    json: { tasks: object[]; check?: true },
+    signal?: AbortSignal,
+): Promise<Wire["Added"][]> {
+    return client.insist("POST", `queues/${escape(queue)}`, { json, signal });
+}
+
+export async function addOne(
+    client: Client,
+    queue: string,
+    body: Input,
+    options: NewTask["options"] & Abortable,
+): Promise<string> {
+    const task = await toFields(
+        client,
+        queue,
+        { ...options, body: serialize(body) },
+        options.signal,
+    );
+    const [{ id, differs }] = (await post(client, queue, { tasks: [task] }, options.signal)) as [
+        Wire["Added"],
+    ];
+    if (differs) {
+        const help = "choose a new id, or clear the queue";
+        client.warn(
+            `the task was not added, because ${queue} has the id ${id} with another body; ${help}`,
+        );
+    }
+    return id;
+}
+
+export async function addMany(
+    client: Client,
+    queue: string,
+    tasks: Iterable<Input | NewTask> | AsyncIterable<Input | NewTask>,
+    { batch, signal, ...common }: AddTasksOptions,
+): Promise<string[]> {
+    requireList("tasks", tasks);
+    // An iterator may be slow or endless, so it is checked and added in groups.
+    const isLazy = batch === undefined && ("next" in tasks || Symbol.asyncIterator in tasks);
+    const [added, group]: [string[], Prepared[]] = [[], []];
+    try {
+        for await (const it of tasks) {
+            const { body, options } = it instanceof NewTask ? it : new NewTask(it);
+            if (batch !== undefined && options.id !== undefined) {
+                throw new MeshError(
+                    "usage",
+                    `${options.id} is an id in a batch`,
+                    "pass either ids or batch",
+                );
+            }
+            const id = batch === undefined ? options.id : `${batch}-${group.length + 1}`;
+            group.push({ ...common, ...options, id, body: serialize(body) });
+            if (isLazy && group.length === MAX_BATCH_TASKS) {
+                await addGroup(client, queue, group.splice(0), added, signal);
+            }
+        }
+        await addGroup(client, queue, group, added, signal);
+    } catch (error) {
+        if (error instanceof MeshError) error.details.added = added;
+        throw error;
+    }
+    return added;
+}
+
+async function addGroup(
+    client: Client,
+    queue: string,
+    group: Prepared[],
+    added: string[],
+    signal?: AbortSignal,
+): Promise<void> {
+    const bodies = new Map<string, Data>();
+    const parts: object[][] = [];
+    let size = Infinity;
+    for (const task of group) {
+        if (task.id !== undefined) {
+            const other = bodies.get(task.id);
+            if (other !== undefined && !asBytes(other).equals(asBytes(task.body))) {
+                const summary = `the list has the id ${task.id} with two bodies, so nothing was added`;
+                throw new MeshError("conflict", summary, "give each task its own id", {
+                    ids: [task.id],
+                });
+            }
+            bodies.set(task.id, task.body);
+        }
+        if (size >= MAX_BATCH_BYTES || parts.at(-1)?.length === MAX_BATCH_TASKS) {
+            parts.push([]);
+            size = 0;
+        }
+        const fields = await toFields(client, queue, task, signal);
+        parts.at(-1)?.push(fields);
+        size += JSON.stringify(fields).length;
+    }
+    const checked = [];
+    for (const tasks of bodies.size > 0 ? parts : []) {
+        checked.push(...(await post(client, queue, { tasks, check: true }, signal)));
+    }
+    refuseDiffering(queue, checked);
+    for (const tasks of parts) {
+        const answers = await post(client, queue, { tasks }, signal);
+        refuseDiffering(queue, answers);
+        added.push(...answers.map((it) => it.id));
+    }
+}
+
+function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
+    const ids = answers.filter((it) => it.differs).map((it) => it.id);
+    if (ids.length === 0) return;
+    const summary = `the list is refused, because ${queue} has other bodies under ${abbreviate(ids)}`;
+    throw new MeshError("conflict", summary, "choose new ids, or clear the queue", { ids });
+}

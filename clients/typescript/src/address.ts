@@ -1,0 +1,54 @@
+// Opens sockets to a node. None uses a proxy, which would see the token.
+
+import { closeSync, existsSync, openSync } from "node:fs";
+import { connect, isIP, Socket } from "node:net";
+import { basename, dirname } from "node:path";
+import { connect as connectTls } from "node:tls";
+import { MeshError } from "./errors.js";
+
+/** The longest path in the address of a socket, in bytes. */
+const MAX_PATH = 103;
+
+/** Where a node listens: at `socket`, or else at `origin`. */
+export interface Address {
+    socket: string | undefined;
+    origin: string;
+    /** What comes before `/v1` in a path. */
+    prefix: string;
+    headers: Record<string, string>;
+}
+
+export function makeAddress(socket?: string, url = "http://localhost", token = ""): Address {
+    if (!/^https?:\/\//.test(url) || !URL.canParse(url)) {
+        throw new MeshError("usage", "the URL is not valid", "write it as http://127.0.0.1:PORT");
+    }
+    if (!/^[ -~]*$/.test(token.trim())) {
+        throw new MeshError("usage", "the token is not valid", "see `knhk-mesh page`");
+    }
+    const { origin, host, pathname } = new URL(url);
+    const headers = { host, ...(token.trim() && { authorization: `Bearer ${token.trim()}` }) };
+    return { socket, origin, prefix: pathname.replace(/\/+$/, ""), headers };
+}
+
+export function dialSocket(path: string): Socket {
+    const isLong = Buffer.byteLength(path) > MAX_PATH && existsSync("/proc/self/fd");
+    if (!isLong) return connect({ path });
+    let folder: number;
+    try {
+        folder = openSync(dirname(path), "r");
+    } catch (error) {
+        const failed = new Socket();
+        process.nextTick(() => failed.destroy(error as Error));
+        return failed;
+    }
+    const socket = connect({ path: `/proc/self/fd/${folder}/${basename(path)}` });
+    return socket.once("close", () => closeSync(folder));
+}
+
+export function dial(address: Address): Socket {
+    if (address.socket) return dialSocket(address.socket);
+    const url = new URL(address.origin);
+    const host = url.hostname.replace(/^\[|\]$/g, "");
+    if (url.protocol === "http:") return connect({ host, port: Number(url.port || 80) });
+    return connectTls({ host, port: Number(url.port || 443), servername: isIP(host) ? "" : host });
+}

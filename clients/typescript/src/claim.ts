@@ -1,0 +1,97 @@
+// Claims and reserved paths. A claim is lost when the leader says so, or when only a fifth of its
+// time is left.
+
+import type { Action } from "./actions.js";
+import { escape, type Wire } from "./data.js";
+import { hasCode, Lost, MeshError, TRANSIENT } from "./errors.js";
+import { Lease, type Claim } from "./lease.js";
+import type { Session } from "./session.js";
+import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
+
+export interface HoldOptions extends Abortable {
+    /** If the program dies, others wait for so long. The default is 30 s. */
+    ttl?: Duration;
+    /** How long to wait while somebody else holds it. The default is 0. */
+    wait?: Duration;
+}
+
+export interface ClaimOptions extends HoldOptions {
+    /** Frees the claim at the end of the work, and does not mark it as done. */
+    lock?: boolean;
+    /** How long the claim stays done. The default is 30 days. */
+    doneFor?: Duration;
+}
+
+export class ClaimLease extends Lease {
+    readonly #wait: number;
+    readonly #doneFor: number | undefined;
+
+    /** With `paths`, it is a reservation, and `name` is that of their project. */
+    constructor(
+        session: Session,
+        private readonly name: string,
+        private readonly options: ClaimOptions,
+        private readonly paths?: string[],
+    ) {
+        super(session, ms(options.ttl ?? 30_000), options.signal);
+        this.#wait = ms(options.wait ?? 0);
+        this.#doneFor = ms(options.doneFor);
+    }
+
+    run<T>(work: (claim: Claim) => T | Promise<T>): Promise<T> {
+        if (typeof work !== "function")
+            throw new TypeError("the second argument is the work to do");
+        const complete = (): Action | undefined =>
+            this.options.lock ? undefined : this.#action("done");
+        return this.hold(() => work(this), complete);
+    }
+
+    #action(action: string): Action {
+        return {
+            method: "POST",
+            path: `${this.paths ? "reservations" : "claims"}/${escape(this.name)}`,
+            query: { done_for_ms: this.#doneFor },
+            json: { action, nonce: this.nonce, ttl_ms: this.ttl, paths: this.paths },
+        };
+    }
+
+    protected async take(): Promise<void> {
+        const { path, query, json } = this.#action("take");
+        const request = { query, json, signal: this.caller };
+        for (let lateGrants = 0, began = now(); lateGrants <= 3;) {
+            try {
+                this.renewedAt = moment();
+                this.fence =
+                    (await this.client.ask<Wire["Acted"]>("POST", path, request)).fence ?? 0;
+                if (this.timeLeft > this.ttl / 2) return;
+                // The answer may have waited for an event loop that was blocked.
+                lateGrants++;
+            } catch (error) {
+                const waited = now() - began;
+                const isAwaited = hasCode(error, "taken") && waited < this.#wait;
+                const mayPass =
+                    hasCode(error, ...TRANSIENT) && waited < Math.max(this.#wait, TIMEOUT);
+                if (!isAwaited && !mayPass) throw error;
+                await sleep(RETRY, this.caller);
+            }
+        }
+        throw new MeshError("timeout", "the claim was granted too late", "choose a longer ttl");
+    }
+
+    protected renewal(): { kind: "claim"; action: Action } {
+        return { kind: "claim", action: this.#action("renew") };
+    }
+
+    protected release(): Action {
+        return this.#action("release");
+    }
+
+    protected hasExpired(): boolean {
+        return this.timeLeft <= this.ttl / 5;
+    }
+
+    protected lostError(): Lost {
+        const help = "somebody else may do the work now, and `knhk-mesh claims` shows who";
+        return new Lost("lost", `the claim ${this.name} could not be kept`, help);
+    }
+}

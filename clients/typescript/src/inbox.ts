@@ -1,0 +1,142 @@
+// The reader of an inbox, and the removal of the letters that it has finished.
+
+import type { Client, Query } from "./client.js";
+import type { Call, OnEvent } from "./connection.js";
+import { escape, parseJson, type Wire } from "./data.js";
+import { toLetter, type Letter } from "./models.js";
+import { Reader, type Stream } from "./streams.js";
+import { ignore, type Abortable } from "./time.js";
+
+/** A reader waits for the node's disk when so many removals have no answer. */
+const MAX_REMOVALS = 128;
+
+/** Unread letters. A letter is removed when the next one is asked for, or by `ack`. */
+export interface Inbox extends Stream<Letter> {
+    /** Removes the last letter now. Call it before `break`, which would leave the letter unread. */
+    ack(): Promise<void>;
+}
+
+/** The removals that the node has not confirmed. They outlast a reader and a connection. */
+export class Removals {
+    readonly #running = new Set<Promise<void>>();
+    readonly #failed = new Set<string>();
+
+    constructor(private readonly client: Client) {}
+
+    get size(): number {
+        return this.#running.size + this.#failed.size;
+    }
+
+    #remove(id: string): Promise<unknown> {
+        return this.client.send("DELETE", `inbox/${escape(id)}`, { query: { only: true } });
+    }
+
+    /** Sends a removal, and does not wait for its answer. */
+    begin(id: string, onFailure: () => void): void {
+        const running = this.#remove(id)
+            .then(ignore, () => {
+                this.#failed.add(id);
+                onFailure();
+            })
+            .finally(() => this.#running.delete(running));
+        this.#running.add(running);
+    }
+
+    /** Returns when all removals are on the node's disk. */
+    async confirm(): Promise<void> {
+        await Promise.all(this.#running);
+        for (const id of this.#failed) {
+            await this.#remove(id);
+            this.#failed.delete(id);
+        }
+    }
+}
+
+/** One consumer of an inbox. The node leases it one letter at a time, exclusively. */
+export class InboxReader extends Reader<Letter> implements Inbox {
+    readonly #queue: { call: Call; json: string | undefined }[] = [];
+    readonly #closing = new AbortController();
+    #call: Call | undefined;
+    #last: Letter | undefined;
+    #isWaiting = false;
+
+    constructor(
+        client: Client,
+        private readonly removals: Removals,
+        private readonly query: Query,
+        signal: AbortSignal | undefined,
+    ) {
+        super(client, signal);
+        if (signal?.aborted) void this.close().catch(ignore);
+    }
+
+    override async next(options?: Abortable): Promise<IteratorResult<Letter, undefined>> {
+        if (this.#isWaiting)
+            throw new TypeError("one reader has one letter at a time: open another inbox");
+        if (!this.isClosed) this.#finish();
+        this.#isWaiting = true;
+        const result = await super.next(options).finally(() => (this.#isWaiting = false));
+        // Only a letter that the program has got counts as read.
+        this.#last = result.value ?? this.#last;
+        return result;
+    }
+
+    async ack(): Promise<void> {
+        this.#finish();
+        await this.removals.confirm();
+    }
+
+    #finish(): void {
+        const [letter, call] = [this.#last, this.#call];
+        this.#last = undefined;
+        // After a failure, the reader opens a new stream, and so reports the error.
+        if (letter)
+            this.removals.begin(letter.id, () => call && this.#receive(call, "", undefined, 0));
+    }
+
+    readonly #receive: OnEvent = (call, _id, json, size) => {
+        call.hasRead(size);
+        if (json !== "") this.#queue.push({ call, json });
+        this.wake();
+    };
+
+    protected async read(): Promise<Letter | undefined> {
+        if (this.removals.size >= MAX_REMOVALS) await this.removals.confirm();
+        while (!this.isClosed) {
+            if (!this.#call) {
+                // Otherwise a node that has restarted would send finished letters again.
+                await this.removals.confirm();
+                const [query, signal] = [this.query, this.#closing.signal];
+                const request = { query, signal, onEvent: this.#receive };
+                this.#call = await this.client.send("GET", "inbox/stream", request);
+                continue;
+            }
+            const event = this.#queue.shift();
+            if (!event) await this.change();
+            if (event?.call !== this.#call || !event) continue;
+            if (event.json === undefined || !event.call.connection.isOpen) {
+                // The node has released the letter that it leased on this stream.
+                this.#giveBack();
+                continue;
+            }
+            const lent = parseJson<Wire["Lent"]>(event.json);
+            return "idle" in lent ? undefined : toLetter(lent);
+        }
+        this.#giveBack();
+    }
+
+    /** Ends the stream, so that others get a letter that was not removed. */
+    #giveBack(): void {
+        this.#call?.cancel();
+        this.#call = undefined;
+    }
+
+    protected async release(): Promise<void> {
+        this.#closing.abort();
+        try {
+            await this.removals.confirm();
+        } finally {
+            this.#giveBack();
+        }
+    }
+}

@@ -1,0 +1,21 @@
+// Shared state, messages, tasks and claims for AI agents. Begin with `connect`.
+
+/// <reference types="node" preserve="true" />
+/// <reference lib="esnext.disposable" preserve="true" />
+
+export { NewTask, type AddTasksOptions, type TaskOptions } from "./adding.js";
+export type { Attempt, Handler, TakeOptions } from "./attempt.js";
+export type { ClaimOptions, HoldOptions } from "./claim.js";
+export { connect, type ConnectOptions } from "./connect.js";
+export { asBytes, type Data, type Input, type Name } from "./data.js";
+export { Done, Empty, Incomplete, Lost, MeshError, Missed, Taken } from "./errors.js";
+export type { FileSource } from "./files.js";
+export type { Inbox } from "./inbox.js";
+export type { Claim } from "./lease.js";
+export type { Log, LogChunk, LogPart } from "./logs.js";
+export type { FreezeOptions, InboxOptions, InviteOptions, Mesh, WriteOptions } from "./mesh.js";
+export type * from "./models.js";
+export type { Stream, StreamOptions } from "./streams.js";
+export type { Abortable, Duration } from "./time.js";
+export { trace } from "./trace.js";
+export type { WorkOptions } from "./worker.js";

@@ -1,0 +1,161 @@
+// The thread that renews and releases leases, whatever the program's event loop does.
+
+import { workerData, type MessagePort } from "node:worker_threads";
+import { perform, type Action } from "./actions.js";
+import { Client } from "./client.js";
+import { escape, type Wire } from "./data.js";
+import { FINAL, hasCode, type MeshError } from "./errors.js";
+import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
+import type { Fence } from "./models.js";
+import { ignore, moment, RETRY, sleep, timeLeft } from "./time.js";
+
+interface Job extends Duty {
+    client: Client;
+    timer?: NodeJS.Timeout;
+    isOver?: boolean;
+    /** For `take`: whether the program's thread owes a `pong`, and the task that was found here. */
+    isPinged?: boolean;
+    task?: Action;
+    /** For `take`: the fence of the attempt that the program has begun. */
+    adopted?: Fence;
+}
+
+const port = workerData as MessagePort;
+const clients = new Map<number, Client>();
+const jobs = new Map<number, Job>();
+
+const tell = (message: FromKeeper): void => port.postMessage(message);
+
+function schedule(job: Job, step: (job: Job) => Promise<void>, delay: number): void {
+    if (!job.isOver) job.timer = setTimeout(() => void step(job), delay);
+}
+
+/** Renews when a third of the time is over, and tries again soon after a failure. */
+async function renew(job: Job): Promise<void> {
+    const { id, ttl, kind } = job;
+    const early = timeLeft(ttl, job.at) - (ttl * 2) / 3;
+    // Timers stop while the machine sleeps, so no wait is long.
+    if (early > 0) return schedule(job, renew, Math.min(early, kind === "agent" ? ttl : 1000));
+    if (kind === "claim" && timeLeft(ttl, job.at) <= ttl / 5) return;
+    try {
+        const at = moment();
+        const answer = await perform<Wire["Acted"] | null>(job.client, job.action);
+        if (kind === "claim" && (answer?.fence ?? job.fence) !== job.fence) {
+            return tell({
+                kind: "failed",
+                id,
+                code: "lost",
+                message: "the claim has another fence",
+            });
+        }
+        job.at = at;
+        tell({ kind: "renewed", id, at });
+        schedule(job, renew, 0);
+    } catch (error) {
+        const { code, message } = error as MeshError;
+        tell({ kind: "failed", id, code, message });
+        if (code !== "lost") schedule(job, renew, kind === "agent" ? 1000 : RETRY);
+    }
+}
+
+/** Keeps a task that the node grants while the program's thread cannot read the answer. */
+async function guard(job: Job): Promise<void> {
+    try {
+        if (job.task) {
+            await perform(job.client, job.task);
+        } else if (job.isPinged) {
+            // With the same nonce, the node returns the task that it has granted.
+            const { task } = await perform<Wire["Taken"]>(job.client, job.action);
+            if (task) {
+                const path = `${job.action.path.replace("attempts", "tasks")}/${escape(task.id)}`;
+                const json = { action: "renew", fence: task.fence, ttl_ms: job.ttl };
+                job.task = { method: "POST", path, json };
+                if (job.isOver) releaseUnused(job);
+                else await perform(job.client, job.task);
+            }
+        } else {
+            job.isPinged = true;
+            tell({ kind: "ping", id: job.id });
+        }
+    } catch (error) {
+        if (hasCode(error, "lost", "not_found")) job.task = undefined;
+    }
+    schedule(job, guard, job.ttl / 6);
+}
+
+function releaseUnused({ client, task, adopted }: Job): void {
+    if (!task || task.json?.fence === adopted) return;
+    perform(client, { ...task, json: { ...task.json, action: "release" } }).catch(ignore);
+}
+
+function drop(id: number, adopted?: Fence): void {
+    const job = jobs.get(id);
+    if (!job) return;
+    jobs.delete(id);
+    clearTimeout(job.timer);
+    job.isOver = true;
+    job.adopted = adopted;
+    releaseUnused(job);
+}
+
+/** Tries the actions until they are through. What is left at the deadline expires. */
+async function giveBack(client: Client, actions: Action[], deadline: AbortSignal): Promise<void> {
+    const insist = async (action: Action): Promise<void> => {
+        while (!client.closing.aborted) {
+            try {
+                return await perform(client, action);
+            } catch (error) {
+                // A node that is down forgets its agents.
+                const isMoot = action.path.startsWith("agents/") && hasCode(error, "unreachable");
+                if (isMoot || hasCode(error, "lost", "not_found", ...FINAL)) return;
+            }
+            await sleep(RETRY);
+        }
+    };
+    const timedOut = new Promise((resolve) => deadline.addEventListener("abort", resolve));
+    if (!deadline.aborted) await Promise.race([Promise.all(actions.map(insist)), timedOut]);
+}
+
+async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }): Promise<void> {
+    const [client, deadline] = [clients.get(session), AbortSignal.timeout(STOP_TIMEOUT)];
+    for (const job of jobs.values()) {
+        if (job.session !== session) continue;
+        // The actions give back what a nonce has taken.
+        job.task = undefined;
+        drop(job.id);
+    }
+    if (client && first.length > 0) {
+        // The node may still be working on a request to take.
+        await sleep(RETRY / 2);
+        await giveBack(client, first, AbortSignal.timeout(STOP_TIMEOUT / 3));
+    }
+    if (client) await giveBack(client, rest, deadline);
+    client?.close();
+    clients.delete(session);
+    Atomics.store(ended, 0, 1);
+    Atomics.notify(ended, 0);
+    tell({ kind: "ended", id: session });
+}
+
+port.on("message", (message: ToKeeper) => {
+    switch (message.kind) {
+        case "open":
+            return clients.set(message.session, new Client(message.settings));
+        case "end":
+            return void end(message);
+        case "drop":
+            return drop(message.id);
+        case "pong": {
+            const job = jobs.get(message.id);
+            return job && (job.isPinged = false);
+        }
+        default: {
+            drop(message.id, message.fence);
+            const client = clients.get(message.session);
+            if (!client) return;
+            const job = { ...message, client };
+            jobs.set(job.id, job);
+            schedule(job, job.kind === "take" ? guard : renew, Math.min(job.ttl / 6, 1000));
+        }
+    }
+});

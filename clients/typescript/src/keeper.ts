@@ -1,0 +1,61 @@
+// Starts the keeper thread, and passes its messages to the leases of this thread.
+
+import { existsSync } from "node:fs";
+import { MessageChannel, receiveMessageOnPort, Worker } from "node:worker_threads";
+import type { MessagePort } from "node:worker_threads";
+import { MeshError } from "./errors.js";
+import type { FromKeeper, ToKeeper } from "./keeper-messages.js";
+
+/** Who gets the messages with an id. */
+export const listeners = new Map<number, (message: FromKeeper) => void>();
+
+let port: MessagePort | undefined;
+let failure: MeshError | undefined;
+let lastId = 0;
+
+export const nextId = (): number => ++lastId;
+
+function cannotRun(why: string): MeshError {
+    const help = "if you bundle this program, mark the package knhk-mesh as external";
+    return new MeshError("failed", `the thread that renews leases cannot run: ${why}`, help);
+}
+
+function start(): MessagePort {
+    // A bundler may leave `import.meta` empty.
+    const file = import.meta.url ? new URL("keeper-thread.js", import.meta.url) : undefined;
+    if (!file || !existsSync(file)) throw cannotRun("keeper-thread.js is missing");
+    const { port1, port2 } = new MessageChannel();
+    // The flags and preloads of the program, such as --input-type, are not meant for this thread.
+    const env = { ...process.env, NODE_OPTIONS: "" };
+    const thread = new Worker(file, {
+        workerData: port2,
+        transferList: [port2],
+        execArgv: [],
+        env,
+    });
+    thread.on("error", (error) => process.emitWarning((failure = cannotRun(error.message))));
+    thread.unref();
+    port1.on("message", receive).unref();
+    return port1;
+}
+
+function receive(message: FromKeeper): void {
+    if (message.kind === "ping") port?.postMessage({ kind: "pong", id: message.id });
+    else listeners.get(message.id)?.(message);
+}
+
+/** Starts the thread if need be, and fails if it cannot run. */
+export function requireKeeper(): void {
+    if (failure) throw failure;
+    port ??= start();
+}
+
+export function tellKeeper(message: ToKeeper): void {
+    port?.postMessage(message);
+}
+
+/** Handles the messages that have come while the event loop was blocked. */
+export function catchUp(): void {
+    for (let next; port && (next = receiveMessageOnPort(port));)
+        receive(next.message as FromKeeper);
+}

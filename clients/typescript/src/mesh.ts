@@ -1,0 +1,643 @@
+// The methods of the client.
+
+import { addMany, addOne, type AddTasksOptions, type NewTask, type TaskOptions } from "./adding.js";
+import { AttemptLease, type Handler, type TakeOptions } from "./attempt.js";
+import { writeMany } from "./batches.js";
+import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
+import type { Client, Query } from "./client.js";
+import { asBytes, decode, encode, escape, requireList, serialize } from "./data.js";
+import type { Data, Input, Name, Wire } from "./data.js";
+import { hasCode, ifFound, MeshError } from "./errors.js";
+import * as files from "./files.js";
+import { InboxReader, type Inbox } from "./inbox.js";
+import type { Claim } from "./lease.js";
+import { Follower, taskPath, toLog, type Log, type LogChunk } from "./logs.js";
+import { toItem, toLetter, toMessage } from "./models.js";
+import type * as models from "./models.js";
+import { inProject } from "./paths.js";
+import { QueueReader } from "./queues.js";
+import type { Session } from "./session.js";
+import { Events, type Stream, type StreamOptions } from "./streams.js";
+import { abortable, ms, type Abortable, type Duration } from "./time.js";
+import { work, type WorkOptions } from "./worker.js";
+
+export interface WriteOptions extends Abortable {
+    /** After so long it expires. By default it stays. */
+    ttl?: Duration;
+}
+
+export interface InboxOptions extends Abortable {
+    /** Ends when no letter has come for so long. By default there is no limit. */
+    wait?: Duration;
+}
+
+export interface InviteOptions extends Abortable {
+    /** The only rights of the new members, such as `["write:ci/*"]`. An empty list makes readers. */
+    allow?: readonly string[];
+    /** A role that gives them rights, such as `"worker:lint"`. */
+    role?: string;
+    uses?: number;
+    within?: Duration;
+    ephemeral?: boolean;
+}
+
+export interface FreezeOptions extends Abortable {
+    /** The path of the operator's key on the node's machine, unless that is an admin or the founder. */
+    key?: string;
+}
+
+type With<T> = T & Abortable;
+
+/** The mesh as one agent or node sees it. All methods reject with a `MeshError` if they fail. */
+export class Mesh implements AsyncDisposable {
+    /** Where others send messages for this agent or node. */
+    address = "";
+    readonly #session: Session;
+    readonly #client: Client;
+    #lastWarning = "";
+
+    /** @internal */
+    constructor(session: Session) {
+        this.#session = session;
+        this.#client = session.client;
+    }
+
+    /** Flushes, gives back all that this connection holds, and ends it. */
+    close(): Promise<void> {
+        return this.#session.close();
+    }
+
+    [Symbol.asyncDispose](): Promise<void> {
+        return this.close();
+    }
+
+    #read<T>(path: string, query: Query, { signal }: Abortable): Promise<T> {
+        return this.#client.ask<T>("GET", path, { query, signal });
+    }
+
+    /** Returns the value of a key, or undefined if this node has none. */
+    async get(key: Name, options: Abortable = {}): Promise<models.Value | undefined> {
+        const item = await ifFound(this.#read<Wire["Item"]>(`keys/${escape(key)}`, {}, options));
+        return (item && toItem(item).value) ?? undefined;
+    }
+
+    /** Returns a single value as bytes, also if it is valid UTF-8. */
+    async getBytes(key: Name, options: Abortable = {}): Promise<Buffer | undefined> {
+        const value = await this.get(key, options);
+        return value === undefined ? undefined : asBytes(value);
+    }
+
+    /** Returns the keys that begin with `prefix`, with their values and authors. */
+    async items(prefix = "", options: Abortable = {}): Promise<models.Item[]> {
+        return (await this.#read<Wire["Item"][]>("keys", { prefix }, options)).map(toItem);
+    }
+
+    #write(
+        method: string,
+        key: Name,
+        body: Data | object,
+        options: WriteOptions,
+    ): Promise<unknown> {
+        return this.#client.send(method, `keys/${escape(key)}`, {
+            ...(typeof body === "string" || Buffer.isBuffer(body) ? { body } : { json: body }),
+            query: { ttl_ms: ms(options.ttl) },
+            repeat: "keyed",
+            signal: options.signal,
+        });
+    }
+
+    /** Sets a value. Of two writes, the later one wins. */
+    async set(key: Name, value: Input, options: WriteOptions = {}): Promise<void> {
+        await this.#write("PUT", key, serialize(value), options);
+    }
+
+    /**
+     * Sets many values in their order, much faster than one by one. This is no transaction. After a
+     * failure, `details.written` has the positions of the values that are known to be set.
+     */
+    async setMany(
+        values: Iterable<readonly [Name, Input]> | Record<string, Input>,
+        { ttl, signal }: WriteOptions = {},
+    ): Promise<void> {
+        const entries = Symbol.iterator in values ? values : Object.entries(values);
+        const request = { query: { ttl_ms: ms(ttl) }, repeat: "keyed", signal } as const;
+        await writeMany(this.#client, "keys", entries, request);
+    }
+
+    /** Deletes a value of any type, and returns whether there was one. */
+    async delete(key: Name, { signal }: Abortable = {}): Promise<boolean> {
+        return Boolean(await ifFound(this.#write("DELETE", key, "", { signal })));
+    }
+
+    /** Adds to a counter. After `ttl`, all that this node has added stops counting. */
+    async incr(key: Name, by: number | bigint = 1, options: WriteOptions = {}): Promise<void> {
+        if (typeof by !== "bigint" && !Number.isSafeInteger(by)) {
+            throw new TypeError(
+                "a counter changes by a whole number, which beyond 2^53 is a bigint",
+            );
+        }
+        await this.#write("POST", key, { increment: by }, options);
+    }
+
+    /** Adds a member to a set. */
+    async add(key: Name, member: Name, options: WriteOptions = {}): Promise<void> {
+        await this.#write("POST", key, { add: encode(member) }, options);
+    }
+
+    /** Removes a member from a set, and returns whether it was there. */
+    async remove(key: Name, member: Name, { signal }: Abortable = {}): Promise<boolean> {
+        return Boolean(
+            await ifFound(this.#write("POST", key, { remove: encode(member) }, { signal })),
+        );
+    }
+
+    /** Opens the changes of the keys under `prefix`; `existing` begins with those that exist. */
+    watch(
+        prefix = "",
+        options: StreamOptions & { existing?: boolean } = {},
+    ): Promise<Stream<models.Item>> {
+        const query = { prefix, existing: options.existing };
+        return Events.open(this.#client, "watch", query, toItem, options);
+    }
+
+    /**
+     * Stores the file at a path, some bytes, or a stream. Returns when a second lasting member has a
+     * copy. If none takes one, `shortfall` says why.
+     */
+    async putFile(
+        name: string,
+        source: files.FileSource,
+        { ttl, signal }: WriteOptions = {},
+    ): Promise<models.FileInfo> {
+        return files.put(this.#client, name, source, ms(ttl), signal);
+    }
+
+    /** Writes a file to a path, which is replaced when the file is complete. */
+    getFile(
+        name: string,
+        path: string | URL,
+        { signal }: Abortable = {},
+    ): Promise<models.FileInfo> {
+        return files.get(this.#client, name, path, signal);
+    }
+
+    /** Yields the bytes of a file, for `for await`, `pipeline` or `buffer` of node:stream/consumers. */
+    async *readFile(name: string, { signal }: Abortable = {}): AsyncGenerator<Buffer, void> {
+        yield* files.download(this.#client, await files.lookUp(this.#client, name, signal), signal);
+    }
+
+    /** Returns the files whose names begin with `prefix`. */
+    files(prefix = "", options: Abortable = {}): Promise<models.FileInfo[]> {
+        return this.#read("files", { prefix }, options);
+    }
+
+    /** Deletes a file at every node, and returns whether there was one. */
+    async deleteFile(name: string, { signal }: Abortable = {}): Promise<boolean> {
+        const request = { repeat: "never", signal } as const;
+        return Boolean(
+            await ifFound(this.#client.send("DELETE", `files/${escape(name)}`, request)),
+        );
+    }
+
+    /**
+     * Publishes a message on a topic. If the node crashes during the call, the code is `unreachable`,
+     * and the message may or may not have been published.
+     *
+     * With `wait: false`, the message goes into a buffer, which is sent in order and in batches. The
+     * call waits only while the buffer has 1,024 messages or 1 MiB. `flush` reports what has failed.
+     */
+    async publish(
+        topic: string,
+        message: Input,
+        { wait = true, signal }: With<{ wait?: boolean }> = {},
+    ): Promise<void> {
+        const [{ publisher }, body] = [this.#session, serialize(message)];
+        if (!wait) return publisher.add(topic, body, signal);
+        if (publisher.pending) await publisher.drain(signal);
+        await this.#client.send("POST", `topics/${escape(topic)}`, {
+            body,
+            repeat: "never",
+            signal,
+        });
+    }
+
+    /**
+     * Waits until the node has the messages that were published with `wait: false`. Rejects with the
+     * first error since the last `flush`, whose `details.failed` counts the messages in doubt.
+     */
+    flush({ signal }: Abortable = {}): Promise<void> {
+        return this.#session.publisher.flush(signal);
+    }
+
+    /**
+     * Publishes many messages in their order. After a failure, `details.written` has the positions of
+     * those that are known to be out.
+     */
+    async publishMany(
+        topic: string,
+        messages: Iterable<Input>,
+        { signal }: Abortable = {},
+    ): Promise<void> {
+        requireList("messages", messages);
+        function* entries(): Generator<[string, Input]> {
+            for (const message of messages) yield [topic, message];
+        }
+        await this.#session.publisher.drain(signal);
+        await writeMany(this.#client, "topics", entries(), { repeat: "never", signal });
+    }
+
+    /**
+     * Opens the messages on a topic, or with `build/*` on all that begin with `build/`. With `since`,
+     * they begin with the recent ones that the node still has.
+     */
+    async subscribe(
+        topic: string,
+        options: StreamOptions & { since?: Duration } = {},
+    ): Promise<Stream<models.Message>> {
+        const query = { since_ms: ms(options.since) };
+        return Events.open(this.#client, `topics/${escape(topic)}`, query, toMessage, options);
+    }
+
+    /**
+     * Sends a message to `agent@node`, to an agent or to a node, which gets it when it is there. If
+     * that node has never seen the agent, the message waits for it, and a warning has the nearest name.
+     */
+    async send(address: string, message: Input, { signal }: Abortable = {}): Promise<void> {
+        const request = { body: serialize(message), repeat: "keyed", signal } as const;
+        const path = `mail/${escape(address)}`;
+        const { warning } = await this.#client.ask<Wire["Queued"]>("POST", path, request);
+        if (warning && warning !== this.#lastWarning)
+            this.#client.warn((this.#lastWarning = warning));
+    }
+
+    /**
+     * Asks a question, and returns the answer. The receiver finds it in its inbox, and answers with
+     * `reply`. It fails at once if nobody is there, and with the code `timeout` after `timeout` (30 s).
+     */
+    async ask(
+        address: string,
+        message: Input,
+        { timeout = 30_000, signal }: With<{ timeout?: Duration }> = {},
+    ): Promise<models.Letter> {
+        const [waiting, path] = [ms(timeout), `questions/${escape(address)}`];
+        const request = {
+            body: serialize(message),
+            query: { timeout_ms: waiting },
+            waiting,
+            signal,
+        };
+        return toLetter(await this.#client.ask("POST", path, { ...request, repeat: "never" }));
+    }
+
+    /**
+     * Answers a question. If the letter is no question, its sender gets a message. Returns false and
+     * warns if the asker has stopped waiting, which must not end a loop that answers all others.
+     */
+    async reply(
+        letter: models.Letter,
+        message: Input,
+        { signal }: Abortable = {},
+    ): Promise<boolean> {
+        if (!letter.is_question)
+            return this.send(letter.reply_to, message, { signal }).then(() => true);
+        try {
+            const request = { body: serialize(message), repeat: "never", signal } as const;
+            await this.#client.send("POST", `answers/${escape(letter.id)}`, request);
+            return true;
+        } catch (error) {
+            if (!hasCode(error, "too_late")) throw error;
+            this.#client.warn(`an answer was not sent: ${error.summary}`);
+            return false;
+        }
+    }
+
+    /**
+     * Returns the unread letters. A letter is removed when the next one is asked for, or by `ack`. So
+     * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
+     */
+    inbox({ wait = Infinity, signal }: InboxOptions = {}): Inbox {
+        this.#client.closing.throwIfAborted();
+        const idle = wait === Infinity ? undefined : ms(wait);
+        return new InboxReader(this.#client, this.#session.removals, idle, signal);
+    }
+
+    /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
+    async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
+        const letters = this.inbox(options);
+        for await (const letter of letters) {
+            // Closing at the same time keeps the node from lending the next letter for long.
+            await Promise.all([letters.ack(), letters.close()]);
+            return letter;
+        }
+        this.#client.closing.throwIfAborted();
+    }
+
+    /**
+     * Holds a claim during `work`, marks it as done, and returns what `work` returned. If that throws,
+     * the claim is freed. Rejects with `Done` if it is done, `Taken` if somebody else holds it, and
+     * `Lost` if it could not be renewed. `claim.signal` aborts before it expires.
+     */
+    async claim<T>(
+        name: string,
+        work: (claim: Claim) => T | Promise<T>,
+        options: ClaimOptions = {},
+    ): Promise<T> {
+        return new ClaimLease(this.#session, name, options).run(work);
+    }
+
+    /**
+     * Frees a claim that is done, and returns false if it was free already. On the socket of an admin,
+     * it also frees one that a frozen or denied node holds.
+     */
+    async reopen(name: string, { signal }: Abortable = {}): Promise<boolean> {
+        const path = `claims/${escape(name)}`;
+        const answer = await this.#client.insist<Wire["Reopened"]>("DELETE", path, { signal });
+        if (answer.revoked_fence) {
+            const what = `revoked the claim ${name} with the fence ${answer.revoked_fence}`;
+            this.#client.warn(`${what}; its holder may still be working`);
+        }
+        return answer.reopened;
+    }
+
+    /**
+     * Holds files or folders of the current project during `work`, all of them or none. Rejects with
+     * `Taken` if one overlaps a path of somebody else, and otherwise acts as `claim` with `lock`.
+     */
+    async reserve<T>(
+        paths: string | readonly string[],
+        work: (claim: Claim) => T | Promise<T>,
+        options: HoldOptions & { project?: string } = {},
+    ): Promise<T> {
+        const [found, inside] = await inProject(typeof paths === "string" ? [paths] : paths);
+        const project = options.project ?? found;
+        return new ClaimLease(this.#session, project, { ...options, lock: true }, inside).run(work);
+    }
+
+    /** Returns the claims under `prefix` that are held or done. */
+    claims(prefix = "", options: Abortable = {}): Promise<models.ClaimInfo[]> {
+        return this.#read("claims", { prefix }, options);
+    }
+
+    /** Adds a task, and returns its id. A known id changes nothing, and warns if the body differs. */
+    addTask(
+        queue: string,
+        body: Input,
+        options: With<TaskOptions & { id?: string }> = {},
+    ): Promise<string> {
+        return addOne(this.#client, queue, body, options);
+    }
+
+    /**
+     * Adds many tasks in their order, and returns their ids. A `NewTask` overrides `options`.
+     *
+     * If the queue has one of the ids with another body, the code is `conflict`, and nothing is added.
+     * After a failure, `details.added` has the ids of those that are known to be added.
+     */
+    addTasks(
+        queue: string,
+        tasks: Iterable<Input | NewTask> | AsyncIterable<Input | NewTask>,
+        options: AddTasksOptions = {},
+    ): Promise<string[]> {
+        return addMany(this.#client, queue, tasks, options);
+    }
+
+    /**
+     * Holds the next task during `handler`, and finishes it with what that returns. An error fails the
+     * attempt, and is thrown again. Rejects with `Empty` if no task comes, and with `Lost` if the task
+     * is cancelled, over its limit, or taken by another worker.
+     */
+    async take<T extends Input | void>(
+        queue: string,
+        handler: Handler<T>,
+        options: TakeOptions = {},
+    ): Promise<T> {
+        return new AttemptLease(this.#session, queue, options).run(handler);
+    }
+
+    /**
+     * Takes tasks until `take` would reject with `Empty`, or until `drain` or `close`. A task that
+     * fails does not end it. Returns how many tasks it has finished.
+     */
+    async work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<number> {
+        this.#client.closing.throwIfAborted();
+        return work(this.#session, queue, handler, options);
+    }
+
+    /** Returns one task with its history, also with a long body or result. */
+    task(queue: string, id: string, { signal }: Abortable = {}): Promise<models.Task> {
+        return new QueueReader(this.#client, queue, signal).task(id);
+    }
+
+    /** Returns the tasks of a queue, or those in one state, in the order of their adding. */
+    tasks(
+        queue: string,
+        { state, signal }: With<{ state?: models.TaskState }> = {},
+    ): Promise<models.Task[]> {
+        return new QueueReader(this.#client, queue, signal).tasks(state);
+    }
+
+    /**
+     * Returns the results of a queue or a batch by their ids, in the order of their adding. Rejects
+     * with `Incomplete`, which has the other results, if a task is not done or was forgotten.
+     */
+    results(
+        queue: string,
+        { batch, signal }: With<{ batch?: string }> = {},
+    ): Promise<Map<string, Data>> {
+        return new QueueReader(this.#client, queue, signal).results(batch);
+    }
+
+    /**
+     * Waits until no task of a queue or a batch waits or is held, and returns its counts. Once the
+     * leaders have answered, it goes on while they are absent. If tasks vanish, the code is `not_found`.
+     */
+    waitForTasks(
+        queue: string,
+        { batch, signal }: With<{ batch?: string }> = {},
+    ): Promise<models.Queue> {
+        const reader = new QueueReader(this.#client, queue, signal);
+        return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
+    }
+
+    /** Returns the output of the last attempt, or of the one with a `fence` of `Task.history`. */
+    async logs(
+        queue: string,
+        id: string,
+        { fence = 0, signal }: With<{ fence?: models.Fence }> = {},
+    ): Promise<Log> {
+        const path = taskPath("logs", queue, id);
+        return toLog(await this.#client.insist("GET", path, { query: { fence }, signal }));
+    }
+
+    /** Opens the output of the last attempt and of later ones, until the task is finished. */
+    async followLogs(
+        queue: string,
+        id: string,
+        { signal }: Abortable = {},
+    ): Promise<Stream<LogChunk>> {
+        const follower = new Follower(this.#client, queue, id, signal);
+        try {
+            await follower.poll(signal);
+        } catch (error) {
+            await follower.close();
+            throw error;
+        }
+        return follower;
+    }
+
+    /** Returns the workers of one queue or of all, with the tasks that they hold. */
+    workers(queue?: string, { signal }: Abortable = {}): Promise<models.WorkerInfo[]> {
+        return this.#client.insist("GET", "workers", { query: { queue }, signal });
+    }
+
+    /** Returns the queues. */
+    queues({ signal }: Abortable = {}): Promise<models.Queue[]> {
+        return this.#client.insist("GET", "queues", { signal });
+    }
+
+    /** Gives a failed or cancelled task all its attempts again. */
+    async retryTask(queue: string, id: string, { signal }: Abortable = {}): Promise<void> {
+        const request = { json: { action: "retry" }, signal };
+        await this.#client.insist("POST", taskPath("tasks", queue, id), request);
+    }
+
+    /** Cancels a task that waits or is held. Those that depend on it fail. */
+    async cancelTask(queue: string, id: string, { signal }: Abortable = {}): Promise<void> {
+        const request = { json: { action: "cancel" }, signal };
+        await this.#client.insist("POST", taskPath("tasks", queue, id), request);
+    }
+
+    /** Forgets the finished tasks of a queue, and returns how many they were. */
+    async clearQueue(queue: string, { signal }: Abortable = {}): Promise<number> {
+        const path = `queues/${escape(queue)}`;
+        return (await this.#client.insist<Wire["Cleared"]>("DELETE", path, { signal })).removed;
+    }
+
+    /** Finds agents in the whole mesh. */
+    find({
+        signal,
+        ...query
+    }: With<{
+        skill?: string;
+        state?: models.AgentState;
+        region?: string;
+        limit?: number;
+    }> = {}): Promise<models.Found> {
+        return this.#read("agents", query, { signal });
+    }
+
+    /** Tells others what this agent does. */
+    async setState(state: models.AgentState, note = "", { signal }: Abortable = {}): Promise<void> {
+        if (!this.#session.agent) {
+            throw new MeshError("usage", "the agent has no name", "pass one to `connect`");
+        }
+        signal?.throwIfAborted();
+        this.address = await abortable(this.#session.attach({ state, note }), signal);
+    }
+
+    /** Sets the number that this agent contributes to `aggregate`. */
+    async report(
+        key: string,
+        value: number,
+        { weight = 1, signal }: With<{ weight?: number }> = {},
+    ): Promise<void> {
+        await this.#client.send("PUT", `summaries/${escape(key)}`, {
+            json: { value, weight },
+            signal,
+        });
+    }
+
+    /** Returns the totals of what all agents report. A report takes three seconds to arrive. */
+    async aggregate(key: string, options: Abortable = {}): Promise<models.Summary> {
+        return this.#read(`summaries/${escape(key)}`, {}, options);
+    }
+
+    /** Returns the state of the node. */
+    status(options: Abortable = {}): Promise<models.Status> {
+        return this.#read("status", {}, options);
+    }
+
+    /** A request that must not count twice. */
+    #change<T>(
+        method: string,
+        path: string,
+        json: object | undefined,
+        signal?: AbortSignal,
+    ): Promise<T> {
+        return this.#client.ask<T>(method, path, { json, repeat: "never", signal });
+    }
+
+    /** Returns an invitation for `knhk-mesh join`. It is a secret, and needs the node's socket. */
+    async invite(options: InviteOptions = {}): Promise<string> {
+        const { allow, role, uses, within, ephemeral, signal } = options;
+        requireList("allow", allow);
+        const roles = role === undefined ? undefined : [role];
+        const json = { allow, roles, uses, within_ms: ms(within), ephemeral };
+        return (await this.#change<Wire["Invited"]>("POST", "invitations", json, signal))
+            .invitation;
+    }
+
+    /** Returns the agent token of this connection, and the rights of its node. */
+    rights(options: Abortable = {}): Promise<models.Rights> {
+        return this.#read("rights", {}, options);
+    }
+
+    /**
+     * Makes a token for `agent`, with rights such as `"write:notes/*"`, and those of roles such as
+     * `"worker:lint"`. Without any, it can only look. This needs the node's socket.
+     */
+    async createToken(
+        agent: string,
+        options: WriteOptions & { allow?: readonly string[]; roles?: readonly string[] } = {},
+    ): Promise<models.CreatedToken> {
+        const { allow = [], roles = [], ttl, signal } = options;
+        requireList("allow", allow);
+        requireList("roles", roles);
+        const json = { agent, allow, roles, ttl_ms: ms(ttl) };
+        const created = await this.#change<models.CreatedToken>("POST", "tokens", json, signal);
+        // `console.log` does not show the secret.
+        const value = (): object => ({ ...created, token: "(secret)" });
+        return Object.defineProperty(created, Symbol.for("nodejs.util.inspect.custom"), { value });
+    }
+
+    /** Returns the agent tokens of the node, without their secrets. */
+    tokens(options: Abortable = {}): Promise<models.Token[]> {
+        return this.#read("tokens", {}, options);
+    }
+
+    /** Ends the token with this id, or all of the agent with this name, and returns them. */
+    async revokeToken(name: string, { signal }: Abortable = {}): Promise<models.Token[]> {
+        return this.#change("DELETE", `tokens/${escape(name)}`, undefined, signal);
+    }
+
+    /** Returns what the node `by` has done to values, files, tasks and claims, the oldest first. */
+    async changes(
+        by: string,
+        { since, limit, signal }: With<{ since?: Date; limit?: number }> = {},
+    ): Promise<models.Changes> {
+        const query = { since_ms: since?.getTime(), limit };
+        const found = await this.#read<Wire["MadeChanges"]>(`changes/${escape(by)}`, query, {
+            signal,
+        });
+        return { ...found, changes: found.changes.map((it) => ({ ...it, name: decode(it.name) })) };
+    }
+
+    /** Cuts a member off and hides what it did. Returns false if it was frozen already. */
+    freeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+        return this.#setFrozen(node, true, options);
+    }
+
+    /** Takes back `freeze`. Returns false if the member was not frozen. */
+    unfreeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+        return this.#setFrozen(node, false, options);
+    }
+
+    async #setFrozen(
+        node: string,
+        frozen: boolean,
+        { key, signal }: FreezeOptions,
+    ): Promise<boolean> {
+        const path = `freezes/${escape(node)}`;
+        return (await this.#change<Wire["Frozen"]>("POST", path, { frozen, key }, signal)).new;
+    }
+}

@@ -1,0 +1,52 @@
+// Bodies and results of tasks. The node keeps long ones as files that go with their task.
+
+import type { Client } from "./client.js";
+import { asBytes, decode, encode, escape, fromBytes } from "./data.js";
+import type { Data, Name, Wire } from "./data.js";
+import { MeshError } from "./errors.js";
+import { download, find, lookUp } from "./files.js";
+import { now, RETRY, sleep, TIMEOUT } from "./time.js";
+import { collect, inPieces, upload } from "./transfer.js";
+
+type Field = "body" | "result";
+
+/** A longer body or result is uploaded before its request. */
+const MAX_INLINE = 32 << 10;
+/** For so long, a file with another hash than the signed one may still be an earlier one. */
+const HASH_TIMEOUT = 3000;
+
+/** Returns the field of a request for a body or a result. */
+export async function store(
+    client: Client,
+    queue: string,
+    field: Field,
+    data: Name,
+    signal?: AbortSignal,
+): Promise<Record<string, Wire["Data"]>> {
+    if (Buffer.byteLength(data) <= MAX_INLINE) return { [field]: encode(data) };
+    const what = { query: { purpose: field }, body: inPieces(asBytes(data)), signal };
+    const { file } = await upload<Wire["StoredPayload"]>(client, `payloads/${escape(queue)}`, what);
+    return { [`${field}_file`]: file };
+}
+
+export async function load(
+    client: Client,
+    task: Wire["Task"],
+    field: Field,
+    signal?: AbortSignal,
+    timeout = TIMEOUT,
+): Promise<Data | null> {
+    const [data, name, signed] = [task[field], task[`${field}_file`], task[`${field}_hash`]];
+    if (name === null) return data === null ? null : decode(data);
+    // The file's record travels by gossip and the task through the leaders, so it may come later.
+    const fits = (hash: string): boolean => (signed ?? hash) === hash;
+    let file = await find(client, name, signal);
+    for (const began = now(); !file || !fits(file.hash); file = await find(client, name, signal)) {
+        if (now() - began >= (file ? Math.min(timeout, HASH_TIMEOUT) : timeout)) break;
+        await sleep(RETRY, signal);
+    }
+    file ??= await lookUp(client, name, signal);
+    if (fits(file.hash)) return fromBytes(await collect(download(client, file, signal)));
+    const summary = `the file ${JSON.stringify(name)} has been replaced since its task got it`;
+    throw new MeshError("conflict", summary, "add the task again with a new id");
+}

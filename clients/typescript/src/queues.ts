@@ -1,0 +1,197 @@
+// Reads the tasks of a queue and their results, and waits for them.
+
+import { abbreviate } from "./adding.js";
+import type { Client } from "./client.js";
+import { escape, type Data, type Wire } from "./data.js";
+import { hasCode, Incomplete, MeshError } from "./errors.js";
+import { taskPath } from "./logs.js";
+import { toTask, type Queue, type Task, type TaskState } from "./models.js";
+import { load } from "./payloads.js";
+import { now, RETRY, sleep, TIMEOUT } from "./time.js";
+
+const PAGE = 500;
+/** How many long results are downloaded at a time. */
+const PARALLEL_LOADS = 8;
+const STATES = ["waiting", "held", "done", "failed", "cancelled"] as const;
+
+const isOpen = (state: string | undefined): boolean => state === "waiting" || state === "held";
+const total = (counts: Queue): number => STATES.reduce((sum, state) => sum + counts[state], 0);
+const forgottenSince = (before: Queue, after: Queue): number =>
+    Math.max(0, (after.forgotten ?? 0) - (before.forgotten ?? 0));
+
+export class QueueReader {
+    constructor(
+        private readonly client: Client,
+        private readonly queue: string,
+        private readonly signal: AbortSignal | undefined,
+    ) {}
+
+    #page(after: number, state?: TaskState): Promise<Wire["Task"][]> {
+        const query = { queue: this.queue, state, limit: PAGE, after };
+        return this.client.insist("GET", "tasks", { query, signal: this.signal });
+    }
+
+    async #list(state?: TaskState): Promise<Wire["Task"][]> {
+        const found: Wire["Task"][] = [];
+        for (;;) {
+            const page = await this.#page(found.at(-1)?.number ?? 0, state);
+            found.push(...page);
+            if (page.length < PAGE) return found;
+        }
+    }
+
+    async #batch(batch: string): Promise<Wire["Task"][]> {
+        const isMember = ({ id }: Wire["Task"]): boolean =>
+            id.startsWith(batch) && /^-\d+$/.test(id.slice(batch.length));
+        const members = (await this.#list()).filter(isMember);
+        if (members.length > 0) return members;
+        const help =
+            "add it first; finished tasks are forgotten after seven days or when room is short";
+        throw new MeshError("not_found", `${this.queue} has no batch ${batch}`, help);
+    }
+
+    #counts(): Promise<Queue> {
+        return this.client.insist("GET", `queues/${escape(this.queue)}`, { signal: this.signal });
+    }
+
+    /** Returns the tasks with their long results, and why some of those cannot be read. */
+    async #withResults(found: Wire["Task"][]): Promise<[Task[], Map<string, string>]> {
+        const pairs = found.map((it) => [it, toTask(it)] as const);
+        const long = pairs.filter(([it]) => it.result_file);
+        const unreadable = new Map<string, string>();
+        // All loads share one deadline, so that many missing files do not add up their timeouts.
+        const end = now() + TIMEOUT;
+        const loadAll = async (): Promise<void> => {
+            for (let next; (next = long.pop());) {
+                const [it, task] = next;
+                try {
+                    task.result = await load(this.client, it, "result", this.signal, end - now());
+                } catch (error) {
+                    if (hasCode(error, "not_found", "unavailable", "conflict")) {
+                        unreadable.set(task.id, error.summary);
+                        continue;
+                    }
+                    long.length = 0;
+                    throw error;
+                }
+            }
+        };
+        await Promise.all(Array.from({ length: PARALLEL_LOADS }, loadAll));
+        return [pairs.map(([, task]) => task), unreadable];
+    }
+
+    async tasks(state?: TaskState): Promise<Task[]> {
+        const [tasks, unreadable] = await this.#withResults(await this.#list(state));
+        // One file that is gone does not hide the other tasks.
+        if (unreadable.size > 0) {
+            const ids = abbreviate([...unreadable.keys()]);
+            this.client.warn(`the results of ${ids} in ${this.queue} cannot be read`);
+        }
+        return tasks;
+    }
+
+    async task(id: string): Promise<Task> {
+        const { client, signal } = this;
+        const found = await client.insist<Wire["Task"]>("GET", taskPath("tasks", this.queue, id), {
+            signal,
+        });
+        const body = await load(client, found, "body", signal);
+        return { ...found, body, result: await load(client, found, "result", signal) };
+    }
+
+    async results(batch?: string): Promise<Map<string, Data>> {
+        const { queue } = this;
+        const found = await (batch === undefined ? this.#list() : this.#batch(batch));
+        // This is asked second, so that it includes tasks that were forgotten during the listing.
+        let { forgotten = 0 } = await this.#counts();
+        if (found.length === 0 && !forgotten) {
+            throw new MeshError(
+                "not_found",
+                `the queue ${queue} has no tasks`,
+                "`queues` lists the queues",
+            );
+        }
+        const [tasks, missing] = await this.#withResults(found);
+        const results = new Map<string, Data>();
+        for (const { id, state, error, result } of tasks) {
+            if (state !== "done") missing.set(id, error ?? state);
+            if (!missing.has(id)) results.set(id, result ?? "");
+        }
+        if (batch !== undefined) {
+            // Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
+            const numbers = new Set(tasks.map(({ id }) => Number(id.slice(batch.length + 1))));
+            const gaps = Math.max(0, [...numbers].reduce((a, b) => Math.max(a, b)) - numbers.size);
+            if (forgotten && !gaps) {
+                this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps of ${batch}`);
+            }
+            forgotten = gaps;
+        }
+        const lacks = [];
+        if (missing.size > 0) lacks.push(`${abbreviate([...missing.keys()])} gave no result`);
+        if (forgotten) lacks.push(`${forgotten} finished tasks were forgotten`);
+        if (lacks.length === 0) return results;
+        const summary = `the results of ${queue} are incomplete: ${lacks.join(", and ")}`;
+        const help =
+            "call `waitForTasks` first, or retry what failed; `details.results` has the others";
+        throw new Incomplete("incomplete", summary, help, { results, missing, forgotten });
+    }
+
+    #vanished(count: number): MeshError {
+        const summary = `${count} of the tasks of ${this.queue} vanished, and may not have run`;
+        const help = "they were cleared, or lost with the former leaders; add them again";
+        return new MeshError("not_found", summary, help);
+    }
+
+    #outlast<T>(read: () => Promise<T>): Promise<T> {
+        return this.client.outlast(read, this.signal);
+    }
+
+    async wait(): Promise<Queue> {
+        let counts = await this.#counts();
+        if (total(counts) === 0) {
+            this.client.warn(
+                `the queue ${this.queue} has no tasks, so there is nothing to wait for`,
+            );
+        }
+        for (let open; (open = counts.waiting + counts.held);) {
+            await sleep(RETRY, this.signal);
+            const before = counts;
+            counts = await this.#outlast(() => this.#counts());
+            // Without a recovery, only finished tasks can go, which matters if nothing else is left.
+            let expected = counts.waiting + counts.held ? 0 : open;
+            if (counts.epoch !== before.epoch) expected = total(before);
+            const lost = expected - total(counts) - forgottenSince(before, counts);
+            if (lost > 0) throw this.#vanished(lost);
+        }
+        return counts;
+    }
+
+    async waitForBatch(batch: string): Promise<Queue> {
+        // The tasks that were open, and were not seen to finish.
+        const unseen = new Set<string>();
+        const first = await this.#counts();
+        let members;
+        for (;;) {
+            members = await this.#outlast(() => this.#batch(batch));
+            for (const { id } of members) unseen.delete(id);
+            let open = members.filter((it) => isOpen(it.state));
+            if (open.length === 0) break;
+            // Only the page of the first open task is polled.
+            while (open[0]) {
+                const after = open[0].number - 1;
+                const page = await this.#outlast(() => this.#page(after));
+                const states = new Map(page.map((it) => [it.id, it.state]));
+                const last = page[PAGE - 1]?.number ?? Infinity;
+                for (const { id, number } of open)
+                    if (number <= last && !states.has(id)) unseen.add(id);
+                open = open.filter((it) => it.number > last || isOpen(states.get(it.id)));
+                if (open[0] && open[0].number <= last) await sleep(RETRY, this.signal);
+            }
+        }
+        const counts = await this.#outlast(() => this.#counts());
+        if (unseen.size > forgottenSince(first, counts)) throw this.#vanished(unseen.size);
+        for (const state of STATES)
+            counts[state] = members.filter((it) => it.state === state).length;
+        return { ...counts, ready: 0 };
+    }
+}

@@ -1,0 +1,53 @@
+// A wait for tasks while those vanish, or while the leaders are absent.
+
+import { execFileSync } from "node:child_process";
+import { assert, BINARY, eventually, fails, scenario } from "./fixtures.js";
+
+/** Runs commands to their end when a wait first pauses between its polls. */
+function betweenPolls(t, { env }, ...commands) {
+    const real = globalThis.setTimeout;
+    const { mock } = t.mock.method(globalThis, "setTimeout", (work, time) => {
+        if (time === 200) {
+            mock.restore();
+            for (const line of commands)
+                execFileSync(BINARY, line.split(" "), { env, stdio: "ignore" });
+        }
+        return real(work, time);
+    });
+}
+
+for (const batch of [undefined, "b"]) {
+    scenario(
+        `a wait for a ${batch ? "batch" : "queue"} fails if its tasks vanish`,
+        1,
+        async ({ t, ada, mesh }) => {
+            await mesh.addTasks("q", ["x", "y"], { batch: "b" });
+            // The batch still exists then, and has no open task.
+            betweenPolls(
+                t,
+                ada,
+                "task cancel q --all",
+                "task clear q",
+                "task add q x --id b-3",
+                "work q --until-empty -- cat",
+            );
+            await fails(mesh.waitForTasks("q", { batch }), /vanished/);
+        },
+    );
+}
+
+scenario("a wait outlasts the absence of the leaders", 0, async ({ t, machine }) => {
+    const cloud = await machine().up("cloud", "--always-on");
+    const ada = await machine().join((await cloud.json("invite")).invitation, "ada");
+    const mesh = await ada.connect();
+    await mesh.addTask("q", "x");
+    betweenPolls(t, cloud, "down");
+    const waiting = mesh.waitForTasks("q");
+    await eventually(async () => (await cloud.attempt("status")).stdout === "");
+    // A wait that begins without leaders fails.
+    await fails(mesh.waitForTasks("q"), { name: "MeshError" });
+    await eventually(() => ada.hasWarned("waiting: "));
+    await cloud.run("up", "--detach");
+    await mesh.take("q", () => "ok");
+    assert.equal((await waiting).done, 1);
+});
