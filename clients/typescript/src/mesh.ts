@@ -315,15 +315,19 @@ export class Mesh implements AsyncDisposable {
      * Returns the unread letters. A letter is removed when the next one is asked for, or by `ack`. So
      * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
      */
-    inbox({ wait = Infinity, signal }: InboxOptions = {}): Inbox {
-        this.#client.closing.throwIfAborted();
-        const idle = wait === Infinity ? undefined : ms(wait);
-        return new InboxReader(this.#client, this.#session.removals, idle, signal);
-    }
+    inbox(options: InboxOptions = {}): Inbox {
+    return this.#inbox(options);
+  }
 
-    /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
+  #inbox({ wait = Infinity, signal }: InboxOptions, once?: true): Inbox {
+    this.#client.closing.throwIfAborted();
+    const query = { idle_ms: wait === Infinity ? undefined : ms(wait), once };
+    return new InboxReader(this.#client, this.#session.removals, query, signal);
+  }
+
+  /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
     async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
-        const letters = this.inbox(options);
+        const letters = this.#inbox(options, true);
         for await (const letter of letters) {
             // Closing at the same time keeps the node from lending the next letter for long.
             await Promise.all([letters.ack(), letters.close()]);
