@@ -132,15 +132,15 @@ export class InboxReader extends Reader<Letter> implements Inbox {
     }
 
     protected async release(): Promise<void> {
-    this.#closing.abort();
-    const wasOpen = this.#call?.connection.isOpen;
-    try {
-      await this.removals.confirm();
-    } finally {
-      this.#giveBack();
+        this.#closing.abort();
+        const wasOpen = this.#call?.connection.isOpen;
+        try {
+            await this.removals.confirm();
+        } finally {
+            this.#giveBack();
+        }
+        // A cancellation has no answer. Without this round trip, the next reader could begin before
+        // the node has taken a letter back, and get a later one first.
+        if (wasOpen) await this.client.send("GET", "rights", { once: true }).catch(ignore);
     }
-    // A cancellation has no answer. Without this round trip, the next reader could begin before
-    // the node has taken a letter back, and get a later one first.
-    if (wasOpen) await this.client.send("GET", "rights", { once: true }).catch(ignore);
-  }
 }

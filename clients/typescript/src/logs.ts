@@ -41,10 +41,10 @@ class LogWriter extends Writable {
     length = 0;
     sent = 0;
 
-  constructor() {
-    // Otherwise `pipeline` would wait for it to close.
-    super({ autoDestroy: false, emitClose: false });
-  }
+    constructor() {
+        // Otherwise `pipeline` would wait for it to close.
+        super({ autoDestroy: false, emitClose: false });
+    }
 
     override _write(piece: Buffer, _encoding: string, done: () => void): void {
         this.tail = Buffer.concat([this.tail, piece.subarray(-MAX_KEPT)]).subarray(-MAX_KEPT);

@@ -316,16 +316,16 @@ export class Mesh implements AsyncDisposable {
      * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
      */
     inbox(options: InboxOptions = {}): Inbox {
-    return this.#inbox(options);
-  }
+        return this.#inbox(options);
+    }
 
-  #inbox({ wait = Infinity, signal }: InboxOptions, once?: true): Inbox {
-    this.#client.closing.throwIfAborted();
-    const query = { idle_ms: wait === Infinity ? undefined : ms(wait), once };
-    return new InboxReader(this.#client, this.#session.removals, query, signal);
-  }
+    #inbox({ wait = Infinity, signal }: InboxOptions, once?: true): Inbox {
+        this.#client.closing.throwIfAborted();
+        const query = { idle_ms: wait === Infinity ? undefined : ms(wait), once };
+        return new InboxReader(this.#client, this.#session.removals, query, signal);
+    }
 
-  /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
+    /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
     async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
         const letters = this.#inbox(options, true);
         for await (const letter of letters) {
