@@ -32,7 +32,8 @@ async def _python(node: Path, queue: str, concurrency: int) -> float:
 
 async def _typescript(node: Path, queue: str, concurrency: int) -> float:
     command = ["node", str(Path(__file__).with_name("worker.mjs")), str(node), queue]
-    return float(await asyncio.to_thread(subprocess.check_output, [*command, str(concurrency)]))
+    printed = await asyncio.to_thread(lambda: subprocess.check_output([*command, str(concurrency)]))
+    return float(printed)
 
 
 WORKERS = {"python": _python, "typescript": _typescript}
