@@ -113,7 +113,10 @@ async function retryAll(queue, cause, progress) {
 }
 
 export function retryAllButton(queue, group) {
-    const text = ["Each task with this error gets all its attempts again.", group.example];
+    const text = [
+        "Each task whose error fits this pattern gets all its attempts again. A * fits any value.",
+        group.cause,
+    ];
     const act = (_, progress) => retryAll(queue, group.cause, progress);
     const content = text.map((line) => html("p", {}, line));
     const open = () =>
@@ -128,7 +131,10 @@ async function addTasks(queue, bodies, batch, progress) {
     for (let at = 0; at < tasks.length; at += TASKS_PER_REQUEST) {
         if (at > 0) progress(`${count(at, "task")} added`);
         const part = tasks.slice(at, at + TASKS_PER_REQUEST);
-        await post(`queues/${encode(queue.name)}`, { scope: queue.scope }, { tasks: part });
+        const path = `queues/${encode(queue.name)}`;
+        const added = await (await post(path, { scope: queue.scope }, { tasks: part })).json();
+        const earlier = added.find((task) => task.differs);
+        if (earlier) throw new Error(`an earlier try has added ${earlier.id} with another body`);
     }
     location.hash = queueHref(queue, { text: batch });
     return `${count(tasks.length, "task")} added to ${queue.name}.`;

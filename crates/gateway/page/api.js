@@ -50,7 +50,7 @@ async function refresh(entry, load, version) {
     }
     const at = performance.now();
     const slowdown = version === undefined ? SLOWDOWN : SCAN_SLOWDOWN;
-  const pause = Math.min(slowdown * (at - start), MAX_SLOWDOWN_MS);
+    const pause = Math.min(slowdown * (at - start), MAX_SLOWDOWN_MS);
     Object.assign(entry, { isLoading: false, at, pause });
     render();
 }

@@ -94,6 +94,8 @@ function queueRow(queue, workers) {
         activity && sparkline(activity),
         progressBar(queue),
         html("p", { class: "counts" }, counts),
+        queue.unchecked > 1000 &&
+            quiet(`The signatures of ${count(queue.unchecked, "result")} are not checked yet.`),
         failures?.slice(0, 2).map(failure),
         obstaclesOf(queue, workers).map((text) => prose(text, "warning")),
     );

@@ -180,8 +180,9 @@ function details(queue, task, path, fence) {
     const history = task.history ?? [];
     const chosen = history.find((attempt) => String(attempt.fence) === fence) ?? history.at(-1);
     const git = gitTaskOf(task);
-    const body = git?.prompt_hash
-        ? usePayload(queue, { body_file: `git/prompts/${textOf(git.prompt_hash)}` }, "body")
+    const body_hash = git?.prompt_hash && textOf(git.prompt_hash);
+    const body = body_hash
+        ? usePayload(queue, { body_file: `git/prompts/${body_hash}`, body_hash }, "body")
         : usePayload(queue, git ? { body: textOf(git.prompt) } : task, "body");
     const blocker = /^its dependency (\S+) failed/.exec(task.error ?? "")?.[1];
     return [

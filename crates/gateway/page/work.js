@@ -10,6 +10,7 @@ export const GIT_RESULT = '{"knhk_mesh_git_result":1,';
 const GIT_TASK = '{"knhk_mesh_git_task":1,';
 // Attempts before a longer gap belong to an earlier job, and do not count for the rate.
 const IDLE_MS = 30_000;
+const MAX_LISTED_ATTEMPTS = 200;
 
 export const keyOf = ({ name, scope }) => `${scope ?? "mesh"}/${name}`;
 export const totalOf = (queue) => STATES.reduce((sum, state) => sum + queue[state], 0);
@@ -98,6 +99,9 @@ function rateOf({ now_ms, interval_ms, done, attempts }) {
         start = Math.min(start, started_ms);
         if (end === "done") finished += 1;
     }
+    // The list is limited, so it may lack attempts that ended before its last one.
+    const oldest = attempts.at(MAX_LISTED_ATTEMPTS - 1);
+    if (oldest?.end) start = Math.max(start, oldest.started_ms + oldest.duration_ms);
     return finished / Math.max(1, now_ms - start);
 }
 

@@ -37,6 +37,8 @@ enum Class {
     Relayed,
     /// The answer comes when a task is ready.
     Waiting,
+    /// Scans of a queue run one at a time, so many of them can be open.
+    Scan,
     Other,
 }
 
@@ -46,6 +48,7 @@ impl Class {
             Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
             Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
             Request::Leader(_, Query::ReadQueue(_, TaskQuery::Wait { .. })) => Class::Waiting,
+            Request::Leader(_, Query::ReadQueue(_, query)) if query.is_scan() => Class::Scan,
             _ => Class::Other,
         }
     }
