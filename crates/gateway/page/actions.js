@@ -5,6 +5,7 @@ import { $, fill, html } from "./dom.js";
 import { count, sentence } from "./format.js";
 import { queueHref } from "./route.js";
 import { actions, button, prose } from "./widgets.js";
+import { gitTaskOf } from "./work.js";
 
 const TOAST_MS = 6000;
 const TASKS_PER_REQUEST = 100;
@@ -128,6 +129,14 @@ export function retryAllButton(queue, group) {
 async function addTasks(queue, bodies, batch, progress) {
     const tasks = bodies.map((body, i) => ({ body, id: `${batch}-${i + 1}` }));
     if (tasks.length === 0) throw new Error("all lines are empty, so nothing was added");
+    // The queue may not exist yet. Any other error comes again below.
+    const first = await get(`search/${encode(queue.name)}`, { scope: queue.scope, limit: 1 }).catch(
+        () => ({ tasks: [] }),
+    );
+    if (first.tasks.some(gitTaskOf)) {
+        const command = `knhk-mesh task add ${queue.name} --git`;
+        throw new Error(`the tasks of this queue need a commit; run \`${command}\` in your clone`);
+    }
     for (let at = 0; at < tasks.length; at += TASKS_PER_REQUEST) {
         if (at > 0) progress(`${count(at, "task")} added`);
         const part = tasks.slice(at, at + TASKS_PER_REQUEST);

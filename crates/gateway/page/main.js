@@ -32,6 +32,7 @@ const UNREACHABLE =
 let isPaused = false;
 let isScheduled = false;
 let shownPath;
+let shownCause;
 
 // Removes the token from the address bar, where a screenshot would show it.
 function takeToken() {
@@ -116,6 +117,10 @@ function draw() {
         if (shownPath !== undefined) title.focus();
         shownPath = path;
     }
+    // The list that an error filters may be below the screen.
+    const { cause } = currentRoute().query;
+    if (cause && cause !== shownCause) $("tasks")?.scrollIntoView();
+    shownCause = cause;
 }
 
 function schedule() {

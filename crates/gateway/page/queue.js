@@ -77,7 +77,7 @@ function stateTabs(queue, chosen) {
                 href: changedHref({ state, cause: null, after: null }),
                 "aria-current": state === chosen && "true",
             },
-            state ?? "all",
+            state === "held" ? "running" : (state ?? "all"),
             " ",
             bold(number(state ? queue[state] : totalOf(queue))),
         );
@@ -91,7 +91,7 @@ function taskTable(queue, { tasks, next }, { state, text, cause, after }) {
     const rejected = isFirstOfFailed ? [...queue.rejected.values()].slice(0, PAGE_SIZE) : [];
     const row = (task) => [
         link(taskHref(queue, task.id), task.id),
-        badge(task.state),
+        task.state === "held" ? badge("held", "running") : badge(task.state),
         mono(bodyPreview(task)),
         html(
             "span",
