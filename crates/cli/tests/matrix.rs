@@ -152,6 +152,7 @@ const ROWS: &[Row] = &[
     row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),
     row("task-run", "", "", "task run q --from DIR/none --data-dir A", 1, "input"),
     row("task-results", "", "", "task results none --data-dir A", 5, "not_found"),
+    row("task-fetch", "", "", "task fetch --data-dir A", 2, "usage"),
     row("task-show", "", "", "task show q x --data-dir A", 5, "not_found"),
     row("task-logs", "", "", "task logs q x --data-dir A", 5, "not_found"),
     row("task-workers", "", "", "task workers --data-dir DIR/none", 3, "unreachable"),

@@ -323,6 +323,8 @@ fn a_full_disk_refuses_writes_says_so_and_is_used_again_when_it_has_room() {
     asked.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(binary());
     let node = Node::start_with(&folder.path("a"), &[], &mut asked);
     node.tell(&["set", "k", "v"]);
+    // The next entry of the write-ahead log lies beyond the limit.
+    node.tell(&["set", "padding", &"x".repeat(5_000)]);
     limit_files(&node, Some(4_096));
     let failed = node.ask(&["set", "first", "owed", "-o", "json"]);
     assert_eq!(failed.status.code(), Some(1));
