@@ -1,4 +1,4 @@
-"""Calls that poll for their answers, and the one timer that ends late ones."""
+"""Calls that wait for their answers, and the one timer that ends late ones."""
 
 import asyncio
 import signal
@@ -7,16 +7,9 @@ import time
 from pathlib import Path
 
 import knhk_mesh
-import pytest
 from conftest import PATIENCE
-from knhk_mesh import _client, _waiting
+from knhk_mesh import _client
 from test_python import fails, signal_node
-
-
-@pytest.fixture
-def always_polls(monkeypatch):
-    """Lets a call poll until it has its answer, however slow the machine is."""
-    monkeypatch.setattr(_waiting, "POLL", PATIENCE)
 
 
 def pause(machine):
@@ -28,7 +21,7 @@ def pause(machine):
         time.sleep(0.01)
 
 
-def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada, always_polls):
+def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada):
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh, mesh.subscribe("t") as heard:
 
@@ -46,7 +39,7 @@ def test_calls_in_a_row_let_other_tasks_run_and_can_be_cancelled(ada, always_pol
     asyncio.run(main())
 
 
-def test_a_call_that_polls_notices_a_crash(ada, always_polls):
+def test_a_call_that_waits_notices_a_crash(ada):
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir, reconnect=0) as mesh:
             await mesh.set("key", "value")

@@ -178,9 +178,33 @@ async fn an_agent_that_does_not_read_gets_a_limited_room_and_leaves_some_for_oth
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_default_limits_allow_20_000_questions_a_second() {
+    let hub = MemoryHub::new();
+    let (ada, bob) = pair_of(|random| on(&hub, random)).await;
+    let (mut inbox, answerer) = (bob.inbox(), bob.clone());
+    tokio::spawn(async move {
+        while let Ok(question) = inbox.next().await {
+            answerer.reply(question.id, "").await.unwrap();
+        }
+    });
+    let began = Instant::now();
+    // Without the discount, this is more than the bursts of the budget and of the read rate.
+    let askers = (0..200).map(|_| {
+        let ada = ada.clone();
+        async move {
+            for _ in 0..150 {
+                ada.ask("bob", "", HOUR).await.unwrap();
+            }
+        }
+    });
+    JoinSet::from_iter(askers).join_all().await;
+    assert!(began.elapsed() < 3 * SECOND / 2, "{:?}", began.elapsed());
+    assert_eq!(bob.status().await.unwrap().counters.refused_total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn more_questions_than_a_peer_accepts_are_slowed_down_and_none_is_lost() {
-    let (hub, config) =
-        (MemoryHub::new(), Config { rate_limit_per_peer: 100, ..Config::default() });
+    let (hub, config) = (MemoryHub::new(), Config { rate_limit_per_peer: 10, ..Config::default() });
     let (ada, bob) = pair_of(|random| on(&hub, random).config(config.clone())).await;
     let mut inbox = bob.inbox();
     let answerer = bob.clone();

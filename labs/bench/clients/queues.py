@@ -125,7 +125,7 @@ def main() -> None:
             for number in range(args.rounds):
                 _say(f"round {number + 1} of {args.rounds}")
                 ours.append(asyncio.run(rate_of_mesh(folder, args.tasks)))
-                theirs.append(asyncio.run(rate_of_nats(urls, args.tasks)))
+                theirs.append(asyncio.run(rate_of_nats(list(urls.values()), args.tasks)))
         before = _terms(args.binary, folder)
         # Four times as many entries as a round has tasks, so that snapshots fall into the time.
         depths = [args.waiting // 10, args.waiting]

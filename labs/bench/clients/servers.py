@@ -35,6 +35,16 @@ def _running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+def await_voters(founder: Node, count: int) -> None:
+    """Claims are measured with a majority of several voters, and not at the founder alone."""
+
+    def has_all_voters() -> bool:
+        groups = json.loads(founder.run("leaders", "-o", "json").stdout or "[]")
+        return bool(groups) and all(one["leader"] and len(one["voters"]) == count for one in groups)
+
+    require(f"the mesh has {count} voters", has_all_voters, START_TIMEOUT)
+
+
 @contextmanager
 def mesh(
     binary: str, folder: Path, count: int, open_files: int | None = None
@@ -46,17 +56,12 @@ def mesh(
             hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
             resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, hard))
 
-    def has_all_voters() -> bool:
-        groups = json.loads(founder.run("leaders", "-o", "json").stdout or "[]")
-        return bool(groups) and all(one["leader"] and len(one["voters"]) == count for one in groups)
-
     with ExitStack() as stack:
         founder, *others = (LoopbackNode(stack, binary, folder / f"n{n}") for n in range(count))
         invitation = founder.start("up", *founder.options, prepare=limit)["invitation"]
         for node in others:
             node.start("join", invitation, *node.options, prepare=limit)
-        # Claims are measured with a majority of several voters, and not at the founder alone.
-        require(f"the mesh has {count} voters", has_all_voters, START_TIMEOUT)
+        await_voters(founder, count)
         yield [node.process.pid for node in [founder, *others]]
 
 
@@ -72,15 +77,21 @@ def _free_port() -> int:
         return int(listener.getsockname()[1])
 
 
+def nats_command(binary: str, folder: Path, port: int, route: str, routes: list[str]) -> list[str]:
+    """The server has the name of its folder."""
+    command = [binary, "--addr", "127.0.0.1", "--port", str(port), "--name", folder.name]
+    command += ["--jetstream", "--store_dir", str(folder)]
+    return [*command, "--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
+
+
 @contextmanager
-def nats(binary: str, folder: Path, count: int) -> Iterator[list[str]]:
-    """Runs a cluster with JetStream, and yields the URLs for its clients."""
+def nats(binary: str, folder: Path, count: int) -> Iterator[dict[int, str]]:
+    """Runs a cluster with JetStream, and yields the URL of each server by its pid."""
     ports = [_free_port() for _ in range(count)]
     routes = [f"nats://127.0.0.1:{_free_port()}" for _ in range(count)]
     with ExitStack() as stack:
+        urls = {}
         for number, (port, route) in enumerate(zip(ports, routes, strict=True)):
-            command = [binary, "--addr", "127.0.0.1", "--port", str(port), "--name", f"s{number}"]
-            command += ["--jetstream", "--store_dir", str(folder / f"s{number}")]
-            command += ["--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
-            stack.enter_context(_running(command))
-        yield [f"nats://127.0.0.1:{port}" for port in ports]
+            command = nats_command(binary, folder / f"s{number}", port, route, routes)
+            urls[stack.enter_context(_running(command)).pid] = f"nats://127.0.0.1:{port}"
+        yield urls

@@ -1,17 +1,23 @@
-"""The same work, as each of the two products does it with its own client and defaults."""
+"""The same work, as each of the two products does it with its own client."""
 
 import asyncio
+import itertools
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 import knhk_mesh
 import nats
+from nats.aio.client import Client
 from nats.aio.msg import Msg
+from nats.js.api import RetentionPolicy
+
+from .clusters import MeshNode, NatsServer, enter_namespace
 
 PAYLOAD = b"p" * 256
+KEYS, WORKERS = 1_000, 64
+TIMEOUT = 30
 
 Step = Callable[[int], Awaitable[object]]
 """Does one piece of work, which has this number."""
@@ -22,76 +28,125 @@ class Side:
     """A sender at one server, and a receiver at another."""
 
     publish: Step
+    # Publishes without waiting for the server.
+    flood: Step
     receive: Step
     set: Step
     get: Step
+    # Sends a stored message, and waits until one is read.
     store: Step
     ask: Step
     claim: Step
+    # Adds a task, and takes and finishes one.
+    task: Step
 
 
 @asynccontextmanager
-async def of_mesh(folder: Path) -> AsyncIterator[Side]:
-    run = secrets.token_hex(4)
+async def of_mesh(nodes: list[MeshNode]) -> AsyncIterator[Side]:
+    run, names, arrived = secrets.token_hex(4), itertools.count(), asyncio.Semaphore(0)
     async with (
-        knhk_mesh.connect(f"sender-{run}", data_dir=folder / "n1") as sender,
-        knhk_mesh.connect(f"receiver-{run}", data_dir=folder / "n2") as receiver,
+        knhk_mesh.connect(f"sender-{run}", data_dir=nodes[1].data_dir) as sender,
+        knhk_mesh.connect(f"receiver-{run}", data_dir=nodes[2].data_dir) as receiver,
         receiver.subscribe(run) as messages,
+        receiver.inbox() as letters,
     ):
 
-        async def answer_all() -> None:
-            async with receiver.inbox() as questions:
-                async for question in questions:
-                    await receiver.reply(question, PAYLOAD)
+        async def read_all() -> None:
+            async with asyncio.TaskGroup() as replies:
+                async for letter in letters:
+                    if letter.is_question:
+                        replies.create_task(receiver.reply(letter, PAYLOAD))
+                    else:
+                        arrived.release()
 
-        async def claim(number: int) -> None:
-            async with sender.claim(f"{run}/{number}"):
+        async def store(_: int) -> None:
+            await sender.send(receiver.address, PAYLOAD)
+            await arrived.acquire()
+
+        async def claim(_: int) -> None:
+            async with sender.claim(f"{run}/{next(names)}"):
                 pass
 
-        # Nobody reads the stored messages, but an agent that is there causes no warnings.
-        async with knhk_mesh.connect(f"store-{run}", data_dir=folder / "n2") as store:
-            while store.address not in [one.address for one in (await sender.find()).agents]:
-                await asyncio.sleep(0.05)
-            answering = asyncio.create_task(answer_all())
+        async def task(_: int) -> None:
+            await sender.add_task(run, PAYLOAD)
+            async with receiver.take(run) as taken:
+                taken.result = "ok"
+
+        while receiver.address not in [one.address for one in (await sender.find()).agents]:
+            await asyncio.sleep(0.05)
+        reading = asyncio.create_task(read_all())
+        try:
             yield Side(
                 publish=lambda _: sender.publish(run, PAYLOAD),
+                flood=lambda _: sender.publish(run, PAYLOAD, wait=False),
                 receive=lambda _: anext(messages),
-                set=lambda number: sender.set(f"key{number}", PAYLOAD),
-                get=lambda number: sender.get(f"key{number}"),
-                store=lambda _: sender.send(store.address, PAYLOAD),
+                set=lambda number: sender.set(f"key{number % KEYS}", PAYLOAD),
+                get=lambda number: sender.get(f"key{number % KEYS}"),
+                store=store,
                 ask=lambda _: sender.ask(receiver.address, PAYLOAD),
                 claim=claim,
+                task=task,
             )
-            answering.cancel()
-            await asyncio.wait([answering])
+        finally:
+            reading.cancel()
+            await asyncio.wait([reading])
+
+
+async def _connect(server: NatsServer) -> Client:
+    enter_namespace(server)
+    return await nats.connect(server.url)
 
 
 @asynccontextmanager
-async def of_nats(urls: list[str]) -> AsyncIterator[Side]:
-    run = secrets.token_hex(4)
-    async with await nats.connect(urls[1]) as sender, await nats.connect(urls[2]) as receiver:
-        jetstream = sender.jetstream()
-        values = await jetstream.create_key_value(bucket=run, replicas=3)
-        await jetstream.add_stream(name=f"mail-{run}", subjects=[f"mail.{run}"], num_replicas=3)
+async def of_nats(servers: list[NatsServer]) -> AsyncIterator[Side]:
+    run, names, arrived = secrets.token_hex(4), itertools.count(), asyncio.Semaphore(0)
+    async with await _connect(servers[1]) as sender, await _connect(servers[2]) as receiver:
+        sending, receiving = sender.jetstream(timeout=TIMEOUT), receiver.jetstream(timeout=TIMEOUT)
+        values = await sending.create_key_value(bucket=run, replicas=3)
+        for stream in ("mail", "work"):
+            await sending.add_stream(
+                name=f"{stream}-{run}",
+                subjects=[f"{stream}.{run}"],
+                num_replicas=3,
+                retention=RetentionPolicy.WORK_QUEUE,
+            )
+        workers = [await receiving.pull_subscribe(f"work.{run}", "all") for _ in range(WORKERS)]
 
         async def answer(question: Msg) -> None:
             await question.respond(PAYLOAD)
 
-        async def claim(number: int) -> None:
-            revision = await values.create(f"claim{number}", b"held")
-            await values.update(f"claim{number}", b"done", revision)
+        async def read(_: Msg) -> None:
+            arrived.release()
+
+        async def store(_: int) -> None:
+            await sending.publish(f"mail.{run}", PAYLOAD)
+            await arrived.acquire()
+
+        async def claim(_: int) -> None:
+            name = f"claim{next(names)}"
+            await values.update(name, b"done", await values.create(name, b"held"))
+
+        async def task(_: int) -> None:
+            await sending.publish(f"work.{run}", PAYLOAD)
+            worker = workers.pop()
+            [message] = await worker.fetch(1, timeout=TIMEOUT)
+            await message.ack_sync(timeout=TIMEOUT)
+            workers.append(worker)
 
         messages = await receiver.subscribe(run)
         await receiver.subscribe(f"ask.{run}", cb=answer)
+        await receiving.subscribe(f"mail.{run}", cb=read, durable="reader")
         # The other servers have to learn of the subscriptions.
         await receiver.flush()
         await asyncio.sleep(1)
         yield Side(
             publish=lambda _: sender.publish(run, PAYLOAD),
-            receive=lambda _: messages.next_msg(timeout=10),
-            set=lambda number: values.put(f"key{number}", PAYLOAD),
-            get=lambda number: values.get(f"key{number}"),
-            store=lambda _: jetstream.publish(f"mail.{run}", PAYLOAD),
-            ask=lambda _: sender.request(f"ask.{run}", PAYLOAD, timeout=5),
+            flood=lambda _: sender.publish(run, PAYLOAD),
+            receive=lambda _: messages.next_msg(timeout=TIMEOUT),
+            set=lambda number: values.put(f"key{number % KEYS}", PAYLOAD),
+            get=lambda number: values.get(f"key{number % KEYS}"),
+            store=store,
+            ask=lambda _: sender.request(f"ask.{run}", PAYLOAD, timeout=TIMEOUT),
             claim=claim,
+            task=task,
         )

@@ -71,7 +71,10 @@ def _parameters(query: dict[str, object]) -> str:
     text = ""
     for name, value in query.items():
         if value is not None:
-            encoded = json.dumps(value) if isinstance(value, bool) else escape(str(value))
+            if isinstance(value, bool):
+                encoded = "true" if value else "false"
+            else:
+                encoded = escape(str(value))
             text += f"&{name}={encoded}"
     return text
 
@@ -118,6 +121,10 @@ class Client:
         if asyncio.get_running_loop() is not self.loop and not self.is_closed:
             raise RuntimeError("the mesh belongs to another event loop: call `connect` in this one")
 
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise _closed()
+
     async def refuse_while_stopping(self) -> NoReturn:
         if not self.is_closed:
             # The process is about to end, and its other threads should not print errors meanwhile.
@@ -145,7 +152,7 @@ class Client:
         try:
             # Before Python 3.12, `wait_for` can swallow a cancellation.
             if not (await asyncio.wait([opening], timeout=TIMEOUT))[0]:
-                raise _timed_out()
+                raise timed_out()
             if opening.result():
                 return connection
         except asyncio.CancelledError:
@@ -216,14 +223,12 @@ class Client:
         repeat: Repeat = "always",
         waiting: float = 0,
         patient: bool = True,
-        quick: bool = False,
         **query: object,
     ) -> Json:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
 
         The node may take `waiting` seconds besides the usual time. A request that is not `patient`
-        is not retried, and does not queue behind others. A `quick` one needs neither the disk nor
-        another node, so the client may busy-poll for its answer.
+        is not retried, and does not queue behind others.
         """
         head = self.head(method, path, query)
         if repeat == "keyed":
@@ -237,7 +242,7 @@ class Client:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
         if patient:
             async with self._long_poll_permits if waiting else self._permits:
-                _, answer = await self.send(head, body, None, repeat, waiting, quick=quick)
+                _, answer = await self.send(head, body, None, repeat, waiting)
         else:
             _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
         return from_json(answer)
@@ -250,7 +255,6 @@ class Client:
         repeat: Repeat = "always",
         waiting: float = 0,
         patient: bool = True,
-        quick: bool = False,
     ) -> tuple[Call, bytes]:
         """Sends a request until it succeeds or must not be repeated, and returns its answer."""
         _check_size(head, body)
@@ -266,7 +270,7 @@ class Client:
                     connection = await self.connect()
                 call = connection.begin(head, body, on_event, len(self._waiting) < 2)
                 limit = TIMEOUT + min(waiting, YEAR)
-                status, answer = await self._waiting.answer(call, limit, quick)
+                status, answer = await self._waiting.answer(call, limit)
                 if status == b"200" or status == b"OPEN":
                     return call, answer
                 error = _error_of(status, answer, connection)
@@ -339,14 +343,14 @@ def _closed() -> MeshError:
     return MeshError("usage", "the mesh is used after its block", "connect again")
 
 
-def _timed_out() -> MeshError:
+def timed_out() -> MeshError:
     help = "check it with `knhk-mesh status`; a write may still have happened"
     return MeshError("timeout", "the node did not answer in time", help)
 
 
 def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError:
     if status == LATE:
-        return _timed_out()
+        return timed_out()
     if status == LOST:
         help = "check it with `knhk-mesh status`; the request may still have had its effect"
         return _unreachable("the connection has ended", help)

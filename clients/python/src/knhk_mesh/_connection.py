@@ -155,10 +155,6 @@ class Connection:
         self._socket.send(f"{call.id} {head}\n\n".encode() + body, at_once=is_alone)
         return call
 
-    def poll(self, call: Call, until: float) -> None:
-        """Waits for an answer without sleeping, at most until this monotonic time."""
-        self._socket.poll(call.answered, until)
-
     def _add(self, on_event: OnEvent | None) -> Call:
         self._last_id += 1
         call = self._calls[self._last_id] = Call(self, self._last_id, on_event)

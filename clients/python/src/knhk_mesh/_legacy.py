@@ -24,9 +24,6 @@ class PlainHttp(Connection):
         self._tasks[call.id] = asyncio.create_task(self._run(call, head, body))
         return call
 
-    def poll(self, call: Call, until: float) -> None:
-        """Does nothing, because the request leaves only when the event loop runs."""
-
     def cancel(self, call: Call) -> None:
         self._allowed.pop(call.id, None)
         if self._calls.pop(call.id, None):

@@ -14,7 +14,13 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
@@ -24,11 +30,14 @@ from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
+from ._inbox import Inbox, Removals
 from ._keeper import in_thread
 from ._paths import Reservation
+from ._payloads import to_bytes
+from ._publisher import MAX_BATCH
 from ._queues import NewTask
 from ._session import Session
-from ._streams import Inbox, events
+from ._streams import events
 from ._time import Duration, seconds
 from .models import (
     Changes,
@@ -54,8 +63,6 @@ from .models import (
     as_bytes,
 )
 
-# The most entries in one request.
-MAX_BATCH = 256
 # Every agent token begins with this.
 AGENT_TOKEN_PREFIX = "knhka1"
 
@@ -153,6 +160,7 @@ class Mesh:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._client = session.client
+        self._removals = Removals(session.client)
         self._last_warning = ""
 
     def __reduce__(self) -> NoReturn:
@@ -247,14 +255,31 @@ class Mesh:
             return False
         return True
 
-    async def publish(self, topic: str, message: Data) -> None:
+    async def publish(self, topic: str, message: Data, *, wait: bool = True) -> None:
         """Publishes a message on a topic.
 
         If the node crashes during the call, it raises `unreachable`, and the message may or may not
         have been published. A crash leaves no record of it, so a repetition could count twice.
+
+        With `wait=False`, the message goes into a buffer, which is sent in order and in batches
+        whenever the event loop runs. The call waits only while the buffer has 1,024 messages or
+        1 MiB. `flush` raises what has failed, and so does the end of the connection's block.
         """
-        path = f"topics/{escape(topic)}"
-        await self._client.ask("POST", path, message, repeat="never", quick=True)
+        publisher = self._session.publisher
+        if not wait:
+            await publisher.add(to_bytes(topic), to_bytes(message))
+            return
+        if publisher.pending:
+            await publisher.drain()
+        await self._client.ask("POST", f"topics/{escape(topic)}", message, repeat="never")
+
+    async def flush(self) -> None:
+        """Waits until the node has the messages that were published with `wait=False`.
+
+        Raises the first error since the last `flush`. Its `details["failed"]` is the number of
+        messages that are not known to be published.
+        """
+        await self._session.publisher.flush()
 
     async def publish_many(self, topic: str, messages: Iterable[Data]) -> None:
         """Publishes many messages in their order, much faster than one by one.
@@ -263,6 +288,7 @@ class Mesh:
         """
         if isinstance(messages, (str, bytes)):
             raise TypeError("messages is a list; `publish` takes a single one")
+        await self._session.publisher.drain()
         await self._write_many("topics", ((topic, it) for it in messages), "never")
 
     def subscribe(
@@ -327,9 +353,15 @@ class Mesh:
         exception. So a program that fails gets it again. If several programs read one inbox, each
         message goes to one of them.
         """
-        with closing(Inbox(self._client, seconds(wait))) as letters:
-            yield letters
-            await letters.remove_read()
+        with closing(Inbox(self._client, self._removals, seconds(wait))) as letters:
+            try:
+                yield letters
+            except Exception as error:
+                if not isinstance(error, MeshError):
+                    with suppress(MeshError):
+                        await letters.end(has_failed=True)
+                raise
+            await letters.end(has_failed=False)
 
     def claim(
         self,
@@ -623,11 +655,10 @@ class Mesh:
         return bool(answer["new"])
 
     async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
-        is_read = method == "GET"
-        repeat: Repeat = "always" if is_read else "keyed"
+        repeat: Repeat = "always" if method == "GET" else "keyed"
         try:
             path = f"keys/{escape(key)}"
-            return await self._client.ask(method, path, body, repeat=repeat, quick=is_read)
+            return await self._client.ask(method, path, body, repeat=repeat)
         except MeshError as error:
             if error.code != "not_found":
                 raise

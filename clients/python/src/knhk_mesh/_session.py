@@ -13,6 +13,7 @@ from ._client import RETRY, Client, escape, ms
 from ._errors import MeshError
 from ._keeper import wait_for_thread
 from ._process import STOP_TIMEOUT
+from ._publisher import Publisher
 
 # An agent counts as asleep if its program has been silent for this time.
 AGENT_TTL = 15
@@ -45,6 +46,7 @@ class Session:
         self.keeper = self.process.keeper
         # It connects at its first request, which most programs make only at their end.
         self.spare = client.clone(self.keeper.loop)
+        self.publisher = Publisher(client)
         self.leases: set[Lease] = set()
         self.agent = escape(agent or "")
         self._description: dict[str, object] = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
@@ -120,6 +122,20 @@ class Session:
         """Ends the session from the program's event loop. A cancellation does not stop that."""
         if self.client.is_inherited or self.client.is_closed:
             return
+        try:
+            if cause is None and asyncio.get_running_loop() is self.client.loop:
+                await self.publisher.flush()
+            elif self.publisher.pending and self._stopping is None:
+                await wait_for_thread(self.keeper.submit(self._drain_publisher()))
+        finally:
+            await self._close(cause)
+
+    async def _drain_publisher(self) -> None:
+        await self.publisher.drain_at_exit(self.spare, STOP_TIMEOUT / 3)
+
+    async def _close(self, cause: BaseException | None) -> None:
+        if self.client.is_closed:
+            return
         is_loop_open = not self.client.loop.is_closed()
         self.client.close()
         if is_loop_open:
@@ -143,6 +159,8 @@ class Session:
 
     async def stop(self, cause: BaseException | None, is_exit: bool = True) -> None:
         """Runs on the keeper, and gives back all that the session holds."""
+        if self._stopping is None and self.publisher.pending:
+            await self._drain_publisher()
         if self._stopping is None:
             self.client.interrupt()
             if self._watching:

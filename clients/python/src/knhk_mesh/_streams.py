@@ -1,7 +1,6 @@
-"""Watches, subscriptions and the inbox."""
+"""Watches and subscriptions."""
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
@@ -9,10 +8,9 @@ from typing import TypeVar
 from pydantic import BaseModel
 from pydantic_core import from_json
 
-from ._client import Client, Json, escape, ms
+from ._client import Client
 from ._connection import Call
 from ._errors import MeshError, Missed
-from .models import Letter
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -32,7 +30,7 @@ async def events(
         stream.close()
 
 
-def _ended() -> MeshError:
+def stream_ended() -> MeshError:
     return MeshError("unreachable", "the stream has ended with its block", "open it again")
 
 
@@ -66,7 +64,7 @@ class Events(AsyncIterator[M]):
 
     def close(self) -> None:
         self._is_closed = True
-        self._queue.put_nowait(_ended())
+        self._queue.put_nowait(stream_ended())
         if self._resuming and not self._client.is_inherited:
             self._resuming.cancel()
         if self._call:
@@ -96,7 +94,7 @@ class Events(AsyncIterator[M]):
         if self._queue.empty():
             self._client.check_caller()
             if self._is_closed:
-                raise _ended()
+                raise stream_ended()
             if self._has_failed:
                 self._has_failed = False
                 self._resuming = asyncio.create_task(self._resume())
@@ -109,79 +107,3 @@ class Events(AsyncIterator[M]):
         if (count := event.get("missed", event.get("lagged"))) is not None:
             raise _missed(count)
         return self._model.model_validate(event)
-
-
-class Inbox(AsyncIterator[Letter]):
-    """One consumer of an inbox. The node leases it one letter at a time, exclusively."""
-
-    def __init__(self, client: Client, wait: float) -> None:
-        self._client = client
-        self._wait = wait
-        self._queue: asyncio.Queue[Event] = asyncio.Queue()
-        self._call: Call | None = None
-        self._read: Letter | None = None
-        self._reading = asyncio.Lock()
-        self._is_closed = False
-
-    async def __anext__(self) -> Letter:
-        self._client.check_caller()
-        async with self._reading:
-            if self._is_closed:
-                raise _ended()
-            await self.remove_read()
-            found = await (self._take() if self._client.is_current else self._peek())
-            if found is None:
-                raise StopAsyncIteration
-            self._read = Letter.model_validate(found)
-            return self._read
-
-    async def remove_read(self) -> None:
-        if self._read and not self._client.is_inherited:
-            only = self._client.is_current or None
-            await self._client.ask("DELETE", f"inbox/{escape(self._read.id)}", only=only)
-            self._read = None
-
-    def close(self) -> None:
-        self._is_closed = True
-        if self._call:
-            # This wakes a reader that still waits.
-            self._queue.put_nowait((self._call, None, 0))
-        self._give_back()
-
-    def _give_back(self) -> None:
-        """Ends the stream, so that others get a letter that was not removed."""
-        if self._call:
-            self._call.connection.cancel(self._call)
-            self._call = None
-
-    def _receive(self, call: Call, id: bytes, event: bytes | None, size: int) -> None:
-        call.has_read(size)
-        if event != b"":
-            self._queue.put_nowait((call, event, size))
-
-    async def _take(self) -> Json:
-        while not self._is_closed:
-            if self._call is None:
-                idle_ms = None if self._wait == math.inf else ms(max(self._wait, 0))
-                head = self._client.head("GET", "inbox/stream", {"idle_ms": idle_ms})
-                self._call, _ = await self._client.send(head, on_event=self._receive)
-                continue
-            call, text, _ = await self._queue.get()
-            if call is not self._call:
-                continue
-            if text is None or not call.connection.is_open:
-                # The node has released the letter that it leased on this stream.
-                self._give_back()
-                continue
-            event = from_json(text)
-            if "idle" in event:
-                self._give_back()
-                return None
-            return event
-        self._give_back()
-        raise _ended()
-
-    async def _peek(self) -> Json:
-        """A node of release 0.1.0 shows each consumer the same letters."""
-        unread = await self._client.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
-        return next(iter(unread["messages"]), None)

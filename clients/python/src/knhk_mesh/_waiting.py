@@ -1,8 +1,4 @@
-"""How a call waits for its answer.
-
-To sleep and be woken takes longer than a node needs for a read or a publish. So if a program makes
-such calls one after another, the client busy-polls for each answer instead (ADR 0071).
-"""
+"""How a call waits for its answer."""
 
 import asyncio
 import math
@@ -10,8 +6,6 @@ import time
 
 from ._connection import LATE, Call
 
-# A call polls if it follows the last answer within this time, and for at most this time.
-POLL = 0.000_2
 # A timer that fires BLOCKED seconds late shows a blocked event loop. Calls then get GRACE more.
 BLOCKED, GRACE = 0.5, 5.0
 
@@ -24,12 +18,11 @@ class Waiting:
         # One timer serves all calls, because a timer costs about as much as the rest of a call.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._answered_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._deadlines)
 
-    async def answer(self, call: Call, limit: float, quick: bool) -> tuple[bytes, bytes]:
+    async def answer(self, call: Call, limit: float) -> tuple[bytes, bytes]:
         """Returns the status and the body of the answer. After `limit` seconds, that is `LATE`."""
         now = time.monotonic()
         self._deadlines[call] = now + limit
@@ -37,17 +30,11 @@ class Waiting:
             self._set_timer(now + limit)
         status = LATE
         try:
-            if quick and now < self._answered_at + POLL:
-                # The other tasks run while the node works.
-                await asyncio.sleep(0)
-                if len(self._deadlines) == 1:
-                    call.connection.poll(call, time.monotonic() + POLL)
             status, body = await call.answered
         finally:
             del self._deadlines[call]
             if status == LATE:
                 call.connection.cancel(call)
-        self._answered_at = time.monotonic() if quick else -math.inf
         return status, body
 
     def close(self) -> None:

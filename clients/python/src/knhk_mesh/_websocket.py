@@ -4,10 +4,9 @@ import asyncio
 import os
 import socket
 import struct
-import time
 from base64 import b64encode
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 FINAL = 0x80
@@ -50,17 +49,16 @@ class WebSocket(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self.opened = self._loop.create_future()
         self._is_open = False
-        self._buffer = memoryview(bytearray(16 << 10))
+        self._buffer = memoryview(bytearray(64 << 10))
         self._received = bytearray()
         self._fragments = bytearray()
         self._unsent: list[bytes] = []
-        self._unix_socket: int | None = None
+        self._is_local = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         opened = transport.get_extra_info("socket")
-        if opened and opened.family not in (socket.AF_INET, socket.AF_INET6):
-            self._unix_socket = opened.fileno()
+        self._is_local = bool(opened) and opened.family not in (socket.AF_INET, socket.AF_INET6)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.opened.done():
@@ -69,7 +67,7 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def send(self, payload: bytes, *, at_once: bool) -> None:
         """Sends a message now, or together with the others of this turn of the event loop."""
-        self._unsent.append(frame(payload, is_local=self._unix_socket is not None))
+        self._unsent.append(frame(payload, is_local=self._is_local))
         if at_once:
             self._flush()
         elif len(self._unsent) == 1:
@@ -79,24 +77,6 @@ class WebSocket(asyncio.BufferedProtocol):
         if self._unsent and not self.transport.is_closing():
             self.transport.write(b"".join(self._unsent))
         self._unsent.clear()
-
-    def poll(self, answered: asyncio.Future[Any], until: float) -> None:
-        """Reads without the event loop until the answer is there, or until this monotonic time."""
-        if self._unix_socket is None or self.transport.is_closing():
-            return
-        while not answered.done() and time.monotonic() < until:
-            try:
-                size = os.readv(self._unix_socket, [self._buffer])
-            except BlockingIOError:
-                # The node may be waiting for this core.
-                os.sched_yield()
-                continue
-            except OSError:
-                size = 0
-            if size == 0:
-                # The event loop finds the end of the connection as well, and reports it.
-                return
-            self.buffer_updated(size)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer
@@ -123,23 +103,22 @@ class WebSocket(asyncio.BufferedProtocol):
                 self.opened.set_result((status, rest))
 
     def _read_frames(self) -> None:
-        data = self._received
-        at = 0
-        while len(data) >= at + 2:
-            first = data[at]
-            size = data[at + 1]
-            start = at + 2
-            if size >= 126:
-                start += 2 if size == 126 else 8
-                size = int.from_bytes(data[at + 2 : start], "big")
-            if len(data) < start + size:
-                break
-            at = start + size
-            if first == FINAL | TEXT:
-                self._on_message(bytes(data[start:at]))
-            else:
-                self._read_rare_frame(first, bytes(data[start:at]))
-        del data[:at]
+        received, at = self._received, 0
+        end = len(received)
+        with memoryview(received) as data:
+            while end >= at + 2:
+                first, size, start = data[at], data[at + 1], at + 2
+                if size >= 126:
+                    start += 2 if size == 126 else 8
+                    size = int.from_bytes(data[at + 2 : start], "big")
+                if end < start + size:
+                    break
+                at = start + size
+                if first == FINAL | TEXT:
+                    self._on_message(data[start:at].tobytes())
+                else:
+                    self._read_rare_frame(first, data[start:at].tobytes())
+        del received[:at]
 
     def _read_rare_frame(self, first: int, payload: bytes) -> None:
         """A node sends only a last `CLOSE`, but a proxy may send the others."""

@@ -180,6 +180,7 @@ class Mesh:
     delete_file = _call(_Async.delete_file)
     publish = _call(_Async.publish)
     publish_many = _call(_Async.publish_many)
+    flush = _call(_Async.flush)
     subscribe = _stream(_Async.subscribe)
     send = _call(_Async.send)
     ask = _call(_Async.ask)

@@ -26,7 +26,7 @@ const MIN_BATCH_GAP: Duration = Duration::from_millis(4);
 /// acknowledgement of earlier ones. The batch repeats those, because the receiver takes every batch
 /// to have no gaps.
 const MAX_PIPELINED_BYTES: usize = 8 * 1_024;
-/// The send rate per receiver: half of what a node accepts from one peer.
+/// The send rate per receiver: half of what a node accepts from one peer, before its discount.
 const BYTES_PER_SECOND: u64 = 2 * 1_024 * 1_024;
 /// When a receiver's share is used up, each of its agents still gets a reserve divided by this.
 const RESERVE_DIVISOR: usize = 8;
@@ -217,7 +217,7 @@ impl Queue {
     }
 
     /// Schedules the retry after a batch was sent. The batch is empty if there was no link.
-    fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool) {
+    fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool, discount: u32) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
         // A full inbox reports when it has room again, and so does a receiver that comes back, so
         // these retries can be slow.
@@ -226,7 +226,7 @@ impl Queue {
             false => FIRST_RETRY_DELAY + Duration::from_secs(len as u64 / RESEND_BYTES_PER_SECOND),
         };
         self.next = now + self.backoff.next_delay().min(longest);
-        let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND));
+        let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND)) / discount;
         let is_early = has_token && !batch.is_empty();
         self.paced = now + if is_early { time } else { time.max(MIN_BATCH_GAP) };
         self.left = (!batch.is_empty()).then_some(now);
@@ -298,15 +298,16 @@ impl Outbox {
         reach: impl Fn(&NodeId) -> Reach,
         on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
-        self.due_at_pace(now, false, reach, on_disk)
+        self.due_at_pace(now, false, |_| 1, reach, on_disk)
     }
 
     /// Like [`Outbox::due`]. If the send budget `has_token`, the next batch may follow as soon as
-    /// this one is acknowledged.
+    /// this one is acknowledged. The `discount` of a receiver multiplies its rate.
     pub(crate) fn due_at_pace(
         &mut self,
         now: Now,
         has_token: bool,
+        discount: impl Fn(&NodeId) -> u32,
         reach: impl Fn(&NodeId) -> Reach,
         on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
@@ -323,7 +324,8 @@ impl Outbox {
             }
             if !queue.mails.is_empty() {
                 let batch = (reach == Reach::Linked).then(|| queue.batch());
-                queue.schedule_retry(now.mono, batch.as_deref().unwrap_or_default(), has_token);
+                let sent = batch.as_deref().unwrap_or_default();
+                queue.schedule_retry(now.mono, sent, has_token, discount(to));
                 steps.push((*to, batch));
             }
         }

@@ -17,6 +17,7 @@ use core::time::Duration;
 use bytes::Bytes;
 
 use super::admitted::{may_prove_admission, proof_in};
+use super::mail::MAIL_DISCOUNT;
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::Proof;
 use crate::crdt::store::{EntryIx, Known};
@@ -526,7 +527,9 @@ fn approximate_len(message: &Message) -> usize {
         Message::Missing(_, spans) => spans.len() * size_of::<Span>(),
         Message::Ranges(ranges) => ranges.ranges.len() * (Ranges::MAX_LEN / Ranges::MAX_RANGES),
         Message::Proofs(proofs) => proofs.iter().map(Proof::wire_len).sum(),
-        Message::Mail(batch) => batch.iter().map(Mail::wire_len).sum(),
+        Message::Mail(batch) => {
+            batch.iter().map(Mail::wire_len).sum::<usize>() / MAIL_DISCOUNT as usize
+        }
         Message::Report(report) => report.wire_len(),
         _ => 64,
     }

@@ -21,6 +21,10 @@ use crate::messages::sink::{PersistId, Stored, WriteId};
 use crate::messages::{Call, Close, Lane, Message, Receipt, Sink};
 use crate::time::{Hlc, Time};
 
+/// From protocol version 3 on, a node divides the bytes of a batch by this when it charges the
+/// sender's rate limit (ADR 0101).
+pub(super) const MAIL_DISCOUNT: u32 = 8;
+
 /// How long read receipts are batched before they are sent.
 const READ_RECEIPT_DELAY: Duration = Duration::from_millis(100);
 
@@ -181,15 +185,17 @@ impl Node {
         };
         let mut on_disk = Vec::new();
         let by_mesh_time = Now { wall: self.verified_time(now), ..now };
-        let steps =
-            outbox.due_at_pace(by_mesh_time, self.send_budget.has_token(now), reach, &mut on_disk);
+        let (has_token, discount) =
+            (self.send_budget.has_token(now), |to: &NodeId| self.mail_discount(to));
+        let steps = outbox.due_at_pace(by_mesh_time, has_token, discount, reach, &mut on_disk);
         self.mail.outbox = outbox;
         self.store_mail(on_disk, sink);
         for (to, batch) in steps {
             match (batch, self.linked_peer(&to)) {
                 (Some(batch), _) if to == me => self.take_mail(now, me, &batch, sink),
                 (Some(batch), Some(peer)) => {
-                    self.spend(now, batch.iter().map(Mail::wire_len).sum());
+                    let len: usize = batch.iter().map(Mail::wire_len).sum();
+                    self.spend(now, len / self.mail_discount(&to) as usize);
                     sink.send(&[peer], Lane::Bulk, &Message::Mail(batch));
                 }
                 _ => self.dial_for_mail(now, to, sink),
@@ -209,6 +215,10 @@ impl Node {
             }
         }
         self.end_mail_links(now, sink);
+    }
+
+    fn mail_discount(&self, to: &NodeId) -> u32 {
+        if self.gives_discounts(to) { MAIL_DISCOUNT } else { 1 }
     }
 
     fn dial_for_mail(&mut self, now: Now, node: NodeId, sink: &mut impl Sink) {
@@ -358,7 +368,11 @@ impl Node {
 
     fn apply_progress(&mut self, now: Now, from: &NodeId, told: &Progress, sink: &mut impl Sink) {
         let on_disk = self.mail.outbox.on_progress(now.mono, from, told);
-        self.store_mail(on_disk, sink);
+        if !on_disk.is_empty() {
+            // After a power loss the messages are sent again, and the receiver drops duplicates.
+            let batch = self.next_batch(Vec::new(), to_store(on_disk), sink);
+            sink.persist_unsynced(batch);
+        }
     }
 
     /// Whether `node` was dialled for direct messages. A link with it does not count among those

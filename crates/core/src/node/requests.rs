@@ -19,6 +19,8 @@ const IN_USE: Duration = Duration::from_secs(60);
 const MAX_URGENT: usize = 4_096;
 /// This many short requests or answers cost one token, because they have no signature to verify.
 const CALLS_PER_TOKEN: u32 = 5;
+/// From protocol version 3 on, a node divides the cost of requests and answers by this (ADR 0101).
+const CALL_DISCOUNT: u32 = 16;
 
 impl Node {
     /// Sends a request or an answer if there is a link with `to`.
@@ -33,7 +35,7 @@ impl Node {
             // A short request can cause a long answer.
             self.charge_call(now, peer, &call);
         }
-        self.count_call(now, call.body.len());
+        self.count_call_to(now, to, call.body.len());
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         sink.send(&[peer], lane, &Message::Call(call));
     }
@@ -45,8 +47,18 @@ impl Node {
         }
     }
 
+    /// The number by which `peer` divides [`Node::price_of_call`].
+    #[must_use]
+    pub fn call_discount(&self, peer: &NodeId) -> u32 {
+        if self.gives_discounts(peer) { CALL_DISCOUNT } else { 1 }
+    }
+
+    pub(super) fn gives_discounts(&self, peer: &NodeId) -> bool {
+        self.announced_by(peer).is_some_and(|announced| announced.protocol >= 3)
+    }
+
     /// The cost of a request or answer of `len` bytes, as time of the rate limit that a peer with
-    /// the same settings grants this node.
+    /// the same settings and no [discount](Node::call_discount) grants this node.
     #[must_use]
     pub fn price_of_call(&self, len: usize) -> Duration {
         let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN;
@@ -59,9 +71,16 @@ impl Node {
         self.spend_time(now, self.price_of_call(len));
     }
 
+    /// Like [`Node::count_call`], with the discount of the peer `to`. Returns the cost.
+    pub fn count_call_to(&mut self, now: Now, to: &NodeId, len: usize) -> Duration {
+        let cost = self.price_of_call(len) / self.call_discount(to);
+        self.spend_time(now, cost);
+        cost
+    }
+
     pub(super) fn charge_call(&mut self, now: Now, peer: PeerIx, call: &Call) {
         let len = call.body.len() * CALLS_PER_TOKEN as usize;
-        let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN;
+        let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN * CALL_DISCOUNT;
         self.accounts.charge(peer, len, rate, now.mono);
     }
 

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::mail::WholeLetter;
+use super::mail::{WholeLetter, id_schema, parse_id};
 use crate::error::Error;
 use crate::operation::{Call, Needs, Streamed, operation};
 use crate::state::Host;
@@ -44,6 +44,12 @@ operation! {
             idle_ms: Option<u64>,
             /// The stream gets `limit` letters at most in all, and ends only when they are removed.
             once: bool,
+            /// How many more letters the stream may hold while the inbox has no other reader.
+            /// `once` ignores it.
+            prefetch: Option<usize> = json!({ "maximum": MAX_LIMIT }),
+            /// The id of a letter that this stream takes from the one that holds it. It is not
+            /// sent again.
+            take_over: Option<String> = id_schema(),
         },
         answer: Streamed<Lent>,
         errors: [Busy],
@@ -57,9 +63,19 @@ async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Le
     if !(1..=MAX_LIMIT).contains(&limit) {
         return Err(Error::usage(format!("limit is from 1 to {MAX_LIMIT}")));
     }
+    let prefetch = wanted.prefetch.unwrap_or(0);
+    if prefetch > MAX_LIMIT {
+        return Err(Error::usage(format!("prefetch is at most {MAX_LIMIT}")));
+    }
+    let taken_over = wanted.take_over.as_deref().map(parse_id).transpose()?;
     let permit = call.served.stream_permit()?;
+    let mut consumer = call.node.consumer(limit);
+    consumer.set_prefetch(if wanted.once { 0 } else { prefetch });
+    if let Some(id) = taken_over {
+        consumer.take_over(id);
+    }
     let source = Source {
-        consumer: call.node.consumer(limit),
+        consumer,
         node: call.node,
         host: call.host,
         idle: wanted.idle_ms.map_or(Duration::MAX, Duration::from_millis),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::try_join_all;
 use hyper::body::Bytes;
 use knhk_mesh::{DirectMessage, MailId, Mesh, SendError, Sent, Verb};
 use schemars::JsonSchema;
@@ -14,6 +15,9 @@ use serde_json::{Value, json};
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, Needs, operation};
 use crate::types::{Data, NAME};
+
+/// The most ids in the parameter `also` of a removal.
+const MAX_ALSO: usize = 128;
 
 /// The answer to a message that was sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -312,6 +316,9 @@ operation! {
         query: {
             /// Whether to remove only this message, and no earlier ones.
             only: bool,
+            /// The ids of up to 128 more messages, with commas between them. Each is removed
+            /// without the earlier ones.
+            also: Option<String> = json!({ "pattern": "^[0-9]+-[0-9]+(,[0-9]+-[0-9]+){0,127}$" }),
         },
         answer: (),
         errors: [; Code::WRITE_ERRORS],
@@ -320,8 +327,16 @@ operation! {
     }
 }
 
-async fn remove_read(RemoveRead { id, only }: RemoveRead, call: Call) -> Result<(), Error> {
-    let id = parse_id(&id)?;
-    if only { call.node.remove_message(id).await } else { call.node.remove_read(id).await }?;
+async fn remove_read(RemoveRead { id, only, also }: RemoveRead, call: Call) -> Result<(), Error> {
+    let (id, node) = (parse_id(&id)?, &call.node);
+    let others = also.iter().flat_map(|ids| ids.split(',')).map(parse_id);
+    let others = others.collect::<Result<Vec<_>, _>>()?;
+    if others.len() > MAX_ALSO {
+        return Err(Error::usage(format!("also takes at most {MAX_ALSO} ids")));
+    }
+    let first =
+        async { if only { node.remove_message(id).await } else { node.remove_read(id).await } };
+    // Together, so that they share a commit.
+    tokio::try_join!(first, try_join_all(others.into_iter().map(|id| node.remove_message(id))))?;
     Ok(())
 }

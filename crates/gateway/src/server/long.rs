@@ -1,14 +1,15 @@
 //! The long connection: many requests and streams at once, over one WebSocket (ADR 0064).
 //!
 //! Each request runs as its own task, and blocks only on the outgoing queue of its connection. So a
-//! client that stops reading stalls only itself.
+//! client that stops reading stalls only itself. A request that changes something begins in the
+//! task of the connection, so those that arrive together reach the node together (ADR 0101).
 
 use std::collections::HashMap;
-use std::mem::take;
 use std::sync::{Arc, LazyLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::{Sink, SinkExt, Stream, StreamExt};
+use futures_util::future::maybe_done;
+use futures_util::{FutureExt, Sink, SinkExt, Stream, StreamExt};
 use hyper::{Method, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -37,11 +38,10 @@ const MAX_UNSENT_BYTES: usize = 32 << 20;
 const QUEUE_CAPACITY: usize = 32;
 /// How long the node tries to send the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// After an answer, the node busy-polls for the next request for this long, if the last two answers
-/// were less than twice this time apart (ADR 0071).
-const BUSY_POLL_TIME: Duration = Duration::from_micros(100);
 
-static OPERATIONS: LazyLock<Vec<Entry>> = LazyLock::new(operations::all);
+/// Each operation with its path up to the parameter, which is too slow to find for each request.
+static OPERATIONS: LazyLock<Vec<(&str, Entry)>> =
+    LazyLock::new(|| operations::all().into_iter().map(|it| (it.route.start(), it)).collect());
 
 /// Serves a connection after its handshake, until the client closes it or sends something wrong.
 pub(super) async fn serve<S>(stream: S, served: Served, origin: Origin)
@@ -96,35 +96,20 @@ async fn write<S>(
 where
     S: Sink<Message> + Unpin,
 {
-    let mut answered: Option<Instant> = None;
-    let mut has_answer = false;
+    let mut unflushed = 0;
     while let Some(Outgoing(message, _permit)) = queue.recv().await {
-        has_answer |= is_answer(&message);
         sink.feed(message).await?;
-        if queue.is_empty() && Arc::strong_count(unanswered) > 1 {
-            // The answers of other requests may be ready as well.
+        unflushed += 1;
+        if queue.is_empty() && (unflushed > 1 || Arc::strong_count(unanswered) > 1) {
+            // More events, or the answers of other requests, may be ready as well.
             tokio::task::yield_now().await;
         }
         if queue.is_empty() {
             sink.flush().await?;
-            let now = Instant::now();
-            let is_back_to_back = take(&mut has_answer)
-                && answered.replace(now).is_some_and(|last| now - last < 2 * BUSY_POLL_TIME);
-            while is_back_to_back && queue.is_empty() && now.elapsed() < BUSY_POLL_TIME {
-                // The client may be waiting for this core.
-                std::thread::yield_now();
-                tokio::task::yield_now().await;
-            }
+            unflushed = 0;
         }
     }
     Ok(())
-}
-
-/// Whether `message` is an answer, with a status after its id. Stream events do not trigger
-/// busy-polling, because no request follows them.
-fn is_answer(message: &Message) -> bool {
-    let after_id = message.to_text().ok().and_then(|text| text.split_once(' '));
-    after_id.is_some_and(|(_, rest)| rest.starts_with(|first: char| first.is_ascii_digit()))
 }
 
 /// The requests of one connection. Dropping them ends them.
@@ -244,14 +229,21 @@ impl Requests {
             origin: self.origin.clone(),
         };
         let (allowed, window) = entry.route.waits.then(|| watch::channel(wire::WINDOW)).unzip();
-        let answer = entry.run(self.served.clone(), incoming);
+        let mut answer = Box::pin(maybe_done(entry.run(self.served.clone(), incoming)));
+        if entry.route.method != Method::GET {
+            // The task polls it again, and so registers its own waker.
+            answer.as_mut().now_or_never();
+        }
         let out = self.out.clone();
         let send_budget = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
         let unanswered = self.unanswered.upgrade();
         let task = self.tasks.spawn(async move {
-            let answer = answer.await;
-            drop(unanswered);
-            send_answer(id, answer, window, send_budget, &out).await;
+            answer.as_mut().await;
+            let output = answer.as_mut().take_output();
+            drop((answer, unanswered));
+            if let Some(output) = output {
+                send_answer(id, output, window, send_budget, &out).await;
+            }
             id
         });
         self.bytes += bytes;
@@ -261,7 +253,8 @@ impl Requests {
 }
 
 fn find(method: &str, path: &str) -> Result<&'static Entry, Error> {
-    let mut at_path = OPERATIONS.iter().filter(|entry| entry.route.matches(path)).peekable();
+    let starts = OPERATIONS.iter().filter(|(start, _)| path.starts_with(start));
+    let mut at_path = starts.map(|(_, entry)| entry).filter(|it| it.route.matches(path)).peekable();
     at_path.peek().ok_or_else(|| Error::no_such_path(path))?;
     let found = at_path.find(|entry| entry.route.method == method);
     found.ok_or_else(|| Error::no_such_method(path, method))

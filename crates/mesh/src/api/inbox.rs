@@ -148,6 +148,18 @@ impl Drop for Turn<'_> {
 }
 
 impl Consumer {
+    /// Lets the consumer hold `count` messages beyond its limit while the inbox has no other
+    /// consumer. A reader in another process then needs no round trip for each message.
+    pub fn set_prefetch(&mut self, count: usize) {
+        self.mesh.inner.inboxes.lock().set_prefetch(&self.mesh.agent, self.number, count);
+    }
+
+    /// Takes the message `id` from the consumer that holds it, if one does. [`Consumer::next`] does
+    /// not return it. So a reader can drop its former consumer, and keep only this message.
+    pub fn take_over(&mut self, id: MailId) {
+        self.mesh.inner.inboxes.lock().take_over(&self.mesh.agent, self.number, id);
+    }
+
     /// Waits until the consumer is below its limit and there is a message for it. Cancel safe.
     ///
     /// # Errors

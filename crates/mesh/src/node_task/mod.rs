@@ -421,7 +421,10 @@ impl NodeTask {
             let region = self.node.settings().region.clone();
             self.effects.call(Caller { node, region, may_lead: true }, &call);
         } else {
-            self.effects.requests.budgets.count(node, self.node.price_of_call(call.body.len()));
+            let (budgets, discount) =
+                (&self.effects.requests.budgets, self.node.call_discount(&node));
+            budgets.set_discount(node, discount);
+            budgets.count(node, self.node.price_of_call(call.body.len()) / discount);
             self.node.send_call(self.clock.now(), &node, call, &mut self.effects);
         }
     }

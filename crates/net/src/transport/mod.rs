@@ -97,7 +97,7 @@ pub struct Settings {
     /// Whether TLS is restricted to AES-256-GCM.
     pub aes_256_only: bool,
     /// Messages a second that are read from one peer, with a burst of one second. Further ones wait
-    /// unread. `None` sets no limit.
+    /// unread. 32 requests or answers count as one. `None` sets no limit.
     pub read_rate: Option<u32>,
     /// Carries QUIC's datagrams instead of the system's sockets, for tests of whole nodes.
     #[doc(hidden)]

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
 use knhk_mesh_core::identity::{NodeId, Signer};
-use knhk_mesh_core::messages::{Close, Lane};
+use knhk_mesh_core::messages::{Close, Lane, is_call};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
@@ -36,6 +36,9 @@ use super::{DialError, Down, Event, HelloDigest, Link, LinkId, Path, Profile, Se
 use crate::admission::Trust;
 use crate::protocol::batch::BatchError;
 
+/// So many requests and answers count as one message of the read rate, because they have no
+/// signature to verify (ADR 0101).
+const CALLS_PER_MESSAGE: u32 = 32;
 /// Extra links that a full node may still dial; it then closes another one for each. Otherwise
 /// peers that take all of its links could isolate it (an eclipse attack).
 const DIAL_RESERVE: usize = 8;
@@ -143,7 +146,10 @@ impl TransportState {
         let count = messages.len();
         let about_files = self.exchange.get().map_or(0, |files| files.take(link, &mut messages));
         if let Some(rate) = self.settings.read_rate {
-            link.read_rate().wait(messages.len() + about_files, rate).await;
+            let calls = messages.iter().filter(|message| is_call(message)).count();
+            let weight =
+                (messages.len() - calls + about_files) * CALLS_PER_MESSAGE as usize + calls;
+            link.read_rate().wait(weight, rate.saturating_mul(CALLS_PER_MESSAGE)).await;
         }
         if lane == Lane::Delta {
             self.wait_for_busy_links(link, messages.iter().map(Bytes::len).sum()).await;

@@ -142,10 +142,19 @@ pub(super) fn system_socket(
 /// Raises the limits of a connection to those of a link, because the peer is admitted now.
 pub(super) fn widen(connection: &Connection, profile: Profile) {
     connection.set_receive_window(VarInt::from_u32(Windows::of(profile).receive_kib << 10));
-    connection.set_max_concurrent_uni_streams(VarInt::from_u32(uni_streams(profile)));
+    connection.set_max_concurrent_uni_streams(stream_credit(profile));
 }
 
-/// The maximum number of open streams from one peer.
+/// How many streams a peer may open. quinn renews this credit in a packet of its own whenever an
+/// eighth is used. Streams beyond [`uni_streams`] wait unread, within the receive window.
+const fn stream_credit(profile: Profile) -> VarInt {
+    VarInt::from_u32(match profile {
+        Profile::Normal => 8 * uni_streams(profile),
+        Profile::Lean => uni_streams(profile),
+    })
+}
+
+/// The maximum number of streams of one peer that are read at a time.
 pub(super) const fn uni_streams(profile: Profile) -> u32 {
     match profile {
         Profile::Normal => 32,
@@ -181,7 +190,7 @@ fn transport_config(settings: &Settings) -> TransportConfig {
     let relays = settings.profile == Profile::Normal;
     let mut config = TransportConfig::default();
     config
-        .max_concurrent_uni_streams(VarInt::from_u32(uni_streams(settings.profile)))
+        .max_concurrent_uni_streams(stream_credit(settings.profile))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(stream_kib << 10))
         .receive_window(VarInt::from_u32(receive_kib << 10))

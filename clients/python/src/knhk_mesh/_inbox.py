@@ -1,0 +1,273 @@
+"""The reader of an inbox, and the removal of the letters that it has finished (ADR 0101)."""
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+
+from pydantic_core import from_json
+
+from ._client import TIMEOUT, Client, Json, ms, timed_out
+from ._connection import LOST, Call, Connection
+from ._errors import MeshError
+from ._streams import Event, stream_ended
+from .models import Letter
+
+# A reader prefetches up to PREFETCH letters after it has needed less than FAST seconds for each of
+# FAST_LETTERS in a row. It gives them back when it needs more than SLOW seconds for one.
+PREFETCH, FAST_LETTERS, FAST, SLOW = 64, 16, 0.002, 0.05
+# A reader waits for the node's disk when so many removals have no answer.
+MAX_REMOVALS = 128
+
+Answered = asyncio.Future[tuple[bytes, bytes]]
+
+
+class Removals:
+    """The removals that the node has not confirmed. They outlast a reader and a connection."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._running: dict[Answered, tuple[list[str], Callable[[], None]]] = {}
+        self._failed: set[str] = set()
+        self._retrying: asyncio.Task[None] | None = None
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._running) >= MAX_REMOVALS
+
+    def begin(
+        self, via: Connection, ids: list[str], at_once: bool, on_failure: Callable[[], None]
+    ) -> None:
+        """Sends a removal, and does not wait for its answer."""
+        if not via.is_open:
+            self._retry_later(ids)
+            return
+        also = f"&also={','.join(ids[1:])}" if len(ids) > 1 else ""
+        head = f"{self._client.head('DELETE', f'inbox/{ids[0]}', {})}&only=true{also}"
+        answered = via.begin(head, b"", None, at_once).answered
+        self._running[answered] = ids, on_failure
+        answered.add_done_callback(self._end)
+
+    def _end(self, answered: Answered) -> None:
+        ids, on_failure = self._running.pop(answered)
+        status, _ = answered.result()
+        if status != b"200":
+            self._retry_later(ids)
+            if status != LOST:
+                on_failure()
+
+    def _retry_later(self, ids: list[str]) -> None:
+        """Does not wait for the next read, because another reader could get the letters first."""
+
+        async def retry() -> None:
+            # `confirm` reports what still fails.
+            with suppress(MeshError):
+                await self._retry()
+
+        self._failed.update(ids)
+        if not self._client.is_stopping and (self._retrying is None or self._retrying.done()):
+            self._retrying = self._client.loop.create_task(retry())
+
+    async def _retry(self) -> None:
+        while self._failed:
+            id = next(iter(self._failed))
+            await self._client.ask("DELETE", f"inbox/{id}", only=True)
+            self._failed.discard(id)
+
+    async def confirm(self) -> None:
+        """Returns when all removals are on the node's disk."""
+        if self._running and (await asyncio.wait(self._running, timeout=TIMEOUT))[1]:
+            raise timed_out()
+        await self._retry()
+
+
+class Inbox(AsyncIterator[Letter]):
+    """One consumer of an inbox. The node leases it one letter at a time, exclusively.
+
+    A fast reader gets letters in advance while the inbox has no other reader.
+    """
+
+    def __init__(self, client: Client, removals: Removals, wait: float) -> None:
+        self._client = client
+        self._removals = removals
+        self._wait = wait
+        self._queue: asyncio.Queue[Event] = asyncio.Queue()
+        self._call: Call | None = None
+        self._read: Letter | None = None
+        # The ids of finished letters of the current stream whose removal has not been sent.
+        self._finished: list[str] = []
+        self._reading = asyncio.Lock()
+        self._is_closed = False
+        self._has_cancelled = False
+        self._prefetches = False
+        self._fast_letters = 0
+        self._returned_at = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._ending_prefetch: asyncio.Task[None] | None = None
+
+    async def __anext__(self) -> Letter:
+        self._client.check_caller()
+        async with self._reading:
+            if self._is_closed:
+                raise stream_ended()
+            try:
+                return await self._next()
+            finally:
+                self._returned_at = time.monotonic()
+                if self._prefetches and self._timer is None:
+                    self._timer = self._client.loop.call_later(SLOW, self._check_pause)
+
+    async def _next(self) -> Letter:
+        if self._has_cancelled:
+            await self._confirm_cancel()
+        if self._read:
+            pause = time.monotonic() - self._returned_at
+            self._fast_letters = self._fast_letters + 1 if pause < FAST else 0
+            await self._finish(self._read)
+            if pause > SLOW if self._prefetches else await self._should_prefetch():
+                self._give_back()
+        if self._removals.is_full:
+            await self._removals.confirm()
+        found = await (self._take() if self._client.is_current else self._peek())
+        if found is None:
+            raise StopAsyncIteration
+        self._read = Letter.model_validate(found)
+        return self._read
+
+    async def _should_prefetch(self) -> bool:
+        # A stream with a timeout could end while this reader holds letters.
+        is_wanted = self._fast_letters >= FAST_LETTERS and self._wait == math.inf
+        return is_wanted and self._client.is_current and await self._client.has_protocol_3()
+
+    async def _finish(self, letter: Letter) -> None:
+        if self._call is None:
+            only = self._client.is_current or None
+            await self._client.ask("DELETE", f"inbox/{letter.id}", only=only)
+        else:
+            self._finished.append(letter.id)
+            # The node has to know of a message before the program begins the next one, and may be
+            # killed. Questions can share a request, because their answers remove them too.
+            is_stored = letter.answer_by_ms is None
+            if is_stored or not self._prefetches or len(self._finished) >= PREFETCH // 2:
+                self._send_finished(at_once=is_stored)
+        self._read = None
+
+    def _send_finished(self, *, at_once: bool) -> None:
+        if (call := self._call) and self._finished:
+            ids, self._finished = self._finished, []
+            # After a failure, the reader opens a new stream, and so reports the error.
+            self._removals.begin(
+                call.connection, ids, at_once, lambda: self._queue.put_nowait((call, None, 0))
+            )
+
+    async def end(self, *, has_failed: bool) -> None:
+        """Waits for the disk. Unless the program has failed, the last letter is finished too."""
+        if self._client.is_inherited:
+            return
+        if self._read and not has_failed:
+            await self._finish(self._read)
+        self._send_finished(at_once=True)
+        await self._removals.confirm()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._client.is_inherited:
+            return
+        for pending in (self._timer, self._ending_prefetch):
+            if pending:
+                pending.cancel()
+        if self._call:
+            # This wakes a reader that still waits.
+            self._queue.put_nowait((self._call, None, 0))
+        self._give_back()
+
+    def _give_back(self) -> None:
+        """Ends the stream, so that others get the letters that were not removed."""
+        self._send_finished(at_once=True)
+        self._prefetches = False
+        if self._call:
+            self._has_cancelled = self._call.connection.is_open
+            self._call.connection.cancel(self._call)
+            self._call = None
+
+    async def _confirm_cancel(self) -> None:
+        """`CANCEL` has no answer, and the node ends the stream a moment after it has read it.
+
+        Without a round trip in between, the next letter could overtake those of that stream.
+        """
+        if self._has_cancelled:
+            await self._client.ask("GET", "status")
+            self._has_cancelled = False
+
+    def _check_pause(self) -> None:
+        self._timer = None
+        if self._reading.locked() or not self._prefetches:
+            return
+        if (left := self._returned_at + SLOW - time.monotonic()) > 0:
+            self._timer = self._client.loop.call_later(left, self._check_pause)
+        else:
+            self._ending_prefetch = self._client.loop.create_task(self._end_prefetch())
+
+    async def _end_prefetch(self) -> None:
+        """Gives back all letters but the one at which the program works."""
+        if self._reading.locked():
+            return
+        async with self._reading:
+            self._fast_letters = 0
+            if not (self._call and self._call.connection.is_open):
+                return
+            held = self._read.id if self._read else None
+            head = self._client.head("GET", "inbox/stream", {"take_over": held})
+            # After a failure, the letters stay with this reader until its next read.
+            with suppress(MeshError):
+                call, _ = await self._client.send(head, on_event=self._receive, patient=False)
+                self._give_back()
+                self._call = call
+
+    def _receive(self, call: Call, id: bytes, event: bytes | None, size: int) -> None:
+        call.has_read(size)
+        if event != b"":
+            self._queue.put_nowait((call, event, size))
+
+    async def _open(self) -> None:
+        # Otherwise a node that has restarted would send finished letters again.
+        await self._removals.confirm()
+        await self._confirm_cancel()
+        prefetches = await self._should_prefetch()
+        idle_ms = None if self._wait == math.inf else ms(max(self._wait, 0))
+        query: dict[str, object] = {
+            "idle_ms": idle_ms,
+            "prefetch": PREFETCH if prefetches else None,
+        }
+        head = self._client.head("GET", "inbox/stream", query)
+        self._call, _ = await self._client.send(head, on_event=self._receive)
+        self._prefetches = prefetches
+
+    async def _take(self) -> Json:
+        while not self._is_closed:
+            if self._call is None:
+                await self._open()
+                continue
+            if self._queue.empty():
+                self._send_finished(at_once=False)
+            call, text, _ = await self._queue.get()
+            if call is not self._call:
+                continue
+            if text is None or not call.connection.is_open:
+                # The node has released the letters that it leased on this stream.
+                self._fast_letters = 0
+                self._give_back()
+                continue
+            event = from_json(text)
+            if "idle" in event:
+                self._give_back()
+                return None
+            return event
+        self._give_back()
+        raise stream_ended()
+
+    async def _peek(self) -> Json:
+        """A node of release 0.1.0 shows each consumer the same letters."""
+        unread = await self._client.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
+        return next(iter(unread["messages"]), None)
