@@ -163,12 +163,14 @@ impl Context {
     /// Sends a request again and again while its first copy is still awaited. A node drops requests
     /// and answers beyond its rate limit, and a short lease cannot wait until that is certain.
     async fn resend(&self, node: NodeKey, group: &str, query: &Query) -> Answer {
-        let mut due = Instant::now() + self.shortest_request();
+        // Without jitter, each copy could arrive just after a gossip round has taken the tokens.
+        let delay = || self.shortest_request() * (750 + (self.random() % 250) as u32) / 1_000;
+        let mut due = Instant::now() + delay();
         loop {
             sleep_until(due).await;
             let round_trips = 4 * self.handle.rtt(node).await;
             sleep(round_trips).await;
-            due = Instant::now() + self.shortest_request();
+            due = Instant::now() + delay();
             let asked = boxed(self.ask_once(node, group.into(), query.clone()));
             let answer = timeout_at(due + round_trips, asked).await;
             if let Some(answer) = answer.ok().flatten().filter(is_final) {
