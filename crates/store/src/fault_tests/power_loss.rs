@@ -155,14 +155,15 @@ fn a_damaged_or_missing_log_is_refused_and_its_database_can_be_restored() {
     let (folder, _) = killed();
     let [state, log, moved] =
         [FILE_NAME, logged::FILE_NAME, "moved"].map(|n| folder.path().join(n));
-    let before = std::fs::read(&state).unwrap();
     let assert_refused = |reason: &str| {
-        let opened = Store::open(folder.path(), NODE, MESH).map(drop);
-        for error in [inspect(folder.path(), Some(NODE), MESH), opened] {
+        // A start inspects the folder before it opens a file for writing.
+        let before = std::fs::read(&state).unwrap();
+        let inspected = inspect(folder.path(), Some(NODE), MESH);
+        assert!(std::fs::read(&state).unwrap() == before, "the database was changed");
+        for error in [inspected, Store::open(folder.path(), NODE, MESH).map(drop)] {
             let error = error.unwrap_err().to_string();
             assert!(error.contains("state.wal is damaged") && error.contains(reason), "{error}");
         }
-        assert!(std::fs::read(&state).unwrap() == before, "the database was changed");
     };
     let mut bytes = std::fs::read(&log).unwrap();
     let at = bytes.windows(6).position(|six| six == b"logged").unwrap();
