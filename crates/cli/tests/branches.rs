@@ -177,11 +177,13 @@ fn a_commit_is_sent_once_and_a_worker_that_cannot_do_a_task_costs_no_attempt() {
     site.work("");
     assert_eq!(site.sh("bob", "git branch --remotes"), "");
     site.sh("bob", "git remote remove origin");
-    for (id, change) in
-        [("y", "commit -qm four --allow-empty"), ("z", "commit -qm five --amend --allow-empty")]
-    {
+    // The bundle of `--since` is partial, so the next one does not build on it.
+    for (id, change, sent) in [
+        ("y", "commit -qm four --allow-empty", "sent 4 commits "),
+        ("z", "commit -qm five --amend --allow-empty", "sent 1 commit "),
+    ] {
         site.sh("ada", &format!("git {change}"));
-        has(&site.add(id, "touch x", ""), "sent 1 commit ");
+        has(&site.add(id, "touch x", ""), sent);
     }
     site.work("");
     assert_eq!(site.ok("ada", "task fetch q").lines().count(), 3);
