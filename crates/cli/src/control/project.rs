@@ -13,12 +13,24 @@ pub(crate) struct Project {
     /// Without git, the current folder is the root.
     pub(crate) has_git: bool,
     here: PathBuf,
+    /// See [`location_of`].
+    location: String,
 }
 
-fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(arguments).stdin(Stdio::null()).output().ok()?;
+fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    let output = git.args(arguments).current_dir(folder).stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
     Some(text.trim_end_matches('\n').to_owned())
+}
+
+/// The URL of the `origin` of the repository at `folder`, or else the path of its `.git`. All its
+/// worktrees have the same.
+fn location_of(folder: &Path) -> Option<String> {
+    git(folder, &["config", "remote.origin.url"]).or_else(|| {
+        let common = git(folder, &["rev-parse", "--git-common-dir"])?;
+        Some(resolve(folder, common.as_ref()).display().to_string())
+    })
 }
 
 /// Derives a project name from a repository's URL, or from the path of its `.git`.
@@ -53,26 +65,49 @@ impl Project {
             let message = format!("the current folder cannot be used: {error}");
             Failure::new(Code::Usage, &message, "change to the folder of the project")
         })?;
-        let top = git(&["rev-parse", "--show-toplevel"]);
-        let root = resolve(&here, top.as_deref().unwrap_or(".").as_ref());
-        let of_git = || {
-            let common = || Some(resolve(&here, git(&["rev-parse", "--git-common-dir"])?.as_ref()));
-            git(&["config", "remote.origin.url"]).or_else(|| Some(common()?.display().to_string()))
-        };
-        let location = top.as_ref().and_then(|_| of_git());
-        let location = location.unwrap_or_else(|| root.display().to_string());
-        let name = name.unwrap_or_else(|| name_in(&location));
-        Ok(Project { name, root, has_git: top.is_some(), here })
+        Project::at(&here, name)
     }
 
-    /// Makes `paths` relative to the project's root. Fails if one lies outside.
+    /// Like [`Project::here`], for the absolute path of a folder.
+    pub(crate) fn at(folder: &Path, name: Option<String>) -> Result<Project, Failure> {
+        if !folder.is_absolute() {
+            let message = format!("{} is no absolute path", folder.display());
+            return Err(Failure::new(Code::Usage, &message, "name the folder of the project"));
+        }
+        let here = resolve(folder, ".".as_ref());
+        let top = git(&here, &["rev-parse", "--show-toplevel"]);
+        let root = resolve(&here, top.as_deref().unwrap_or(".").as_ref());
+        let location = top.as_ref().and_then(|_| location_of(&here));
+        let location = location.unwrap_or_else(|| root.display().to_string());
+        let name = name.unwrap_or_else(|| name_in(&location));
+        Ok(Project { name, root, has_git: top.is_some(), here, location })
+    }
+
+    /// The root of the nearest worktree or clone of this project that contains `path`.
+    fn root_of<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        let is_checkout = |folder: &Path| {
+            let location = folder.join(".git").exists().then(|| location_of(folder)).flatten();
+            // A submodule is part of the project, even if their repositories have the same name.
+            location.is_some_and(|other| match folder.starts_with(&self.root) {
+                true => other == self.location,
+                false => name_in(&other) == name_in(&self.location),
+            })
+        };
+        path.ancestors().find(|folder| *folder == self.root || self.has_git && is_checkout(folder))
+    }
+
+    /// Makes `paths` relative to the root of their worktree or clone. Fails if one lies outside.
     pub(crate) fn inside(&self, paths: &[impl AsRef<Path>]) -> Result<Vec<String>, Failure> {
-        let inside = |path: &Path| match resolve(&self.here, path).strip_prefix(&self.root) {
-            Ok(rest) if rest.as_os_str().is_empty() => Ok(".".into()),
-            Ok(rest) => Ok(rest.display().to_string()),
-            Err(_) => {
-                let message = format!("{} is outside {}", path.display(), self.root.display());
-                Err(Failure::new(Code::Usage, &message, "name files or folders of this project"))
+        let inside = |path: &Path| {
+            let whole = resolve(&self.here, path);
+            match self.root_of(&whole).and_then(|root| whole.strip_prefix(root).ok()) {
+                Some(rest) if rest.as_os_str().is_empty() => Ok(".".into()),
+                Some(rest) => Ok(rest.display().to_string()),
+                None => {
+                    let message = format!("{} is outside {}", path.display(), self.root.display());
+                    let help = "name files or folders of this project";
+                    Err(Failure::new(Code::Usage, &message, help))
+                }
             }
         };
         paths.iter().map(|path| inside(path.as_ref())).collect()
@@ -89,5 +124,36 @@ mod tests {
             assert_eq!(name_in(location), "shop");
         }
         assert_eq!([name_in("/a/.my shop"), name_in("/")], ["my-shop", "project"]);
+    }
+
+    #[test]
+    fn a_file_has_one_path_in_all_worktrees_and_clones() {
+        let folder = knhk_mesh_testkit::Folder::new();
+        let top = folder.path("");
+        for line in [
+            "init -q shop",
+            "-C shop -c user.name=a -c user.email=a@b commit -q --allow-empty -m begin",
+            "-C shop worktree add -q .claude/worktrees/fix",
+            "-C shop worktree add -q ../beside",
+            "clone -q shop clone",
+            "init -q shop/vendor/shop",
+            "init -q other",
+        ] {
+            // `make test` does not need git.
+            if git(&top, &Vec::from_iter(line.split(' '))).is_none() {
+                return assert!(git(&top, &["--version"]).is_none(), "git {line}");
+            }
+        }
+        let checkouts = ["shop", "shop/.claude/worktrees/fix", "beside", "clone"];
+        let files = checkouts.map(|checkout| top.join(checkout).join("src/new.rs"));
+        for checkout in checkouts {
+            let project = Project::at(&top.join(checkout), None).unwrap();
+            assert_eq!(project.name, "shop");
+            assert_eq!(project.inside(&files).unwrap(), ["src/new.rs"; 4], "from {checkout}");
+            assert!(project.inside(&[top.join("other/a")]).is_err());
+        }
+        let project = Project::at(&top.join("shop"), None).unwrap();
+        let paths = project.inside(&["vendor/shop/a", ".claude/worktrees/fix", ".claude"]);
+        assert_eq!(paths.unwrap(), ["vendor/shop/a", ".", ".claude"]);
     }
 }

@@ -74,7 +74,7 @@ impl Session {
             let message = format!("{}: {error}", locks.display());
             Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
         })?;
-        let started = Started { client: std::os::unix::process::parent_id(), folder };
+        let started = Started::here(None);
         let note = serde_json::to_vec(&started).unwrap_or_default();
         // If this fails, the only effect is that the hook does not find the agent.
         let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));

@@ -54,9 +54,13 @@ operation! {
 }
 
 fn may_reserve(wanted: &ActOnPaths, may: &Authority) -> Result<(), Error> {
-    // The handler refuses a path that has no claim, and with it all others.
-    let names = Mesh::claims_of_paths(&wanted.project, &wanted.reservation.paths);
-    names.iter().flatten().try_for_each(|name| may.require(knhk_mesh::Verb::Claim, name))?;
+    for path in &wanted.reservation.paths {
+        // The handler refuses a path that has no claim, and with it all others.
+        let names = Mesh::claims_of_paths(&wanted.project, &[path]).unwrap_or_default();
+        // The right may be written in either Unicode form.
+        let allowed = names.iter().map(|name| may.require(knhk_mesh::Verb::Claim, name));
+        allowed.reduce(Result::or).transpose()?;
+    }
     may.require_any(knhk_mesh::Verb::Claim, &format!("path:{}", wanted.project))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
+use unicode_normalization::UnicodeNormalization;
 
 use super::Mesh;
 use crate::leaders::task_client::MAX_PATHS;
@@ -110,8 +111,8 @@ impl Mesh {
     /// [`Mesh::act_on_claim`] does for one name.
     ///
     /// A path is relative to the root of the project, and stands for all that is below it. The case
-    /// of letters does not count, and a pattern such as `src/**/*.rs` stands for its folder. Each
-    /// path is a claim whose name is `path:PROJECT/PATH`.
+    /// of letters and the Unicode form do not count, and a pattern such as `src/**/*.rs` stands for
+    /// its folder. Each path is a claim whose name is `path:PROJECT/PATH`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -142,6 +143,9 @@ impl Mesh {
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to
     /// allow each of them.
     ///
+    /// Names are in Unicode form NFC. A path in another form also has a name in that form, the only
+    /// one that nodes of earlier releases use, unless that makes more than 64 names.
+    ///
     /// # Errors
     /// [`ClaimError::Invalid`] if [`Mesh::act_on_paths`] would refuse the project or a path.
     pub fn claims_of_paths(
@@ -157,7 +161,9 @@ impl Mesh {
         if paths.len() > MAX_PATHS {
             return Err(ClaimError::Invalid("a reservation has 1 to 64 paths"));
         }
-        Ok(names.into_iter().collect())
+        let composed: BTreeSet<String> = names.iter().map(|name| name.nfc().collect()).collect();
+        let both = &composed | &names;
+        Ok(if both.len() <= MAX_PATHS { both } else { composed }.into_iter().collect())
     }
 
     /// The claims under `prefix` that are held or done, sorted by name.
@@ -187,7 +193,7 @@ impl Mesh {
     }
 }
 
-/// The name of the claim for `path`, which is the same however the path is spelt.
+/// The name of the claim for `path`, without `.`, `..`, patterns and capitals.
 fn name_of_path(root: &str, path: &str) -> Result<String, ClaimError> {
     let outside = ClaimError::Invalid("a path is relative to its project, and stays inside it");
     if path.starts_with('/') {
@@ -203,4 +209,20 @@ fn name_of_path(root: &str, path: &str) -> Result<String, ClaimError> {
     }
     let plain = parts.into_iter().take_while(|part| !part.contains(['*', '?', '{']));
     Ok(Vec::from_iter(plain).join("/").to_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_spelling_has_the_composed_name_and_that_of_earlier_releases() {
+        let names = |path| Mesh::claims_of_paths("shop", &[path]).unwrap();
+        let (composed, decomposed) = ("path:shop/caf\u{e9}.md", "path:shop/cafe\u{301}.md");
+        assert_eq!(names("CAF\u{c9}.md"), [composed]);
+        assert_eq!(names("CAFE\u{301}.md"), [decomposed, composed]);
+        let many = Vec::from_iter((0..MAX_PATHS).map(|number| format!("e\u{301}{number}")));
+        let names = Mesh::claims_of_paths("shop", &many).unwrap();
+        assert!(names.len() == MAX_PATHS && names.iter().all(|name| name.contains('\u{e9}')));
+    }
 }
