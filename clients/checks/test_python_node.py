@@ -4,6 +4,7 @@ import os
 import subprocess
 import time
 from datetime import timedelta
+from os.path import isdir
 from unittest import mock
 
 import pytest
@@ -45,7 +46,10 @@ def test_a_service_is_not_started(ada):
     assert ada.run("status", check=False).returncode == 3
 
 
-def test_a_node_starts_and_answers_in_a_deep_folder(machine):
+@pytest.mark.parametrize("has_proc", [True, False])
+def test_a_node_starts_and_answers_in_a_deep_folder(machine, monkeypatch, has_proc):
+    if not has_proc:
+        monkeypatch.setattr("os.path.isdir", lambda path: path != "/proc/self/fd" and isdir(path))
     folder = machine.home.joinpath(*["project-folder"] * 12)
     try:
         with environment(machine), connect(start=True, data_dir=folder) as mesh:

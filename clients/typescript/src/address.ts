@@ -1,8 +1,8 @@
 // Opens sockets to a node. None uses a proxy, which would see the token.
 
-import { closeSync, existsSync, openSync } from "node:fs";
+import { closeSync, existsSync, mkdtempSync, openSync, rmSync, symlinkSync } from "node:fs";
 import { connect, isIP, Socket } from "node:net";
-import { basename, dirname } from "node:path";
+import { basename, dirname, resolve } from "node:path";
 import { connect as connectTls } from "node:tls";
 import { MeshError } from "./errors.js";
 
@@ -30,19 +30,27 @@ export function makeAddress(socket?: string, url = "http://localhost", token = "
     return { socket, origin, prefix: pathname.replace(/\/+$/, ""), headers };
 }
 
+/** A name for a socket in a deep folder that fits into an address, and its cleanup. */
+function shorten(path: string): [string, () => void] {
+    if (existsSync("/proc/self/fd")) {
+        const folder = openSync(dirname(path), "r");
+        return [`/proc/self/fd/${folder}/${basename(path)}`, () => closeSync(folder)];
+    }
+    const folder = mkdtempSync("/tmp/knhk-mesh-");
+    symlinkSync(resolve(path), `${folder}/s`);
+    return [`${folder}/s`, () => rmSync(folder, { recursive: true, force: true })];
+}
+
 export function dialSocket(path: string): Socket {
-    const isLong = Buffer.byteLength(path) > MAX_PATH && existsSync("/proc/self/fd");
-    if (!isLong) return connect({ path });
-    let folder: number;
+    if (Buffer.byteLength(path) <= MAX_PATH) return connect({ path });
     try {
-        folder = openSync(dirname(path), "r");
+        const [short, cleanUp] = shorten(path);
+        return connect({ path: short }).once("close", cleanUp);
     } catch (error) {
         const failed = new Socket();
         process.nextTick(() => failed.destroy(error as Error));
         return failed;
     }
-    const socket = connect({ path: `/proc/self/fd/${folder}/${basename(path)}` });
-    return socket.once("close", () => closeSync(folder));
 }
 
 export function dial(address: Address): Socket {

@@ -153,7 +153,7 @@ pub(crate) fn cpu_time() -> Option<Duration> {
     None
 }
 
-/// Memory in use, in bytes; `None` except on Linux.
+/// Memory in use, in bytes.
 pub(crate) fn resident_bytes() -> Option<u64> {
     #[cfg(target_os = "linux")]
     {
@@ -162,7 +162,14 @@ pub(crate) fn resident_bytes() -> Option<u64> {
         Some(pages * rustix::param::page_size() as u64)
     }
     #[cfg(not(target_os = "linux"))]
-    None
+    resident_bytes_from_ps()
+}
+
+#[cfg(any(test, not(target_os = "linux")))]
+fn resident_bytes_from_ps() -> Option<u64> {
+    let mut ps = std::process::Command::new("/bin/ps");
+    let output = ps.args(["-o", "rss=", "-p", &std::process::id().to_string()]).output().ok()?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().parse::<u64>().ok()? * 1_024)
 }
 
 /// The peak resident memory, in bytes; `None` except on Linux.
@@ -189,8 +196,9 @@ pub(crate) fn allow_open_files(needed: u64) -> Result<(), u64> {
             return Ok(());
         }
         let allowed = limit.maximum.map_or(needed, |maximum| maximum.min(needed));
-        let raised = Rlimit { current: Some(allowed), maximum: limit.maximum };
-        let now = if setrlimit(Resource::Nofile, raised).is_ok() { allowed } else { current };
+        let now = raise(current, allowed, |files| {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..limit }).is_ok()
+        });
         if now < needed { Err(now) } else { Ok(()) }
     }
     #[cfg(not(unix))]
@@ -198,6 +206,21 @@ pub(crate) fn allow_open_files(needed: u64) -> Result<(), u64> {
         let _ = needed;
         Ok(())
     }
+}
+
+/// Raises a limit as near to `wanted` as `set` accepts, by bisection, and returns it. macOS has a
+/// maximum that it does not report as the hard limit.
+fn raise(mut current: u64, mut wanted: u64, mut set: impl FnMut(u64) -> bool) -> u64 {
+    let mut next = wanted;
+    while current < wanted {
+        if set(next) {
+            current = next;
+        } else {
+            wanted = next - 1;
+        }
+        next = current + (wanted - current).div_ceil(2);
+    }
+    current
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -219,5 +242,19 @@ mod tests {
         assert!(resident_bytes().is_some_and(|bytes| bytes > 100_000));
         assert!(peak_resident_bytes().is_some_and(|bytes| bytes > 100_000));
         assert_eq!(allow_open_files(16), Ok(()));
+        let has_ps = std::path::Path::new("/bin/ps").exists();
+        assert_eq!(resident_bytes_from_ps().is_some_and(|bytes| bytes > 100_000), has_ps);
+    }
+
+    #[test]
+    fn a_limit_is_raised_to_a_maximum_that_the_system_does_not_report() {
+        for (maximum, expected) in [(0, 256), (257, 257), (10_240, 10_240), (20_000, 17_400)] {
+            let mut limit = 256;
+            let raised = raise(limit, 17_400, |files| {
+                limit = if files <= maximum { files } else { limit };
+                limit == files
+            });
+            assert_eq!((raised, limit), (expected, expected));
+        }
     }
 }

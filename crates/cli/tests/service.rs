@@ -1,4 +1,5 @@
-//! `service`, with scripts in place of the programs of systemd, and what `mcp` does with services.
+//! `service`, with scripts in place of the programs of systemd and launchd, and what `mcp` does
+//! with services.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,17 +19,19 @@ const UP: &str = "up --detach --name ada --bind 127.0.0.1:0";
 fn service(home: &Home, line: &str, failing: &str) -> Output {
     let script = "#!/bin/sh\necho \"$*\" >>\"$HOME/calls\"\n\
                   case \"$*\" in *$FAILING*) echo refused >&2; exit 1 ;; esac\n";
+    with_mocks(home, &["bin/systemctl", "bin/loginctl"], script, line, failing)
+}
+
+fn with_mocks(home: &Home, names: &[&str], script: &str, line: &str, failing: &str) -> Output {
     fs::create_dir_all(home.folder.path("bin")).unwrap();
-    for name in
-        ["bin/systemctl", "bin/loginctl"].into_iter().filter(|it| !home.folder.path(it).exists())
-    {
+    for name in names.iter().filter(|it| !home.folder.path(it).exists()) {
         // Another process writes it, because a file that a fork holds open cannot be executed.
         let mut write = program("sh");
         write.args(["-c", "printf %s \"$0\" >\"$1\"", script, &home.folder.at(name)]).succeed();
         fs::set_permissions(home.folder.path(name), fs::Permissions::from_mode(0o700)).unwrap();
     }
     home.folder.write("calls", "");
-    let mut command = home.command(&format!("service {line} -o json"));
+    let mut command = home.command(&format!("service -o json {line}"));
     command.env("PATH", home.folder.path("bin")).env("FAILING", failing).finish()
 }
 
@@ -184,4 +187,69 @@ fn a_worker_has_a_unit_beside_that_of_its_node() {
     assert_eq!(queues(), json!([null, "q"]));
     assert!(service(&home, "uninstall", "nothing").status.success());
     assert_eq!(queues(), json!([]));
+}
+
+/// Runs `service` on a machine that has only a `launchctl`.
+fn with_launchd(home: &Home, line: &str, failing: &str) -> Output {
+    with_mocks(home, &["bin/launchctl"], include_str!("launchctl.sh"), line, failing)
+}
+
+fn launchd_states(home: &Home) -> serde_json::Value {
+    let units = json(&with_launchd(home, "status", "nothing").stdout);
+    units.as_array().unwrap().iter().map(|unit| json!([unit["queue"], unit["state"]])).collect()
+}
+
+#[test]
+fn launchd_takes_over_a_node_and_runs_a_worker() {
+    const JOB: &str = "Library/LaunchAgents/knhk-mesh.plist";
+    let home = Home::new();
+    home.tell(UP);
+    let succeed = |line: &str| {
+        let output = with_launchd(&home, line, "nothing");
+        assert!(output.status.success(), "{line}: {}", text(&output.stderr));
+        json(&output.stdout)
+    };
+    let daemon = succeed("install --system --print");
+    assert!(daemon["text"].as_str().unwrap().contains("<key>UserName</key>"), "{daemon}");
+    // The second time, the job is loaded already.
+    for _ in 0..2 {
+        let done = succeed("install");
+        assert_eq!((&done["unit"], &done["at_boot"]), (&"knhk-mesh.plist".into(), &false.into()));
+        assert_eq!(home.json("status")["name"], "ada");
+        assert_eq!(launchd_states(&home), json!([[null, "active"]]));
+    }
+    assert!(home.read(JOB).contains("<key>SuccessfulExit</key><false/>"));
+
+    succeed("install --work a--b --drain 5m -I{} -- /bin/echo <&> {}");
+    home.tell("task add a--b body --id a");
+    home.tell("task wait a--b");
+    assert_eq!(home.tell("task result a--b a").0, "<&> body\n");
+    let worker = home.read("Library/LaunchAgents/knhk-mesh-work-a--b.plist");
+    assert!(worker.contains("<key>ExitTimeOut</key><integer>330</integer>"), "{worker}");
+    assert_eq!(launchd_states(&home), json!([[null, "active"], ["a--b", "active"]]));
+    succeed("uninstall --work a--b");
+
+    home.tell("down");
+    let refused = agent(&home).call("whoami", json!({}));
+    let help = refused["error"]["help"].as_str().unwrap();
+    assert!(help.contains("launchctl kickstart gui/") && help.contains("/knhk-mesh"), "{help}");
+    succeed("uninstall");
+    assert_eq!(launchd_states(&home), json!([]));
+    assert!(!home.folder.path("share/knhk-mesh/service.json").exists());
+}
+
+#[test]
+fn an_installation_that_launchd_fails_leaves_the_node_running() {
+    let home = Home::new();
+    home.tell(UP);
+    let causes =
+        [("print", "log in at the screen"), ("bootstrap", "refused"), ("the job", "exit code 78")];
+    for (failing, cause) in causes {
+        let output = with_launchd(&home, "install", failing);
+        assert_eq!(output.status.code(), Some(1));
+        assert!(text(&output.stderr).contains(cause), "{}", text(&output.stderr));
+        assert_eq!(launchd_states(&home), json!([]));
+        assert!(!home.folder.path("share/knhk-mesh/service.json").exists());
+        home.tell("status");
+    }
 }

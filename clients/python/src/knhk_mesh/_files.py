@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import fcntl
 import hashlib
 import io
 import itertools
@@ -216,6 +217,14 @@ def _attributes(path: Path) -> list[str]:
         return []
 
 
+def _sync(descriptor: int) -> None:
+    os.fsync(descriptor)
+    # On macOS, the bytes may still be in the cache of the drive. Some file systems lack this call.
+    with suppress(OSError):
+        if hasattr(fcntl, "F_FULLFSYNC"):
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+
+
 def _overwrite(path: Path, part: BinaryIO, mode: int) -> None:
     size = part.seek(0, os.SEEK_END)
     with open(os.open(path, os.O_WRONLY), "wb") as target:
@@ -233,7 +242,7 @@ def _overwrite(path: Path, part: BinaryIO, mode: int) -> None:
         target.truncate()
         with suppress(PermissionError):
             os.fchmod(target.fileno(), mode)
-        os.fsync(target.fileno())
+        _sync(target.fileno())
 
 
 def _replace(path: Path, part: BinaryIO, executable: bool) -> None:
@@ -295,7 +304,7 @@ async def get(client: Client, name: str, target: Place) -> File:
             await _fetch(client, file, part)
             part.flush()
             if _on_disk(part):
-                await asyncio.to_thread(os.fsync, part.fileno())
+                await asyncio.to_thread(_sync, part.fileno())
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise

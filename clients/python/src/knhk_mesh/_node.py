@@ -6,6 +6,7 @@ import shutil
 import socket
 import stat
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -47,8 +48,16 @@ def find(data_dir: str | Path | None, start: bool) -> Path:
 @contextmanager
 def short(path: Path) -> Iterator[str]:
     """Gives a socket in a deep folder a name that fits into an address, during the block."""
-    folder = None
-    if len(os.fsencode(path)) > MAX_PATH and os.path.isdir("/proc/self/fd"):
+    folder, is_long = None, len(os.fsencode(path)) > MAX_PATH
+    if is_long and not os.path.isdir("/proc/self/fd"):
+        private = tempfile.mkdtemp(dir="/tmp")
+        try:
+            os.symlink(path.absolute(), f"{private}/s")
+            yield f"{private}/s"
+        finally:
+            shutil.rmtree(private, ignore_errors=True)
+        return
+    if is_long:
         # Connecting reports the same error.
         with suppress(PermissionError):
             folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)

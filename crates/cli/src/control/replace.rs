@@ -72,9 +72,15 @@ impl Target<'_> {
     fn overwrite(&self, mut part: &File, from: &Path, mode: Mode) -> io::Result<()> {
         let (mut target, size) = (self.open(OFlags::WRONLY)?, part.metadata()?.len());
         // A full disk has to show before the old bytes are gone.
-        if let Err(full @ (Errno::NOSPC | Errno::DQUOT)) =
-            fs::fallocate(&target, fs::FallocateFlags::KEEP_SIZE, 0, size)
-        {
+        #[cfg(target_os = "linux")]
+        let reserved = fs::fallocate(&target, fs::FallocateFlags::KEEP_SIZE, 0, size);
+        // On macOS, this also sets the size, so a smaller one would truncate.
+        #[cfg(not(target_os = "linux"))]
+        let reserved = match size > target.metadata()?.len() {
+            true => fs::fallocate(&target, fs::FallocateFlags::empty(), 0, size),
+            false => Ok(()),
+        };
+        if let Err(full @ (Errno::NOSPC | Errno::DQUOT)) = reserved {
             return Err(full.into());
         }
         part.rewind()?;

@@ -118,9 +118,16 @@ pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, SocketError> {
 /// Whether no process listens at `socket`. A starting node listens before it renames its socket to
 /// this path, so it is never taken for dead.
 pub(crate) fn has_ended(socket: &Path) -> bool {
-    let gone = [ErrorKind::ConnectionRefused, ErrorKind::NotFound];
-    let connected = ShortPath::to(socket).and_then(UnixStream::connect);
-    connected.is_err_and(|error| gone.contains(&error.kind()))
+    has_ended_where(cfg!(not(target_os = "linux")), socket)
+}
+
+/// A system such as macOS also `refuses_when_busy`: when the backlog of a listener is full.
+fn has_ended_where(refuses_when_busy: bool, socket: &Path) -> bool {
+    match ShortPath::to(socket).and_then(UnixStream::connect).map_err(|error| error.kind()) {
+        Err(ErrorKind::ConnectionRefused) => !refuses_when_busy || socket::is_free(socket),
+        Err(ErrorKind::NotFound) => true,
+        _ => false,
+    }
 }
 
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
@@ -174,4 +181,22 @@ fn ambiguous(running: &[Running]) -> Failure {
     let details = [("nodes".to_owned(), nodes.collect())];
     let help = format!("select one of them:\n    {}", flags.join("\n    "));
     Failure::new(Code::Ambiguous, &message, &help).with_details(details.into_iter().collect())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_refuses_connections_but_holds_its_lock_has_not_ended() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = socket::in_folder(folder.path());
+        // Linux refuses a connection to a file that is not a socket.
+        fs::write(&socket, "").unwrap();
+        let lock = fs::File::create(lock_of(&socket)).unwrap();
+        lock.lock().unwrap();
+        assert!(!has_ended_where(true, &socket));
+        lock.unlock().unwrap();
+        assert!(has_ended_where(true, &socket));
+    }
 }

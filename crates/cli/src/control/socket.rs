@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use knhk_mesh_gateway::ShortPath;
 
@@ -24,6 +25,8 @@ use crate::flags::ConnectionFlags;
 const PATH_VARIABLE: &str = "KNHK_MESH_CONTROL_SOCKET";
 const DATA_VARIABLE: &str = "KNHK_MESH_DATA_DIR";
 const NAME: &str = "control.sock";
+const LOCK_RETRIES: usize = 5;
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
@@ -233,7 +236,15 @@ pub(super) fn lock_of(path: &Path) -> PathBuf {
 fn lock(path: &Path) -> io::Result<bool> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(false).mode(0o600).open(lock_of(path))?;
-    match file.try_lock() {
+    let mut locked = file.try_lock();
+    // `is_free` holds the lock for a moment.
+    for _ in 0..LOCK_RETRIES {
+        if matches!(locked, Err(TryLockError::WouldBlock)) {
+            std::thread::sleep(LOCK_PAUSE);
+            locked = file.try_lock();
+        }
+    }
+    match locked {
         Ok(()) => {
             std::mem::forget(file);
             Ok(true)
@@ -246,7 +257,7 @@ fn lock(path: &Path) -> io::Result<bool> {
 /// Whether the process that listened at `path` has ended.
 pub(crate) fn is_free(path: &Path) -> bool {
     let path = fs::read_link(path).unwrap_or_else(|_| path.to_owned());
-    File::open(lock_of(&path)).map_or(true, |file| file.try_lock().is_ok())
+    File::open(lock_of(&path)).map_or(true, |file| file.try_lock_shared().is_ok())
 }
 
 fn bind(path: &Path, temporary_path: &Path) -> io::Result<UnixListener> {

@@ -67,7 +67,8 @@ pub(crate) async fn reader_gone() {
 pub(super) fn has_reader() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let out = io::stdout();
-    let mut polled = [PollFd::new(&out, PollFlags::empty())];
+    // macOS reports a closed pipe only if an event is asked for.
+    let mut polled = [PollFd::new(&out, PollFlags::OUT)];
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
     let answered = poll(&mut polled, Some(&at_once)).is_ok();
     !answered || !polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)

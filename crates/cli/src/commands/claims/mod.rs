@@ -1,6 +1,7 @@
 //! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
+mod key_path;
 mod recover;
 
 use std::path::PathBuf;
@@ -11,12 +12,13 @@ use knhk_mesh::in_words;
 use knhk_mesh_gateway::claims::{Claim, Founding, Group};
 use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, ReopenClaim, StartLeaders};
 
-use super::{absolute_path, show, until_interrupted};
+use super::{show, until_interrupted};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::process::block_on;
+use key_path::KeyPath;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
     twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \
@@ -139,10 +141,8 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
         let help = "if more than half of the voters are gone for good, add --yes";
         return Err(Failure::new(Code::Usage, &RISKS, help));
     }
-    // The node opens the file, and its `/dev/stdin` is not that of this process.
-    let own_input = PathBuf::from(format!("/proc/{}/fd/0", std::process::id()));
-    let key = key.map(|key| if key.as_os_str() == "/dev/stdin" { own_input } else { key });
-    let key = key.as_deref().map(absolute_path).transpose()?;
+    let for_node = key.as_deref().map(KeyPath::of).transpose()?;
+    let key = for_node.as_ref().map(|key| key.path.clone());
     if action == Action::Recover {
         return recover::run(key, at, json).await;
     }

@@ -12,7 +12,10 @@ use knhk_mesh_core::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
 use super::Check;
 
 const CLOCK: &str = "clock";
-const SET_IT: &str = "set the wrong clock with chrony or systemd-timesyncd";
+const SET_IT: &str = match cfg!(target_os = "macos") {
+    true => "let the wrong clock be set automatically: System Settings > General > Date & Time",
+    false => "set the wrong clock with chrony or systemd-timesyncd",
+};
 /// Two readings of one clock differ by less.
 const TOLERANCE: Duration = Duration::from_secs(1);
 /// 2026-01-01, before which no node existed.

@@ -29,9 +29,11 @@ fn open_files(links: u64) -> Check {
         }
         Err(allowed) => {
             let detail = format!("the node needs {needed}, and the limit is {allowed}");
-            let help = format!(
-                "raise the limit: ulimit -n {needed}, or LimitNOFILE={needed} in a systemd unit"
-            );
+            let other = match cfg!(target_os = "macos") {
+                true => format!("sudo sysctl kern.maxfilesperproc={needed}"),
+                false => format!("LimitNOFILE={needed} in a systemd unit"),
+            };
+            let help = format!("raise the limit: ulimit -n {needed}, or {other}");
             Check::fail(OPEN_FILES, detail, help)
         }
     }

@@ -28,6 +28,9 @@ pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
     }));
     let has_others = !status.status.others.is_empty();
     checks.push(links(&on("direct"), &on("tcp"), has_others));
+    if cfg!(target_os = "macos") && has_others && on("direct").is_empty() && on("tcp").is_empty() {
+        checks.push(local_network());
+    }
     checks.extend(tcp(reach));
     checks.extend(relays(reach, &on("relayed")));
     checks
@@ -77,6 +80,17 @@ fn links(direct: &Peers<'_>, tcp: &Peers<'_>, has_others: bool) -> Check {
             Check::warn("network", detail, "everything works; let UDP through for shorter delays")
         }
     }
+}
+
+/// macOS has no interface that tells whether it denies the local network to a process.
+fn local_network() -> Check {
+    Check::warn(
+        "local_network",
+        "macOS 15 and newer may deny the local network to a node that does not run in a terminal \
+         (\"No route to host\")",
+        "allow it in System Settings > Privacy & Security > Local Network; or run the node as a \
+         daemon: sudo knhk-mesh service install --system --data-dir DIR",
+    )
 }
 
 fn tcp(reach: &Reach) -> Vec<Check> {

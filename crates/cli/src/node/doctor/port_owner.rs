@@ -1,4 +1,5 @@
-//! Finds the process that uses a port, on Linux and for processes that this user can inspect.
+//! Finds the process that uses a port, among those that this user can inspect. macOS is asked with
+//! `lsof`, and Linux has tables:
 //!
 //! ```text
 //!   /proc/net/udp   port ─> inode of the socket
@@ -29,8 +30,18 @@ pub(super) fn of_port(port: u16, protocol: &str) -> Option<String> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn of_port(_port: u16, _protocol: &str) -> Option<String> {
-    None
+pub(super) fn of_port(port: u16, protocol: &str) -> Option<String> {
+    let mut lsof = std::process::Command::new("lsof");
+    lsof.args(["-nP", "-Fpc", &format!("-i{protocol}:{port}")]);
+    lsof.args((protocol == "TCP").then_some("-sTCP:LISTEN"));
+    first_of_lsof(&String::from_utf8_lossy(&lsof.output().ok()?.stdout))
+}
+
+/// Reads the output of `lsof -F`, in which the first letter of a line names its field.
+#[cfg(any(test, not(target_os = "linux")))]
+fn first_of_lsof(output: &str) -> Option<String> {
+    let field = |letter: char| output.lines().find_map(|line| line.strip_prefix(letter));
+    Some(format!("{} (process {})", field('c')?, field('p')?))
 }
 
 /// Inodes of the sockets bound to `port`: the tenth column of rows whose second ends in the port.
@@ -52,5 +63,8 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         let holder = of_port(port, "UDP").unwrap();
         assert!(holder.contains(&std::process::id().to_string()), "{holder}");
+        let listed = "p71\ncphp-fpm\nf9\np72\ncother\n";
+        assert_eq!(first_of_lsof(listed).unwrap(), "php-fpm (process 71)");
+        assert_eq!(first_of_lsof(""), None);
     }
 }

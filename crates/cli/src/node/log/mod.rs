@@ -16,6 +16,8 @@ pub(crate) use library::LibraryEvents;
 
 /// The format, if no flag sets it.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";
+/// The file in the data folder with the log of a node in the background.
+pub(crate) const FILE: &str = "log";
 
 /// How events are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

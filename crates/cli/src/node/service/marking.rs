@@ -1,5 +1,5 @@
-//! Records in `service.json` how `run` has started the node, so that a systemd unit can start it
-//! the same way.
+//! Records in `service.json` how `run` has started the node, so that a unit can start it the
+//! same way.
 
 use std::collections::BTreeMap;
 use std::path::Path;

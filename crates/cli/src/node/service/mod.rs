@@ -1,4 +1,4 @@
-//! `service`: units of systemd that start a node and its workers at boot.
+//! `service`: units of systemd, or jobs of launchd, that start a node and its workers at boot.
 //!
 //! ```text
 //!   install:  write the unit ─> enable ─> mark the folder ─> stop the node ─> start the unit
@@ -7,12 +7,15 @@
 //! The unit calls `run`, which never founds a mesh and logs no secret. It gives it `node.yaml`, or
 //! the options that `run` had when it last started the node.
 
+mod launchd;
+mod manager;
 pub(crate) mod marking;
+mod plist;
 mod systemd;
+mod tool;
 mod unit;
 mod worker;
 
-use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -30,11 +33,10 @@ use crate::control::work_options::WorkOptions;
 use crate::control::{known_folders, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ScopeFlag;
-use crate::node::down;
-use crate::node::node_yaml;
+use crate::node::{down, log, node_yaml};
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
-use systemd::Systemd;
+use manager::Manager;
 use worker::Worker;
 
 /// Options of `service`.
@@ -46,10 +48,10 @@ pub(crate) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Let systemd run the node or a worker, now and after each boot
+    /// Let systemd or launchd run the node or a worker, now and after each boot
     ///
     /// The node keeps the options with which `up`, `join` or `run` last started it. If it runs, it
-    /// is stopped, and systemd starts it again.
+    /// is stopped, and the unit starts it again.
     ///
     /// With --work, the unit is one for `knhk-mesh work`, and the node stays as it is. The command
     /// runs in the current folder, with the current PATH and no other variable of this shell:
@@ -133,7 +135,7 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
 
 impl Target {
     fn node(&self) -> Result<Node, Failure> {
-        let manager = if self.system { Systemd::System } else { Systemd::User };
+        let manager = if self.system { Manager::System } else { Manager::User };
         Ok(Node { folder: data_folder(self.data_dir.as_deref())?, manager })
     }
 }
@@ -149,11 +151,11 @@ fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
 /// Lists the units for `folder` of both managers.
 fn status(folder: &Path, json: bool) -> Result<(), Failure> {
     let (mut units, mut lines) = (Vec::new(), Vec::new());
-    for manager in [Systemd::User, Systemd::System] {
+    for manager in [Manager::User, Manager::System] {
         let node = manager.find(folder).map(|file| (None, file));
         let workers = manager.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
         for (queue, file) in node.into_iter().chain(workers) {
-            let (unit, state) = (systemd::name(&file), manager.state(&file));
+            let (unit, state) = (manager::name(&file), manager.state(&file));
             let what = queue.as_ref().map_or("node".into(), |queue| format!("worker of {queue}"));
             lines.push(format!("{what}: {state}, {}", file.display()));
             units.push(json!({ "unit": unit, "file": file, "queue": queue, "state": state }));
@@ -174,9 +176,18 @@ fn canonical(folder: &Path) -> PathBuf {
     canonical.unwrap_or_else(|_| folder.into())
 }
 
+/// When a unit starts.
+struct Startup {
+    at_boot: bool,
+    /// The command that the user still has to run for a start at boot.
+    to_do: Option<String>,
+    /// The same as a sentence.
+    when: String,
+}
+
 struct Node {
     folder: PathBuf,
-    manager: Systemd,
+    manager: Manager,
 }
 
 impl Node {
@@ -209,13 +220,44 @@ impl Node {
     fn unit(&self) -> Result<String, Failure> {
         let run = self.invocation()?.unwrap_or_else(|| marking::invocation_of_up(&self.folder));
         let program = std::env::current_exe().map_err(|error| failed(&error))?;
-        let owner = self.folder.metadata().map_err(|error| failed(&error))?;
-        let owner = (self.manager == Systemd::System).then(|| (owner.uid(), owner.gid()));
+        if launchd::is_used() {
+            return self.job(program.display().to_string(), run);
+        }
+        let owner = self.owner()?;
         let text = unit::text(&program.display().to_string(), &self.folder, &run, owner);
         let config = node_yaml::find(&self.folder)
             .and_then(|file| config_file::load(Some(&file), &[], []).ok());
         let has_low_port = config.is_some_and(|config| (1..1_024).contains(&config.reach.tcp_port));
         Ok(if has_low_port && owner.is_some() { unit::with_low_ports(&text) } else { text })
+    }
+
+    fn job(&self, program: String, run: Invocation) -> Result<String, Failure> {
+        // launchd does not start a job whose folder is missing.
+        let has_directory = Path::new(&run.directory).is_dir();
+        let job = plist::Job {
+            heading: unit::heading(&self.folder),
+            label: launchd::label(&self.file()?),
+            words: [vec![program], run.words(&self.folder)].concat(),
+            directory: if has_directory { &run.directory } else { "/" },
+            environment: run.environment,
+            log: &self.log_file(None),
+            always_restarts: false,
+            stop_timeout: unit::NODE_STOP_TIMEOUT,
+            user: self.owner_name()?,
+        };
+        Ok(job.text())
+    }
+
+    /// The uid and the gid with which a unit of the system runs.
+    fn owner(&self) -> Result<Option<(u32, u32)>, Failure> {
+        let folder = self.folder.metadata().map_err(|error| failed(&error))?;
+        Ok((self.manager == Manager::System).then(|| (folder.uid(), folder.gid())))
+    }
+
+    fn owner_name(&self) -> Result<Option<String>, Failure> {
+        let Some((user, _)) = self.owner()? else { return Ok(None) };
+        let name = tool::run("/usr/bin/id", &["-un", &user.to_string()]);
+        Ok(Some(name.map_err(|error| failed(&error))?.trim().into()))
     }
 
     /// Refuses what would leave the node with two units, or with files of another user.
@@ -224,11 +266,11 @@ impl Node {
         let is_own = self.folder.metadata().map_or(true, |folder| folder.uid() == user.as_raw());
         let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
         let (message, help) = match self.manager {
-            Systemd::System if !user.is_root() => {
+            Manager::System if !user.is_root() => {
                 ("only root changes units of the system", for_system)
             }
-            Systemd::User if !is_own => ("the folder belongs to another user", for_system),
-            Systemd::User if Systemd::System.find(&self.folder).is_some() => {
+            Manager::User if !is_own => ("the folder belongs to another user", for_system),
+            Manager::User if Manager::System.find(&self.folder).is_some() => {
                 ("this node has a unit of the system", for_system)
             }
             _ => return self.manager.check(),
@@ -241,14 +283,14 @@ impl Node {
         self.check("install")?;
         let before = ServiceMark::read(&self.folder);
         let has_other = |mark: &ServiceMark| {
-            mark.unit.is_some() && mark.start.starts_with(Systemd::User.command())
+            mark.unit.is_some() && mark.start.starts_with(Manager::User.command())
         };
-        if self.manager == Systemd::System && before.as_ref().is_some_and(has_other) {
+        if self.manager == Manager::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
             return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
         }
         let file = self.file()?;
-        let name = systemd::name(&file);
+        let name = manager::name(&file);
         let is_new = !file.exists();
         let socket = socket::in_folder(&self.folder);
         let was_running = !running::has_ended(&socket);
@@ -260,25 +302,31 @@ impl Node {
             }
             progress.set_message(format!("waiting for {name} to start"));
             progress.enable_steady_tick(Duration::from_millis(100));
-            self.manager.run(&["restart", &name]).map_err(|error| failed(&error))
+            self.manager.restart(&file).map_err(|error| failed(&error))?;
+            // `systemctl` has waited already.
+            let Some(launchd) = self.manager.launchd() else { return Ok(()) };
+            launchd.until_ready(&file, &socket).await.map_err(|error| failed(&error))
         };
         let started = started.await;
         drop(progress);
         if let Err(why) = started {
             return Err(self.undo(&why, &file, is_new.then_some(before), was_running));
         }
-        let (to_do, when) = self.linger();
+        let Startup { at_boot, to_do, when } = self.startup();
         if json {
-            let at_boot = to_do.is_none();
             let done = json!({ "unit": name, "file": file, "at_boot": at_boot, "to_do": to_do });
             return stdout::print_line(&done);
         }
-        let (file, log) = (file.display(), self.log_command(&name));
+        let (file, log) = (file.display(), self.log_command(&name, None));
         let mut said = format!("The node runs as {file}.\n{when}\n`{log}` shows its log.");
         if matches!(knhk_mesh::Proxy::from_environment(), Ok(Some(_))) {
             // It may hold a password, and all users can read a unit.
+            let how = if launchd::is_used() { "to that file" } else { "with `systemctl edit`" };
+            said += &format!("\nThe unit lacks HTTPS_PROXY. If the node needs it, add it {how}.");
+        }
+        if launchd::is_used() && self.manager == Manager::User {
             said +=
-                "\nThe unit lacks HTTPS_PROXY. If the node needs it, add it with `systemctl edit`.";
+                "\nmacOS may keep it from the local network; `knhk-mesh doctor` checks its links.";
         }
         stdout::print_line(&escaped_lines(&said))
     }
@@ -291,28 +339,40 @@ impl Node {
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
 
-    /// Enables lingering, so that a user's units start at boot. Returns the command that the user
-    /// still has to run, if any, and a sentence about when the unit runs.
-    fn linger(&self) -> (Option<String>, String) {
+    /// Lets the units start at boot if that is possible. A user's units need lingering for it.
+    fn startup(&self) -> Startup {
         let user = rustix::process::getuid().as_raw().to_string();
-        if self.manager == Systemd::System || systemd::linger(&user).is_ok() {
-            return (None, "It starts at boot.".into());
+        let is_launchd = launchd::is_used();
+        if self.manager == Manager::System || (!is_launchd && systemd::linger(&user).is_ok()) {
+            return Startup { at_boot: true, to_do: None, when: "It starts at boot.".into() };
+        }
+        if is_launchd {
+            let when = "It runs while you are logged in. One with --system would start at boot.";
+            return Startup { at_boot: false, to_do: None, when: when.into() };
         }
         let to_do = format!("sudo loginctl enable-linger {user}");
         let when = format!("It runs only while you are logged in, until you run `{to_do}`.");
-        (Some(to_do), when)
+        Startup { at_boot: false, to_do: Some(to_do), when }
     }
 
-    fn log_command(&self, name: &str) -> String {
-        let whose = if self.manager == Systemd::User { " --user" } else { "" };
+    /// Where launchd writes the log of the node, or that of the worker for `queue`.
+    fn log_file(&self, queue: Option<&str>) -> PathBuf {
+        self.folder.join(queue.map_or(log::FILE.into(), |queue| format!("work-{queue}.log")))
+    }
+
+    fn log_command(&self, name: &str, queue: Option<&str>) -> String {
+        if launchd::is_used() {
+            return format!("tail {}", shell_quote(&self.log_file(queue).display()));
+        }
+        let whose = if self.manager == Manager::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
     }
 
     fn enable(&self, file: &Path, text: &str) -> io::Result<()> {
-        let name = systemd::name(file);
+        let name = manager::name(file);
         self.manager.enable(file, text)?;
         // From here on, no agent starts the node while it is stopped.
-        let start = format!("{} start {name}", self.manager.command());
+        let start = self.manager.start_command(file);
         let run = ServiceMark::read(&self.folder).and_then(|mark| mark.run);
         ServiceMark::write(Some(&ServiceMark::of_unit(name, start, run)), &self.folder)
     }
@@ -325,16 +385,14 @@ impl Node {
         before: Option<Option<ServiceMark>>,
         was_running: bool,
     ) -> Failure {
-        let name = systemd::name(file);
-        let mut help = format!("`{}` may say why", self.log_command(&name));
+        let name = manager::name(file);
+        let mut help = format!("`{}` may say why", self.log_command(&name, None));
         if let Some(before) = before {
-            let _ = self.manager.run(&["disable", "--now", &name]);
-            let _ = fs::remove_file(file);
-            let _ = self.manager.run(&["daemon-reload"]);
+            self.manager.discard(file);
             let _ = ServiceMark::write(before.as_ref(), &self.folder);
             help.push_str(". The unit was removed again");
             let is_stopped = || running::has_ended(&socket::in_folder(&self.folder));
-            if was_running && is_stopped() && before.is_none() && self.manager == Systemd::User {
+            if was_running && is_stopped() && before.is_none() && self.manager == Manager::User {
                 let _ = self.detach();
             }
             if is_stopped() {
@@ -359,7 +417,7 @@ impl Node {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.manager.find(&self.folder);
         let workers: Vec<_> = self.manager.workers(&self.folder).into_values().collect();
-        if file.is_some() || !workers.is_empty() || Systemd::System.find(&self.folder).is_some() {
+        if file.is_some() || !workers.is_empty() || Manager::System.find(&self.folder).is_some() {
             self.check("uninstall")?;
         }
         // Somebody may have removed the unit by hand, which leaves the mark.
@@ -376,7 +434,7 @@ impl Node {
         let mut said: Vec<_> = workers
             .iter()
             .map(|worker| {
-                format!("The worker {} is stopped, and its unit is removed.", systemd::name(worker))
+                format!("The worker {} is stopped, and its unit is removed.", manager::name(worker))
             })
             .collect();
         let mut start = None;

@@ -35,8 +35,9 @@ const KERNEL_HARDENING: &str = "\
     ProtectProc=invisible\n";
 
 const WORKER_HEADING: &str = "# `knhk-mesh service install` wrote this for a worker of ";
+pub(super) const NODE_STOP_TIMEOUT: Duration = SHUTDOWN_TIMEOUT.saturating_mul(4);
 /// The time in which a worker ends its commands and gives their tasks back.
-const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first line, by which the unit of a folder is found again.
 pub(super) fn heading(folder: &Path) -> String {
@@ -103,7 +104,7 @@ pub(super) fn text(
          [Install]\n\
          WantedBy={target}.target\n",
         heading = heading(folder),
-        stop = 4 * SHUTDOWN_TIMEOUT.as_secs(),
+        stop = NODE_STOP_TIMEOUT.as_secs(),
     )
 }
 
@@ -113,7 +114,7 @@ pub(super) fn queue_of(heading: &str, folder: &Path) -> Option<String> {
     (heading == worker_heading(folder, queue)).then(|| queue.into())
 }
 
-fn worker_heading(folder: &Path, queue: &str) -> String {
+pub(super) fn worker_heading(folder: &Path, queue: &str) -> String {
     let folder = serde_json::Value::from(folder.display().to_string());
     format!("{WORKER_HEADING}{queue} at the node in {folder}.\n")
 }
@@ -127,14 +128,23 @@ pub(super) struct Worker<'a> {
     pub(super) node_unit: &'a str,
     pub(super) directory: &'a str,
     pub(super) path: Option<String>,
-    pub(super) drain: Duration,
+    pub(super) stop_timeout: Duration,
     pub(super) owner: Option<(u32, u32)>,
 }
 
 impl Worker<'_> {
     pub(super) fn text(self) -> String {
-        let Worker { program, words, folder, queue, node_unit, directory, path, drain, owner } =
-            self;
+        let Worker {
+            program,
+            words,
+            folder,
+            queue,
+            node_unit,
+            directory,
+            path,
+            stop_timeout,
+            owner,
+        } = self;
         let user = owner.map(|(user, group)| format!("User={user}\nGroup={group}\n"));
         let path = path.map(|path| format!("Environment={}\n", quoted(&format!("PATH={path}"))));
         format!(
@@ -171,7 +181,7 @@ impl Worker<'_> {
             command = command_line(program, words),
             usage = exit::WRONG_USAGE,
             interrupted = exit::INTERRUPTED,
-            stop = (drain + WORKER_STOP_TIMEOUT).as_secs(),
+            stop = stop_timeout.as_secs(),
         )
     }
 }

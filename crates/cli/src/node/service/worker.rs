@@ -1,17 +1,16 @@
 //! `service install --work`: a unit that runs `work` beside the node. Such units are found by their
-//! first line, so the data folder has no record of them.
+//! heading, so the data folder has no record of them.
 
 use std::ffi::OsString;
-use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use knhk_mesh::config::is_name;
 use serde_json::json;
 
-use super::systemd::{self, Systemd};
-use super::{Node, failed, unit};
+use super::manager::{self, Manager};
+use super::tool::is_executable;
+use super::{Node, Startup, failed, launchd, plist, unit};
 use crate::control::known_folders;
 use crate::control::work_options::{Client, WorkOptions};
 use crate::failure::{Code, Failure};
@@ -54,7 +53,7 @@ impl Worker<'_> {
     }
 
     pub(super) fn unit(&self) -> Result<String, Failure> {
-        let Node { folder, manager } = self.node;
+        let folder = &self.node.folder;
         let text = |path: io::Result<PathBuf>| {
             let path = path.map_err(|error| failed(&error))?.into_os_string();
             path.into_string().map_err(|path| failed(&format!("{path:?} is not UTF-8")))
@@ -63,19 +62,44 @@ impl Worker<'_> {
         words.push(format!("--data-dir={}", folder.display()));
         words.extend((self.scope == ScopeFlag::Region).then(|| "--scope=region".into()));
         words.extend([self.options.arguments(), vec!["--".into()], self.command.into()].concat());
-        let owner = folder.metadata().map_err(|error| failed(&error))?;
+        let (program, directory) = (text(std::env::current_exe())?, text(std::env::current_dir())?);
+        let path = std::env::var("PATH").ok();
+        let stop_timeout = self.options.drain.unwrap_or_default() + unit::WORKER_STOP_TIMEOUT;
+        if launchd::is_used() {
+            let job = plist::Job {
+                heading: unit::worker_heading(folder, self.queue),
+                label: launchd::label(&self.file()?),
+                words: [vec![program], words].concat(),
+                directory: &directory,
+                environment: path.map(|path| ("PATH".into(), path)).into_iter().collect(),
+                log: &self.node.log_file(Some(self.queue)),
+                always_restarts: true,
+                stop_timeout,
+                user: self.node.owner_name()?,
+            };
+            return Ok(job.text());
+        }
         Ok(unit::Worker {
-            program: &text(std::env::current_exe())?,
+            program: &program,
             words,
             folder,
             queue: self.queue,
-            node_unit: &systemd::name(&self.node.file()?),
-            directory: &text(std::env::current_dir())?,
-            path: std::env::var("PATH").ok(),
-            drain: self.options.drain.unwrap_or_default(),
-            owner: (*manager == Systemd::System).then(|| (owner.uid(), owner.gid())),
+            node_unit: &manager::name(&self.node.file()?),
+            directory: &directory,
+            path,
+            stop_timeout,
+            owner: self.node.owner()?,
         }
         .text())
+    }
+
+    /// The file that its unit has, or would get.
+    fn file(&self) -> Result<PathBuf, Failure> {
+        let (Node { folder, manager }, of_node) = (self.node, self.node.file()?);
+        let of_node = of_node.file_stem().unwrap_or_default().display();
+        let stem = format!("{of_node}-work-{}", self.queue);
+        let file = manager.find_worker(folder, self.queue).or_else(|| manager.free_file(&stem));
+        file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
 
     pub(super) fn install(&self, json: bool) -> Result<(), Failure> {
@@ -87,29 +111,25 @@ impl Worker<'_> {
         if let Some(program) = program.filter(|program| !is_executable(program)) {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));
         }
-        let node_unit = systemd::name(&self.node.file()?);
-        let stem = format!("{}-work-{}", node_unit.trim_end_matches(".service"), self.queue);
-        let file = manager.find_worker(folder, self.queue).or_else(|| manager.free_file(&stem));
-        let file = file.ok_or_else(|| failed(&"there is no place for the unit"))?;
-        let (name, is_new) = (systemd::name(&file), !file.exists());
-        let started = manager.enable(&file, &text).and_then(|()| manager.run(&["restart", &name]));
+        let file = self.file()?;
+        let (name, is_new) = (manager::name(&file), !file.exists());
+        let started = manager.enable(&file, &text).and_then(|()| manager.restart(&file));
         if let Err(error) = started {
-            if is_new && manager.remove(&file).is_err() {
-                let _ = fs::remove_file(&file);
+            if is_new {
+                manager.discard(&file);
             }
             return Err(failed(&error));
         }
-        let (to_do, when) = self.node.linger();
+        let Startup { at_boot, to_do, when } = self.node.startup();
         let has_node = manager.find(folder).is_some();
-        let system = if *manager == Systemd::System { " --system" } else { "" };
+        let system = if *manager == Manager::System { " --system" } else { "" };
         let for_node = format!("knhk-mesh service install{system} {}", self.node.flag());
         if json {
-            let at_boot = to_do.is_none();
             let to_do = to_do.or((!has_node).then_some(for_node));
             let done = json!({ "unit": name, "file": file, "at_boot": at_boot, "to_do": to_do });
             return stdout::print_line(&done);
         }
-        let (file, log) = (file.display(), self.node.log_command(&name));
+        let (file, log) = (file.display(), self.node.log_command(&name, Some(self.queue)));
         let mut said = format!("The worker runs as {file}.\n{when}\n`{log}` shows its log.");
         if !is_new {
             said += "\nIt has replaced the worker that this queue had.";
@@ -134,17 +154,5 @@ pub(super) fn uninstall(node: &Node, queue: &str, json: bool) -> Result<(), Fail
     match json {
         true => stdout::print_line(&json!({ "file": file })),
         false => stdout::print_line(&"The worker is stopped, and its unit is removed."),
-    }
-}
-
-/// Whether the worker will find `program`, with the folder and the PATH of this process.
-fn is_executable(program: &str) -> bool {
-    let is_program = |file: &Path| {
-        file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
-    };
-    match std::env::var_os("PATH") {
-        _ if program.contains('/') => is_program(program.as_ref()),
-        Some(path) => std::env::split_paths(&path).any(|folder| is_program(&folder.join(program))),
-        None => true,
     }
 }

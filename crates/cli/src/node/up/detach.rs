@@ -20,9 +20,6 @@ use crate::failure::{Failure, Local, exit};
 use crate::node::log;
 use crate::node::run::Entry;
 
-/// The file in the data folder with the log of a node in the background.
-const LOG_FILE: &str = "log";
-
 /// Starts the node in the background, and prints its greeting.
 pub(super) fn start(
     up: &Up,
@@ -36,7 +33,7 @@ pub(super) fn start(
         Failure::new(Local::Detach, &message, "run the command without --detach to see more")
     };
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
-    let path = folder.join(LOG_FILE);
+    let path = folder.join(log::FILE);
     let mut options = OpenOptions::new();
     options.read(true).append(true).create(true).mode(0o600);
     let mut file = options.open(&path).map_err(failed)?;
