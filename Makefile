@@ -4,11 +4,11 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help test test-build tools-test binary verify lint lint-rust fmt-check clippy docs features \
+.PHONY: help test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
 	clients-typescript eslint typescript-build typescript-types typescript-test \
-	clients-test mypy ruff wheel dist dist-check compat compat-api compat-python \
+	clients-test mypy ruff wheel dist dist-check arm-check compat compat-api compat-python \
 	compat-upgrade api-accept released-source released-binary
 
 export CARGO ?= cargo
@@ -47,6 +47,9 @@ binary:
 tools-test: ## Runs the tests that need curl, git, promtool and prometheus.
 	@.ci/install curl git prometheus
 	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored branches:: with_curl operations::prom
+
+chart-test: ## Lints and renders the Helm chart; needs helm.
+	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored chart::
 
 verify: test lint ## Runs test and lint.
 
@@ -232,9 +235,12 @@ target/dist-tools/requirements.txt: release/requirements.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -r $<
 	cp $< $@
 
-dist: target/dist-tools/requirements.txt ## Makes the archive, wheel, sdist and crates in DIST (target/dist); BINARY.
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-	@$(DIST_PYTHON) -m release.pack "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/knhk-mesh)" "$(DIST)"
+dist: target/dist-tools/requirements.txt ## Makes the packages for Linux and macOS in DIST (target/dist); TARGETS, PROFILE=dev, BINARY.
+	@$(DIST_PYTHON) -m release.pack "$(DIST)" $(if $(BINARY),--binary "$(BINARY)") \
+		$(addprefix --target ,$(TARGETS)) --profile $(or $(PROFILE),release)
+
+arm-check: target/dist-tools/requirements.txt ## Runs the README with the packages of dist for Arm Linux, under qemu.
+	@release/with-qemu $(DIST_PYTHON) -m release.check "$(DIST)" arm-archive arm-wheel
 
 dist-check: target/dist-tools/requirements.txt ## Runs the README with each package of dist; CHECKS=quick, PROFILE=dev, TARGET_DIR.
 	@$(DIST_PYTHON) -m release.check "$(DIST)" $(CHECKS) --profile $(or $(PROFILE),release) \

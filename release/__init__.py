@@ -1,1 +1,1 @@
-"""The packages of a release: `make dist` and `make dist-check`."""
+"""The packages of a release: `make dist`, `make dist-check` and `make arm-check`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -19,12 +20,16 @@ from pathlib import Path
 from labs.harness.node import environment_in
 from labs.harness.waiting import until
 
-from .pack import CARGO, COMPLETIONS, PACKAGE, ROOT, run
+from .build import ROOT
+from .pack import CARGO, COMPLETIONS, PACKAGE, run
 
 README = (ROOT / "README.md").read_text()
 LICENCES = ["LICENSE-MIT", "LICENSE-APACHE"]
 # How many seconds an example may take to print what it should.
 TIMEOUT = 30
+# Patterns for the tags of this machine's packages, and of those for Arm Linux.
+NATIVE = f"*{'macosx' if sys.platform == 'darwin' else 'linux'}*_{platform.machine()}"
+ARM = "*linux*_aarch64"
 
 
 @dataclass
@@ -65,7 +70,8 @@ class Trial:
         need(printed.splitlines() == expected, f"the example in Python prints {printed!r}")
 
     def for_a_user(self, programs: Path) -> dict[str, str]:
-        return environment_in(self.work, programs) | {"KNHK_MESH_BIND": "127.0.0.1:0"}
+        of_qemu = {name: text for name, text in os.environ.items() if name.startswith("QEMU_")}
+        return environment_in(self.work, programs) | of_qemu | {"KNHK_MESH_BIND": "127.0.0.1:0"}
 
     def shell_example(self, programs: Path) -> None:
         section = README.split("\n## Two nodes on one machine\n")[1].split("\n## ")[0]
@@ -107,8 +113,8 @@ def unpack(file: Path, folder: Path) -> Path:
     return folder / top
 
 
-def archive(trial: Trial) -> None:
-    top = unpack(trial.one("knhk-mesh-*.tar.gz"), trial.work)
+def archive(trial: Trial, tag: str = NATIVE) -> None:
+    top = unpack(trial.one(f"knhk-mesh-{tag}.tar.gz"), trial.work)
     wanted = [*COMPLETIONS.values(), "man/man1/knhk-mesh.1", "man/man1/knhk-mesh-up.1"]
     wanted += [f"doc/knhk-mesh/{name}" for name in [*LICENCES, "LICENSES-OF-DEPENDENCIES"]]
     for name in wanted:
@@ -118,18 +124,36 @@ def archive(trial: Trial) -> None:
 
 
 def wheel(trial: Trial) -> None:
-    with zipfile.ZipFile(trial.one("*.whl")) as opened:
-        names = [Path(name).name for name in opened.namelist()]
-    need(set(LICENCES) <= set(names), "the wheel lacks a licence")
-    trial.install(trial.one("*.whl"), compiles=False)
+    trial.install(trial.one(f"{NATIVE}.whl"), compiles=False)
+
+
+def arm_archive(trial: Trial) -> None:
+    archive(trial, ARM)
+
+
+def arm_wheel(trial: Trial) -> None:
+    """Only the command is emulated. This machine's pip takes the wheel under another tag."""
+    file = trial.one(f"{ARM}.whl")
+    renamed = trial.work / f"{file.stem.rsplit('-', 1)[0]}-any.whl"
+    trial.install(shutil.copy(file, renamed), compiles=False)
 
 
 def tags(trial: Trial) -> None:
-    file = trial.one("*.whl")
-    run(sys.executable, "-m", "twine", "check", "--strict", file, trial.one("knhk_mesh-*.tar.gz"))
-    said = " ".join(run(sys.executable, "-m", "auditwheel", "show", file).split())
-    tag = file.stem.rsplit("-", 1)[-1]
-    need(tag.startswith("manylinux_") and f'platform tag: "{tag}"' in said, said)
+    """Checks the packages of all targets, as far as that is possible without running them."""
+    wheels, source = sorted(trial.dist.glob("*.whl")), trial.one("knhk_mesh-*.tar.gz")
+    need(wheels, f"{trial.dist} has no wheel: run `make dist`")
+    run(sys.executable, "-m", "twine", "check", "--strict", *wheels, source)
+    for file in wheels:
+        tag = file.stem.rsplit("-", 1)[-1]
+        with zipfile.ZipFile(file) as opened:
+            paths = {Path(path).name: path for path in opened.namelist()}
+            need(set(LICENCES) <= set(paths), f"{file.name} lacks a licence")
+            program = opened.read(paths["knhk-mesh"])
+        top = unpack(trial.one(f"knhk-mesh-*-{tag}.tar.gz"), trial.work)
+        need((top / "bin/knhk-mesh").read_bytes() == program, f"{top.name} has another command")
+        if not tag.startswith("macosx_"):
+            said = " ".join(run(sys.executable, "-m", "auditwheel", "show", file).split())
+            need(tag.startswith("manylinux_") and f'platform tag: "{tag}"' in said, said)
 
 
 def contents(trial: Trial) -> None:
@@ -171,7 +195,10 @@ def crates(trial: Trial) -> None:
 
 
 QUICK: list[Callable[[Trial], None]] = [archive, wheel, tags, contents]
-CHECKS = {check.__name__: check for check in [*QUICK, sdist, git, crates]}
+COMPILING: list[Callable[[Trial], None]] = [sdist, git, crates]
+# The last two need release/with-qemu.
+ALL: list[Callable[[Trial], None]] = [*QUICK, *COMPILING, arm_archive, arm_wheel]
+CHECKS = {check.__name__.replace("_", "-"): check for check in ALL}
 
 
 def main() -> None:
@@ -182,7 +209,7 @@ def main() -> None:
     parser.add_argument("--target-dir", type=Path, default="target/dist-check")
     options = parser.parse_intermixed_args()
     names: list[str] = []
-    for name in options.checks or CHECKS:
+    for name in options.checks or [check.__name__ for check in [*QUICK, *COMPILING]]:
         names += [check.__name__ for check in QUICK] if name == "quick" else [name]
     if unknown := [name for name in names if name not in CHECKS]:
         parser.error(f"there is no check {unknown[0]}, only: quick {' '.join(CHECKS)}")
@@ -196,7 +223,7 @@ def main() -> None:
                 CHECKS[name](trial)
             finally:
                 # Nor may a later build of the checkout take these crates for its own.
-                if CHECKS[name] not in QUICK:
+                if CHECKS[name] in COMPILING:
                     trial.for_a_build()
         print(f"passed in {time.monotonic() - began:.0f} s")
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import struct
 import subprocess
 import sys
 
@@ -54,6 +55,16 @@ def test_the_example_of_the_readme_runs_twice(python, machine):
     assert (first.stdout.splitlines(), first.stderr) == (expected, "")
     assert second.stdout.splitlines() == expected
     run(python.with_name("knhk-mesh"), "down", env=env)
+
+
+def test_a_command_for_macos_gives_its_own_tag(tmp_path):
+    uuid = struct.pack("<2I16x", 0x1B, 24)
+    needs_12_3 = struct.pack("<4I8x", 0x32, 24, 1, 0x0C0300)
+    header = struct.pack("<8I", 0xFEEDFACF, 0x0100000C, 0, 2, 2, 48, 0, 0)
+    (tmp_path / "command").write_bytes(header + uuid + needs_12_3)
+    env = os.environ | {"KNHK_MESH_BIN": str(tmp_path / "command")}
+    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", tmp_path, PACKAGE, env=env)
+    assert next(tmp_path.glob("*.whl")).name.endswith("-py3-none-macosx_13_0_arm64.whl")
 
 
 def test_three_agents_do_each_task_once(python, machine):

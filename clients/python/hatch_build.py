@@ -6,9 +6,9 @@ KNHK_MESH_PROFILE, which is `release` by default.
 
 import json
 import os
-import platform
 import re
 import shutil
+import struct
 import subprocess
 import sys
 import sysconfig
@@ -26,6 +26,11 @@ EVERYWHERE = re.compile(r"lib(c|m|dl|rt|pthread|util|gcc_s)\.so\.\d|ld-linux-[\w
 MACHINES = {"EM_X86_64": "x86_64", "EM_AARCH64": "aarch64"}
 # The oldest glibc that Rust supports, and the libgcc of manylinux with that glibc.
 OLDEST_GLIBC, ITS_GCC = (2, 17), (4, 8)
+# From <mach-o/loader.h>: the magic number, the processors, and the two load commands that have the
+# oldest version of macOS, each with the offset of that field.
+MACH_O = b"\xcf\xfa\xed\xfe"
+MAC_MACHINES = {0x01000007: "x86_64", 0x0100000C: "arm64"}
+MAC_VERSION_AT = {0x24: 8, 0x32: 12}
 
 
 def build() -> str:
@@ -84,12 +89,28 @@ def linux_tag(binary: Path) -> str | None:
     return machine and f"linux_{machine}"
 
 
+def mac_tag(binary: Path) -> str | None:
+    """The tag that follows from the processor and the oldest macOS that `binary` names."""
+    with open(binary, "rb") as file:
+        if file.read(4) != MACH_O:
+            return None
+        machine, _, _, _, size, _, _ = struct.unpack("<7I", file.read(28))
+        commands = file.read(size)
+    while len(commands) >= 8:
+        kind, length = struct.unpack_from("<2I", commands)
+        if kind in MAC_VERSION_AT:
+            _, minor, major = struct.unpack_from("<BBH", commands, MAC_VERSION_AT[kind])
+            # From macOS 11 on, pip knows only major versions.
+            version = f"10_{minor}" if major == 10 else f"{major + bool(minor)}_0"
+            return f"macosx_{version}_{MAC_MACHINES[machine]}"
+        commands = commands[max(length, 8) :]
+    return None
+
+
 def platform_tag(binary: Path) -> str:
-    # Python may be built for both processors of macOS, but the command is built for one.
-    if sys.platform == "darwin":
-        return f"macosx_11_0_{platform.machine()}"
+    """The command decides, because it may be built for another machine than this one."""
     own = sysconfig.get_platform().replace("-", "_").replace(".", "_")
-    return (linux_tag(binary) if sys.platform == "linux" else None) or own
+    return mac_tag(binary) or linux_tag(binary) or own
 
 
 def workspace() -> Iterator[Path]:
