@@ -20,7 +20,7 @@ use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
-use crate::protocol::tasks::TaskQuery;
+use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
 use crate::protocol::{Answer, PAGE, Query, Request};
 use crate::task_storage::live::LiveLogs;
 use crate::{discovery, life, survey};
@@ -43,11 +43,16 @@ enum Class {
 }
 
 impl Class {
-    const fn of(request: &Request) -> Self {
+    fn of(request: &Request) -> Self {
         match request {
             Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
             Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
             Request::Leader(_, Query::ReadQueue(_, TaskQuery::Wait { .. })) => Class::Waiting,
+            Request::Leader(_, Query::TaskRequests(all))
+                if matches!(all[..], [TaskRequest { op: TaskOp::Prefetch(_), .. }]) =>
+            {
+                Class::Waiting
+            }
             Request::Leader(_, Query::ReadQueue(_, query)) if query.is_scan() => Class::Scan,
             _ => Class::Other,
         }

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import math
+import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable
@@ -36,6 +37,7 @@ MAX_SHORT_REQUESTS, MAX_LONG_POLLS = 384, 384
 STOPPING = {"unreachable", "left"}
 # The errors of a node that has just started. The request has had no effect.
 STARTING = {"partitioned", "no_leaders"}
+PLAIN_NAME = re.compile("[A-Za-z0-9_/-]*")
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 FORKED = "the mesh is used after a fork: call `connect` in the child"
 UNPICKLABLE = "a mesh cannot be sent to another process: call `connect` in the child"
@@ -59,6 +61,9 @@ def ms(duration: Duration | None) -> int | None:
 
 @lru_cache(maxsize=256)
 def escape(name: str | bytes) -> str:
+    if isinstance(name, str) and PLAIN_NAME.fullmatch(name):
+        # `quote` takes five times as long, and each claim may have a new name.
+        return name.replace("/", "%2F")
     # A proxy would remove the names `.` and `..` from a path.
     return quote(name, safe="").replace(".", "%2E")
 

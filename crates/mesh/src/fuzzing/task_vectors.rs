@@ -6,7 +6,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId};
 
 use super::vectors::{Samples, batch, holder, name};
 use crate::leaders::table::Table;
-use crate::protocol::attempts::{Pause, Schedule, TakeRequest, WorkerRow};
+use crate::protocol::attempts::{FinishAndTake, Pause, Schedule, TakeRequest, WorkerRow};
 use crate::protocol::changes::{ChangesQuery, Exclusion};
 use crate::protocol::inspection::{FailureGroup, LastHour, Search, Span};
 use crate::protocol::signatures::{Signature, sign_all};
@@ -164,6 +164,20 @@ pub(super) fn of_signatures() -> [(&'static str, Samples); 3] {
         ("entry", vec![("signed", encode(&batch(commands.into())))]),
         ("table", vec![("signed", table.freeze().encode())]),
     ]
+}
+
+/// A result that prefetches a task, and its confirmation.
+pub(super) fn of_prefetches() -> [(&'static str, Samples); 1] {
+    let [_, TaskOp::TakeAs(take)] = submit_and_take() else { panic!() };
+    let finish = TaskOp::Finish("a".into(), 1, "r".into(), Box::default());
+    let ops = [
+        FinishAndTake::of(finish, take.clone(), true),
+        TaskOp::Prefetch(take),
+        TaskOp::Confirm("b".into(), 2, TTL),
+    ];
+    let commands =
+        ops.map(|op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op }));
+    [("entry", vec![("prefetch", encode(&batch(commands.into())))])]
 }
 
 /// A second node cancels a task, and is then frozen.

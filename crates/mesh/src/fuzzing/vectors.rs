@@ -290,6 +290,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::all())
         .chain(super::task_vectors::of_version_3())
         .chain(super::task_vectors::of_signatures())
+        .chain(super::task_vectors::of_prefetches())
         .chain(super::task_vectors::of_exclusions())
         .chain(super::task_vectors::of_inspection())
         .chain(of_copies())

@@ -27,7 +27,8 @@ const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::Act(_, TaskAction::Cancel | TaskAction::Retry) => Verb::Manage,
         TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
         TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Log(..) => Verb::Work,
-        TaskOp::Act(..) | TaskOp::Finish(..) => Verb::Work,
+        TaskOp::Act(..) | TaskOp::Finish(..) | TaskOp::FinishAndTake(_) => Verb::Work,
+        TaskOp::Prefetch(_) | TaskOp::Confirm(..) => Verb::Work,
         TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => Verb::Claim,
     })
 }

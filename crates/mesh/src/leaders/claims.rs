@@ -101,10 +101,7 @@ impl Context {
 
     async fn ask_leaders(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
         let (began, mut groups) = (Instant::now(), self.groups.subscribe());
-        let leader = || {
-            let known = self.deciding(region)?;
-            Some((known.group.region, known.leader))
-        };
+        let leader = || self.leader_for(region);
         let mut is_retry = false;
         loop {
             if self.handle.has_stopped() {
@@ -143,6 +140,13 @@ impl Context {
         }
     }
 
+    /// The region of the group that decides for `region`, and its leader.
+    pub(super) fn leader_for(&self, region: &str) -> Option<(String, NodeKey)> {
+        let groups = self.groups.borrow();
+        let known = groups.get(region).or_else(|| groups.get(""))?;
+        Some((known.group.region.clone(), known.leader))
+    }
+
     fn no_answer(&self, region: &str) -> ClaimError {
         self.deciding(region).map_or(ClaimError::NoLeaders, |_| ClaimError::Unavailable)
     }
@@ -150,7 +154,16 @@ impl Context {
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
         let op = match query {
             Query::Claim(name, holder, action) => Op::Claim(name, holder, action),
-            Query::TaskRequests(mut all) if all.len() == 1 => Op::TaskRequest(all.pop()?),
+            Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
+                // A long poll would hold up the answers of its batch.
+                request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
+                    let request = typed::batch(Query::TaskRequests(vec![request]));
+                    let limit = self.settings.longest_wait();
+                    let outcomes = self.handle.ask(node, request.for_group(group), limit).await;
+                    return outcomes.ok()?.pop()?.map(Answer::Outcome);
+                }
+                request => Op::TaskRequest(request),
+            },
             query => {
                 let request = Request::Leader(group, query);
                 let limit = self.settings.longest_wait();

@@ -32,6 +32,8 @@ mod holds;
 mod learners;
 pub(crate) mod log;
 mod members;
+mod prefetch_service;
+pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod queue_service;
 mod queue_stats;
@@ -161,6 +163,7 @@ pub(crate) struct Context {
     handle: NodeHandle,
     batcher: batcher::Batcher,
     task_client: task_client::TaskClient,
+    prefetcher: prefetcher::Prefetcher,
     pub(crate) holds: holds::Holds,
     pub(crate) seen_queues: vanished::SeenQueues,
     pub(crate) verifier: Arc<verifier::Verifier>,
@@ -213,6 +216,7 @@ impl Context {
             batcher: batcher::Batcher::start(handle.clone(), settings.longest_wait(), signing),
             verifier,
             task_client: task_client::TaskClient::default(),
+            prefetcher: prefetcher::Prefetcher::default(),
             holds: holds::Holds::default(),
             seen_queues: vanished::SeenQueues::default(),
             handle,
@@ -466,8 +470,8 @@ impl Leaders {
             if !is_replaced {
                 self.set_aside(&voter.log).await.or_warn("a superseded log cannot be saved")?;
             }
-            let file = self.folder.as_ref()?.join(log::FILES[scope as usize]);
-            std::fs::remove_file(file).or_warn("the log of a former voter cannot be deleted")?;
+            log::remove(self.folder.as_ref()?, scope)
+                .or_warn("the log of a former voter cannot be deleted")?;
         }
         Some(())
     }

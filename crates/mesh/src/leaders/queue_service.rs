@@ -14,6 +14,7 @@ use super::members::{is_outdated, reads_version};
 use super::table::Table;
 use super::voter::Voter;
 use super::workers::{Report, Workers};
+use crate::protocol::attempts::{TakeRequest, worker_key};
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
@@ -21,6 +22,9 @@ use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 pub(super) const LONG_POLL: Duration = Duration::from_secs(10);
 /// The wall clock of the table is set again if it is off by more milliseconds.
 const MAX_DRIFT_MS: u64 = 250;
+
+/// A request, or why it does not enter the log.
+type Checked = Result<TaskRequest, Verdict>;
 
 impl Voter {
     /// Whether the log may get commands of `version`. An older voter would not take them.
@@ -50,12 +54,41 @@ impl Voter {
         1
     }
 
-    /// Applies the requests, except those that have a verdict already.
-    pub(super) async fn on_task_requests(&self, all: Vec<Result<TaskRequest, Verdict>>) -> Answer {
-        if !self.has_quorum() {
-            return Answer::Outcomes(vec![None; all.len()]);
+    /// Applies the requests, except those that have a verdict already. Those whose outcome depends
+    /// on prefetched tasks wait until these are confirmed or given back.
+    pub(super) async fn on_task_requests(&self, mut all: Vec<Checked>) -> Answer {
+        if let [Ok(request @ TaskRequest { op: TaskOp::Prefetch(_), .. })] = &all[..] {
+            return Answer::Outcomes(vec![Box::pin(self.on_prefetch(request.clone())).await]);
         }
-        let split = |it: Result<TaskRequest, Verdict>| match it {
+        let (mut places, mut delayed, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+        {
+            let (state, workers) = (self.log.state(), &mut lock(&self.workers));
+            for (at, checked) in all.iter_mut().enumerate() {
+                let Ok(request @ TaskRequest { name, holder, .. }) = &*checked else { continue };
+                let prefetches = |take: &TakeRequest| {
+                    workers.prefetches(name, worker_key(holder, take.worker), Instant::now())
+                };
+                if let Some(first) = state.table.tasks.pending_for_request(request, prefetches) {
+                    places.push(at);
+                    pending.push(first);
+                    delayed.push(std::mem::replace(checked, Err(None)));
+                }
+            }
+        }
+        let mut outcomes = self.apply_task_requests(all).await;
+        if !delayed.is_empty() {
+            self.until_settled(&pending).await;
+            let later = Box::pin(self.apply_task_requests(delayed)).await;
+            places.into_iter().zip(later).for_each(|(at, outcome)| outcomes[at] = outcome);
+        }
+        Answer::Outcomes(outcomes)
+    }
+
+    async fn apply_task_requests(&self, all: Vec<Checked>) -> Vec<Option<Outcome>> {
+        if !self.has_quorum() {
+            return vec![None; all.len()];
+        }
+        let split = |it: Checked| match it {
             Ok(request) => (Some(request), None),
             Err(verdict) => (None, verdict),
         };
@@ -82,31 +115,30 @@ impl Voter {
             let is_needed = version >= 3 && is_off && all.iter().any(Option::is_some);
             (known, is_needed.then_some(Command::WallClock(now)))
         };
-        let reports: Vec<_> = all
-            .iter()
-            .map(|request| match request {
-                Some(TaskRequest { name, op: TaskOp::Act(id, action), .. }) => {
-                    Report::of(action).map(|report| (name.clone(), id.clone(), report))
-                }
-                Some(TaskRequest { name, op: TaskOp::Finish(id, fence, ..), .. }) => {
-                    Some((name.clone(), id.clone(), (Report::Success, *fence)))
-                }
-                _ => None,
-            })
-            .collect();
-        let commands = all.into_iter().map(|request| request.map(Command::TaskRequest));
+        let reports: Vec<_> = all.iter().map(|request| report_in(request.as_ref()?)).collect();
+        let (prefetches, replies): (Vec<_>, Vec<_>) = {
+            let waiting = &mut lock(&self.workers).waiting;
+            all.iter().flatten().flat_map(|request| waiting.served_by(request)).unzip()
+        };
+        let requests = all.into_iter().chain(prefetches.into_iter().map(Some));
+        let commands = requests.map(|request| request.map(Command::TaskRequest));
         let mut outcomes =
             self.propose_all([wall_clock].into_iter().chain(commands).collect()).await;
         outcomes.remove(0);
+        for (reply, outcome) in replies.into_iter().zip(outcomes.split_off(known.len())) {
+            // Its handler may have ended.
+            drop(outcome.map(|outcome| reply.send(outcome)));
+        }
         let (state, workers) = (self.log.state(), &mut lock(&self.workers));
         for (report, outcome) in reports.into_iter().zip(&outcomes) {
-            if let (Some((name, id, report)), Some(Outcome::Applied)) = (report, outcome) {
+            use TaskOutcome::{Empty, Taken};
+            if let Some((name, id, report)) = report
+                && let Some(Outcome::Applied | Outcome::Task(Taken(_) | Empty(_))) = outcome
+            {
                 workers.on_report(&state.table.tasks, (&name, &id), report, Instant::now());
             }
         }
-        Answer::Outcomes(
-            outcomes.into_iter().zip(known).map(|(new, known)| new.or(known)).collect(),
-        )
+        outcomes.into_iter().zip(known).map(|(new, known)| new.or(known)).collect()
     }
 
     pub(super) async fn on_task_query(
@@ -117,6 +149,8 @@ impl Voter {
         if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
+        let pending = self.log.state().table.tasks.pending_for_query(name, task_query);
+        self.until_settled(&pending).await;
         let is_scan = task_query.is_scan();
         let _alone = if is_scan { Some(self.scanning.lock().await) } else { None };
         let (mut changes, began) = (self.raft.metrics(), Instant::now());
@@ -163,6 +197,17 @@ impl Voter {
     }
 }
 
+/// The queue, the task and the fence of the attempt that `request` ends, and how it does so.
+fn report_in(TaskRequest { name, op, .. }: &TaskRequest) -> Option<(Name, String, (Report, u64))> {
+    let (id, report) = match op {
+        TaskOp::Act(id, action) => (id, Report::of(action)?),
+        TaskOp::Finish(id, fence, ..) => (id, (Report::Success, *fence)),
+        TaskOp::FinishAndTake(both) => (&both.id, (Report::Success, both.fence)),
+        _ => return None,
+    };
+    Some((name.clone(), id.clone(), report))
+}
+
 /// Updates the list of workers from a request. Returns its outcome if it asks for a task and gets
 /// none, which needs no commit.
 fn answer_without_commit(
@@ -174,6 +219,20 @@ fn answer_without_commit(
     let TaskRequest { name, holder, op } = request;
     let pause = match op {
         TaskOp::TakeAs(take) => workers.on_take(&table.tasks, (name, holder), take, Instant::now()),
+        TaskOp::FinishAndTake(both) => {
+            let (tasks, of, now) = (&table.tasks, (&*name, &*holder), Instant::now());
+            let may_take = match both.is_prefetch {
+                true => workers.on_prefetch(tasks, of, &mut both.take, now),
+                false => workers.on_take(tasks, of, &mut both.take, now).is_none(),
+            };
+            if !may_take {
+                *op = both.without_take();
+            }
+            return None;
+        }
+        TaskOp::Prefetch(_) => {
+            return Some(Outcome::Task(TaskOutcome::Empty(table.tasks.counts(name))));
+        }
         TaskOp::GiveBack => {
             workers.on_give_back(name, holder, Instant::now());
             None

@@ -94,15 +94,20 @@ fn check_signature(signature: &Signature) -> Checked {
     require(signature.is_bounded(), "a signature is too long")
 }
 
+fn check_take(take: &TakeRequest) -> Checked {
+    require(take.authors.len() <= MAX_AUTHORS, "a worker names up to 32 authors")?;
+    require(take.others.len() <= MAX_OTHERS, "too many workers")
+}
+
 /// Validates a request. Its sender does so, and the leader does it again.
 pub(super) fn check(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
     let action = match op {
         TaskOp::Take(ttl)
-        | TaskOp::TakeAs(TakeRequest { ttl, .. })
+        | TaskOp::Confirm(.., ttl)
         | TaskOp::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
         TaskOp::Paths(_, action) => *action,
-        _ => Action::Release,
+        _ => op.take_request().map_or(Action::Release, |take| Action::Take(take.ttl)),
     };
     match op {
         TaskOp::Paths(paths, _) => {
@@ -119,6 +124,7 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
         _ => check_queue(&name.text)?,
     }
     claims::check(name, holder, action)?;
+    op.take_request().map_or(Ok(()), check_take)?;
     match op {
         TaskOp::Add(specs) => {
             require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
@@ -128,7 +134,7 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
         TaskOp::Act(id, TaskAction::Fail(_, error)) => {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
         }
-        TaskOp::Act(id, _) => check_id(id),
+        TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => check_id(id),
         TaskOp::Submit(tasks) => {
             require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;
             tasks.iter().try_for_each(|(spec, schedule)| {
@@ -146,10 +152,9 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
         TaskOp::Finish(id, _, result, signature) => {
             check_id(id).and(check_payload(result)).and(check_signature(signature))
         }
-        TaskOp::TakeAs(take) => {
-            require(take.authors.len() <= MAX_AUTHORS, "a worker names up to 32 authors")?;
-            require(take.others.len() <= MAX_OTHERS, "too many workers")
-        }
+        TaskOp::FinishAndTake(both) => check_id(&both.id)
+            .and(check_payload(&both.result))
+            .and(check_signature(&both.signature)),
         TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
             check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
         }),
@@ -253,7 +258,7 @@ impl Context {
         query: Query,
         bytes: usize,
     ) -> Result<Answer, ClaimError> {
-        let leader = self.deciding(region).map(|known| known.leader);
+        let leader = self.leader_for(region).map(|(_, leader)| leader);
         let Some(leader) = leader.filter(|leader| *leader != self.me) else {
             return self.ask_untyped(region, query).await;
         };
@@ -292,7 +297,15 @@ impl Context {
             ) => {
                 note(&name.text, task.fence, Some(*ttl));
             }
-            (TaskOp::Act(_, TaskAction::Renew(fence, ttl)), _) => {
+            (TaskOp::FinishAndTake(both), _) => {
+                note(&name.text, both.fence, None);
+                if let (Outcome::Task(TaskOutcome::Taken(task)), false) =
+                    (&outcome, both.is_prefetch)
+                {
+                    note(&name.text, task.fence, Some(both.take.ttl));
+                }
+            }
+            (TaskOp::Act(_, TaskAction::Renew(fence, ttl)) | TaskOp::Confirm(_, fence, ttl), _) => {
                 note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
             }
             (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
@@ -371,7 +384,7 @@ impl Context {
         };
         let _polling = poll_lock.lock().await;
         let mut groups = self.groups.subscribe();
-        let leader = || self.deciding(&name.region).map(|known| (known.group.region, known.leader));
+        let leader = || self.leader_for(&name.region);
         while let Some((region, node)) = leader() {
             let before = Some((region.clone(), node));
             let query = typed::counts(TaskQuery::Wait { until_empty });

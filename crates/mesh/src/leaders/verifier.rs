@@ -27,19 +27,22 @@ pub(crate) type Tamper = Box<dyn FnMut(&mut Answer) + Send>;
 
 /// A cache with two generations. An entry that is used moves to the newer one.
 #[derive(Default)]
-struct Cache<V> {
-    new: HashMap<Hash, V>,
-    old: HashMap<Hash, V>,
+pub(super) struct Cache<V, K = Hash> {
+    new: HashMap<K, V>,
+    old: HashMap<K, V>,
 }
 
-impl<V: Copy> Cache<V> {
-    fn get(&mut self, key: &Hash) -> Option<V> {
-        let value = *self.new.get(key).or_else(|| self.old.get(key))?;
+impl<V: Copy, K: Copy + Eq + std::hash::Hash> Cache<V, K> {
+    pub(super) fn get(&mut self, key: &K) -> Option<V> {
+        if let Some(value) = self.new.get(key) {
+            return Some(*value);
+        }
+        let value = *self.old.get(key)?;
         self.insert(*key, value);
         Some(value)
     }
 
-    fn insert(&mut self, key: Hash, value: V) {
+    pub(super) fn insert(&mut self, key: K, value: V) {
         if self.new.len() >= CACHED {
             self.old = std::mem::take(&mut self.new);
         }

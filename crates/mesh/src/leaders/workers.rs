@@ -8,6 +8,7 @@ use std::time::Duration;
 use knhk_mesh_core::backoff::Backoff;
 use tokio::time::Instant;
 
+use super::prefetch_service::WaitingPrefetches;
 use super::tasks::{Queue, Tasks};
 use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
 use crate::protocol::tasks::{PART_BYTES, TaskAction};
@@ -17,6 +18,8 @@ use crate::protocol::{Holder, Name, NodeKey};
 pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How long a worker counts as present beyond the time at which it should ask again.
 const GRACE: Duration = Duration::from_secs(3);
+/// For how long after its last prefetch a worker counts as one that prefetches.
+const PREFETCHES_FOR: Duration = Duration::from_secs(1);
 /// How long the failures of an absent worker are remembered.
 const EXPIRY: Duration = Duration::from_secs(600);
 /// The most workers that are known, in all and of one node. Further ones get tasks all the same.
@@ -41,6 +44,7 @@ struct Worker {
     /// Whether it takes only the tasks of some authors, so that no task may wait for it.
     is_selective: bool,
     streak: Option<Streak>,
+    prefetched_at: Option<Instant>,
 }
 
 /// The attempts of a worker that have failed in a row.
@@ -92,6 +96,7 @@ pub(super) struct Workers {
     by_node: BTreeMap<NodeKey, usize>,
     count: usize,
     next_expiry: Option<Instant>,
+    pub(super) waiting: WaitingPrefetches,
 }
 
 /// The workers of one queue at one moment.
@@ -167,6 +172,33 @@ impl Workers {
         pause
     }
 
+    /// Does the same for a prefetch, and returns whether the worker may get a task. It keeps the
+    /// worker's own nonce, because giving a prefetched task back does not mean that it stops.
+    pub(super) fn on_prefetch(
+        &mut self,
+        tasks: &Tasks,
+        (name, holder): (&Name, &Holder),
+        take: &mut TakeRequest,
+        now: Instant,
+    ) -> bool {
+        let key = worker_key(holder, take.worker);
+        let own_nonce = self.find(name, key).map(|worker| worker.holder.nonce);
+        let pause = self.on_take(tasks, (name, holder), take, now);
+        if let Some(worker) = self.find(name, key) {
+            (worker.holder.nonce, worker.prefetched_at) = (own_nonce.unwrap_or(0), Some(now));
+        }
+        pause.is_none()
+    }
+
+    pub(super) fn prefetches(&mut self, name: &Name, key: WorkerKey, now: Instant) -> bool {
+        let last = self.find(name, key).and_then(|worker| worker.prefetched_at);
+        last.is_some_and(|at| now < at + PREFETCHES_FOR)
+    }
+
+    fn find(&mut self, name: &Name, key: WorkerKey) -> Option<&mut Worker> {
+        self.queues.get_mut(name)?.get_mut(&key)
+    }
+
     /// Whether a worker that has just arrived has to wait, because a lease has expired. If the
     /// cause was the network, the holder is back too, and its renewal must come first.
     pub(super) fn yields_to_holder(
@@ -202,12 +234,19 @@ impl Workers {
             (self.count, *of_node) = (self.count + 1, *of_node + 1);
             let holder = holder.clone();
             let (present_until, arrived_at) = (now, now);
-            let (has_succeeded, is_selective, streak) = Default::default();
-            let worker =
-                Worker { holder, present_until, arrived_at, has_succeeded, is_selective, streak };
+            let (has_succeeded, is_selective, streak, prefetched_at) = Default::default();
+            let worker = Worker {
+                holder,
+                present_until,
+                arrived_at,
+                has_succeeded,
+                is_selective,
+                streak,
+                prefetched_at,
+            };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
         }
-        let worker = self.queues.get_mut(name)?.get_mut(&key)?;
+        let worker = self.find(name, key)?;
         worker.holder.nonce = holder.nonce;
         Some(worker)
     }

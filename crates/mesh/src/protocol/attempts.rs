@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::changes::Marks;
 use super::signatures::Signature;
-use super::tasks::Payload;
+use super::tasks::{Payload, TaskOp};
 use super::{Holder, NodeKey};
 
 /// How many bytes of the end of each output stream are kept for an attempt.
@@ -173,6 +173,8 @@ pub(crate) struct AttemptRecord {
     pub(crate) worker: WorkerKey,
     /// Whether the worker held other tasks meanwhile.
     pub(crate) is_shared: bool,
+    /// Whether the task was prefetched, and its node has not confirmed that the worker got it.
+    pub(crate) is_prefetched: bool,
     pub(crate) started_ms: u64,
     pub(crate) duration_ms: u64,
     pub(crate) end: Option<AttemptEnd>,
@@ -234,6 +236,36 @@ pub(crate) struct TakeRequest {
     pub(crate) is_failing: bool,
     /// Unless it is empty, the worker takes only tasks that these nodes have signed. It is sorted.
     pub(crate) authors: Vec<NodeKey>,
+}
+
+impl TakeRequest {
+    pub(crate) const fn weight(&self) -> usize {
+        32 + 10 * self.others.len() + 32 * self.authors.len()
+    }
+}
+
+/// A signed result, and the request for the next task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct FinishAndTake {
+    pub(crate) id: String,
+    pub(crate) fence: u64,
+    pub(crate) result: Payload,
+    pub(crate) signature: Box<Signature>,
+    pub(crate) take: TakeRequest,
+    /// Whether the node asks, and its worker has not yet.
+    pub(crate) is_prefetch: bool,
+}
+
+impl FinishAndTake {
+    /// Adds `take` to a [`TaskOp::Finish`].
+    pub(crate) fn of(finish: TaskOp, take: TakeRequest, is_prefetch: bool) -> TaskOp {
+        let TaskOp::Finish(id, fence, result, signature) = finish else { return finish };
+        TaskOp::FinishAndTake(Box::new(Self { id, fence, result, signature, take, is_prefetch }))
+    }
+
+    pub(crate) fn without_take(&self) -> TaskOp {
+        TaskOp::Finish(self.id.clone(), self.fence, self.result.clone(), self.signature.clone())
+    }
 }
 
 /// Why a worker gets no task for now: it fails where others do not.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{
-    Details, Fingerprint, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow, weight_of_logs,
+    Details, Fingerprint, FinishAndTake, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow,
+    weight_of_logs,
 };
 use super::changes::{ChangesQuery, Marks, WorkChange};
 use super::files::StoredName;
@@ -307,6 +308,14 @@ pub(crate) enum TaskOp {
     /// Frees the claim of an excluded node, if it has this fence. The bytes are the operator's
     /// signature, which an admin does not need.
     Revoke(u64, Vec<u8>),
+    /// Has the outcome of its take, unless the result is refused. If the leader gives the worker no
+    /// task for now, it puts a [`TaskOp::Finish`] in its place.
+    FinishAndTake(Box<FinishAndTake>),
+    /// Like [`TaskOp::TakeAs`], for a worker that has not asked yet. It is a long poll, so it has
+    /// to be alone in its message.
+    Prefetch(TakeRequest),
+    /// The holder has got the prefetched task with this id and fence, and keeps it for this time.
+    Confirm(String, u64, Duration),
 }
 
 impl TaskOp {
@@ -331,7 +340,17 @@ impl TaskOp {
                 tasks.iter_mut().filter_map(|task| task.1.signature.as_deref_mut()).collect()
             }
             TaskOp::Finish(.., signature) => vec![&mut **signature],
+            TaskOp::FinishAndTake(both) => vec![&mut *both.signature],
             _ => Vec::new(),
+        }
+    }
+
+    /// Its request for a task, if it has one of version 3.
+    pub(crate) fn take_request(&self) -> Option<&TakeRequest> {
+        match self {
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => Some(take),
+            TaskOp::FinishAndTake(both) => Some(&both.take),
+            _ => None,
         }
     }
 }
@@ -362,10 +381,13 @@ impl TaskRequest {
             TaskOp::Add(specs) => specs.iter().map(TaskSpec::weight).sum(),
             TaskOp::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
             TaskOp::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
-            TaskOp::Act(id, _) => id.len(),
+            TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => id.len(),
             TaskOp::Submit(tasks) => tasks.iter().map(|it| it.0.weight() + it.1.weight()).sum(),
             TaskOp::Finish(id, _, result, by) => id.len() + result.weight() + by.weight(),
-            TaskOp::TakeAs(take) => 32 + 10 * take.others.len() + 32 * take.authors.len(),
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take.weight(),
+            TaskOp::FinishAndTake(both) => {
+                both.id.len() + both.result.weight() + both.signature.weight() + both.take.weight()
+            }
             TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::Revoke(_, signature) => signature.len(),

@@ -5,6 +5,7 @@ mod cluster;
 mod copies;
 mod exclusion;
 mod histories;
+mod prefetch;
 mod recovery;
 mod slow;
 mod tasks;

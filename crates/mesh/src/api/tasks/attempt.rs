@@ -9,8 +9,9 @@ use super::{
     BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stream, TaskAction,
     TaskError, TaskInfo,
 };
+use crate::leaders::prefetcher::{Asking, TaskLease};
 use crate::leaders::workers::REFRESH;
-use crate::protocol::attempts::{TakeRequest, worker_key};
+use crate::protocol::attempts::worker_key;
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
 
@@ -73,13 +74,7 @@ struct ReleaseGuard {
 
 impl Drop for ReleaseGuard {
     fn drop(&mut self) {
-        let (Some(nonce), Ok(runtime)) = (self.nonce, tokio::runtime::Handle::try_current()) else {
-            return;
-        };
-        let context = self.queue.mesh.inner.leaders.context.clone();
-        let request = self.queue.request_for(nonce, TaskOp::GiveBack);
-        // If this fails, the attempt expires.
-        runtime.spawn(boxed(async move { context.request(request).await }));
+        drop(self.nonce.map(|nonce| self.queue.lease(nonce)));
     }
 }
 
@@ -112,17 +107,11 @@ impl Queue {
         let mut guard = ReleaseGuard { queue: self.clone(), nonce: None };
         let mut backoff = BACKOFF;
         loop {
-            match self.take_through_pauses(options).await {
+            // This node may end with its worker, and could not give back a prefetched task then.
+            match self.take_through_pauses(options, false).await {
                 Ok(Next::Task(task)) => {
                     guard.nonce = Some(nonce);
-                    let (renew_at, ends) = (Instant::now() + TTL / 3, Instant::now() + task.limit);
-                    return Ok(Some(Attempt {
-                        task: *task,
-                        guard,
-                        renew_at,
-                        ends,
-                        written: Default::default(),
-                    }));
+                    return Ok(Some(Attempt::new(*task, guard, until_empty)));
                 }
                 Ok(_) => return Ok(None),
                 Err(error) if error.is_transient() => guard.nonce = Some(nonce),
@@ -138,6 +127,9 @@ impl Queue {
     /// The worker chooses a random `nonce` for each attempt. As long as it has a task under that
     /// nonce, it gets the same one again. Cancel safe.
     ///
+    /// If the worker asks right after each result, the node prefetches its next task in the commit
+    /// of that result.
+    ///
     /// # Errors
     /// After [`ClaimError::Unavailable`], repeat the call with the same nonce, or
     /// [give back](Queue::give_back) what it may have taken.
@@ -148,14 +140,19 @@ impl Queue {
         wait: Duration,
         until_empty: bool,
     ) -> Result<Next, TaskError> {
-        self.take_through_pauses(TakeOptions { nonce, worker: 0, ttl, wait, until_empty }).await
+        let options = TakeOptions { nonce, worker: 0, ttl, wait, until_empty };
+        self.take_through_pauses(options, true).await
     }
 
     /// Waits through the pauses of the worker, and logs them. Passes over rejected tasks.
-    async fn take_through_pauses(&self, mut options: TakeOptions) -> Result<Next, TaskError> {
+    async fn take_through_pauses(
+        &self,
+        mut options: TakeOptions,
+        may_prefetch: bool,
+    ) -> Result<Next, TaskError> {
         let (end, mut logged) = (Instant::now() + options.wait.min(FOREVER), 0);
         loop {
-            let (pause, counts) = match self.take_with(options).await? {
+            let (pause, counts) = match self.take_next(options, may_prefetch).await? {
                 Next::Paused(pause, counts) => (pause, counts),
                 Next::Rejected(..) => {
                     options.wait = end.saturating_duration_since(Instant::now());
@@ -183,8 +180,39 @@ impl Queue {
     /// # Errors
     /// Fails like [`Queue::take_as`].
     pub async fn take_with(&self, options: TakeOptions) -> Result<Next, TaskError> {
-        let TakeOptions { wait, until_empty, .. } = options;
-        let end = Instant::now() + wait.min(FOREVER);
+        self.take_next(options, true).await
+    }
+
+    async fn take_next(&self, options: TakeOptions, may_prefetch: bool) -> Result<Next, TaskError> {
+        let end = Instant::now() + options.wait.min(FOREVER);
+        let options = TakeOptions { wait: options.wait.min(REFRESH), ..options };
+        let asking = may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
+        let prefetched = match &asking {
+            Some(asking) => self.take_prefetched(asking, options).await?,
+            None => None,
+        };
+        let next = match prefetched {
+            Some(next) => next,
+            None => Box::pin(self.take_from_leader(options, end, asking.as_ref())).await?,
+        };
+        if let (Some(asking), Next::Task(task)) = (&asking, &next) {
+            asking.note_attempt(task.fence);
+        }
+        Ok(next)
+    }
+
+    fn begin_asking(&self, options: TakeOptions) -> Result<Option<Asking>, ClaimError> {
+        let request = self.request_for(options.nonce, TaskOp::TakeAs(self.take_request(options)));
+        self.mesh.inner.leaders.context.begin_asking(request)
+    }
+
+    async fn take_from_leader(
+        &self,
+        options: TakeOptions,
+        end: Instant,
+        asking: Option<&Asking>,
+    ) -> Result<Next, TaskError> {
+        let until_empty = options.until_empty;
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
@@ -199,6 +227,7 @@ impl Queue {
                 Outcome::Task(TaskOutcome::Paused(pause, counts)) => (counts, Some(pause)),
                 _ => return Err(ClaimError::Unavailable.into()),
             };
+            asking.into_iter().for_each(Asking::note_empty);
             if until_empty && counts.is_empty() {
                 return Ok(Next::Nothing(counts));
             }
@@ -224,12 +253,12 @@ impl Queue {
     }
 
     /// Verifies a task that the leader has granted. If it is rejected, this ends its attempt.
-    async fn accept(&self, task: Task, options: TakeOptions) -> Result<Next, TaskError> {
-        let mut guard = ReleaseGuard { queue: self.clone(), nonce: Some(options.nonce) };
+    pub(super) async fn accept(&self, task: Task, options: TakeOptions) -> Result<Next, TaskError> {
+        let lease = self.lease(options.nonce);
         let task = self.verified(vec![task], Source::Take).await?.pop();
         let task = task.ok_or(ClaimError::Unavailable)?;
         let Some(rejection) = task.rejected.clone() else {
-            guard.nonce = None;
+            lease.keep();
             return Ok(Next::Task(Box::new(self.note_taken(task, options.ttl))));
         };
         let (queue, id, why) = (&self.name.text, task.id, rejection.to_string());
@@ -239,29 +268,36 @@ impl Queue {
             drop(self.request(0, TaskOp::Act(id.clone(), TaskAction::Fail(task.fence, why))).await);
         }
         drop(self.give_back(options.nonce).await);
-        guard.nonce = None;
+        lease.keep();
         // A leader that lies can repeat it without end.
         sleep(RESERVED_CHECK).await;
         Ok(Next::Rejected(id, rejection))
     }
 
     async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
-        let TakeOptions { nonce, worker, ttl, wait, until_empty } = options;
-        let authors = self.authors.to_vec();
-        let take = TakeRequest { ttl, worker, wait, until_empty, authors, ..Default::default() };
-        let mut guard = ReleaseGuard { queue: self.clone(), nonce: Some(nonce) };
+        let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
+        let (take, lease) = (self.take_request(options), self.lease(nonce));
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
             Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
                 self.request(nonce, TaskOp::Take(ttl)).await
             }
             outcome => outcome,
         };
-        guard.nonce = None;
+        lease.keep();
         let outcome = outcome?;
         if until_empty {
             self.check_for_lost_tasks(worker, &outcome).await?;
         }
         Ok(outcome)
+    }
+
+    fn lease(&self, nonce: u64) -> TaskLease {
+        self.mesh.inner.leaders.context.task_lease(&self.name, self.mesh.holder(nonce))
+    }
+
+    pub(super) fn note_seen_task(&self, worker: u64) {
+        let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
+        self.mesh.inner.leaders.context.seen_queues.note_task(key, self.epoch());
     }
 
     /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
@@ -288,6 +324,8 @@ impl Queue {
     /// # Errors
     /// After an error, the task is free when its lease ends.
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
+        let context = &self.mesh.inner.leaders.context;
+        context.bypass_prefetch(&self.name, &self.mesh.holder(nonce)).await?;
         if let Outcome::Granted(fence) = self.request(nonce, TaskOp::GiveBack).await? {
             self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
         }
@@ -306,6 +344,8 @@ pub struct Attempt {
     ends: Instant,
     /// The bytes of each output stream so far.
     written: [u64; 2],
+    /// Whether its worker leaves when the queue is empty.
+    until_empty: bool,
 }
 
 impl Drop for Attempt {
@@ -323,6 +363,11 @@ impl Drop for Attempt {
 }
 
 impl Attempt {
+    fn new(task: TaskInfo, guard: ReleaseGuard, until_empty: bool) -> Self {
+        let (renew_at, ends) = (Instant::now() + TTL / 3, Instant::now() + task.limit);
+        Attempt { task, guard, renew_at, ends, written: [0; 2], until_empty }
+    }
+
     /// The task.
     #[must_use]
     pub const fn task(&self) -> &TaskInfo {
@@ -370,8 +415,36 @@ impl Attempt {
     ///
     /// # Errors
     /// After [`TaskError::Lost`], the result does not count.
-    pub async fn finish(mut self, result: impl Into<Payload>) -> Result<(), TaskError> {
-        let (mut result, queue) = (result.into(), self.guard.queue.clone());
+    pub async fn finish(self, result: impl Into<Payload>) -> Result<(), TaskError> {
+        self.finish_with(result.into(), None).await.map(drop)
+    }
+
+    /// Does the same, and takes the next task in the same request and commit. After `None`, no
+    /// task came with the answer, and [`Queue::take`] waits for one.
+    ///
+    /// # Errors
+    /// Fails like [`Attempt::finish`], and takes no task then.
+    pub async fn finish_and_take(
+        self,
+        result: impl Into<Payload>,
+    ) -> Result<Option<Attempt>, TaskError> {
+        let (queue, until_empty) = (self.guard.queue.clone(), self.until_empty);
+        let context = &queue.mesh.inner.leaders.context;
+        let next = TakeOptions::new(context.random(), context.worker_id());
+        // An answer that was lost may have had a task.
+        let mut guard = ReleaseGuard { queue, nonce: Some(next.nonce) };
+        let next = TakeOptions { until_empty, ..next };
+        let task = self.finish_with(result.into(), Some(next)).await?;
+        guard.nonce = guard.nonce.filter(|_| task.is_some());
+        Ok(task.map(|task| Attempt::new(task, guard, until_empty)))
+    }
+
+    async fn finish_with(
+        mut self,
+        mut result: Payload,
+        next: Option<TakeOptions>,
+    ) -> Result<Option<TaskInfo>, TaskError> {
+        let queue = self.guard.queue.clone();
         // Storing a long result may take longer than the lease.
         let stored = tokio::select! {
             biased;
@@ -383,7 +456,7 @@ impl Attempt {
             return Err(error);
         }
         let action = TaskAction::Finish(self.task.fence, result);
-        self.end(action).await
+        self.end(action, next).await
     }
 
     /// Ends the attempt with an error, of which the last 1,024 bytes are kept. If the task has
@@ -393,21 +466,26 @@ impl Attempt {
     /// After an error, the attempt fails when its lease ends.
     pub async fn fail(self, error: impl Into<String>) -> Result<(), TaskError> {
         let action = TaskAction::Fail(self.task.fence, error.into());
-        self.end(action).await
+        self.end(action, None).await.map(drop)
     }
 
-    async fn end(mut self, action: TaskAction) -> Result<(), TaskError> {
+    async fn end(
+        mut self,
+        action: TaskAction,
+        next: Option<TakeOptions>,
+    ) -> Result<Option<TaskInfo>, TaskError> {
         self.guard.nonce = None;
         let (queue, mut backoff) = (&self.guard.queue, BACKOFF);
         let has_result = matches!(action, TaskAction::Finish(..));
         loop {
-            match queue.act(&self.task.id, action.clone()).await {
+            let outcome = queue.act_and_take(&self.task.id, action.clone(), next).await;
+            match outcome {
                 Err(error)
                     if error.is_transient() && (has_result || Instant::now() < self.ends) =>
                 {
                     queue.pause_before_retry(&mut backoff).await;
                 }
-                result => return result,
+                outcome => return queue.accept_next(outcome?, next).await,
             }
         }
     }

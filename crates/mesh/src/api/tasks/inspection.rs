@@ -123,7 +123,7 @@ impl Queue {
 
 fn attempt_of(span: Span) -> (String, AttemptInfo) {
     let Span { task, number, fence, worker: (node, agent), started_ms, duration_ms, end } = span;
-    let (worker, is_shared, error, logs) = Default::default();
+    let (worker, is_shared, is_prefetched, error, logs) = Default::default();
     let record = AttemptRecord {
         number,
         fence,
@@ -131,6 +131,7 @@ fn attempt_of(span: Span) -> (String, AttemptInfo) {
         agent,
         worker,
         is_shared,
+        is_prefetched,
         started_ms,
         duration_ms,
         end,

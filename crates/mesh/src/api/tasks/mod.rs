@@ -28,6 +28,7 @@ mod inspection;
 #[doc(hidden)]
 pub mod lies;
 mod logs;
+mod next;
 mod observed;
 pub(super) mod payloads;
 mod types;
@@ -133,7 +134,17 @@ impl Queue {
     ///
     /// # Errors
     /// [`TaskError::Lost`] if the fence is not that of a current attempt of this node.
-    pub async fn act(&self, id: &str, mut action: TaskAction) -> Result<(), TaskError> {
+    pub async fn act(&self, id: &str, action: TaskAction) -> Result<(), TaskError> {
+        self.act_and_take(id, action, None).await.map(drop)
+    }
+
+    /// With `next`, a result also takes a task.
+    async fn act_and_take(
+        &self,
+        id: &str,
+        mut action: TaskAction,
+        next: Option<TakeOptions>,
+    ) -> Result<Outcome, TaskError> {
         if let TaskAction::Fail(_, error) = &mut action {
             let excess = error.len().saturating_sub(MAX_ERROR);
             let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
@@ -143,26 +154,29 @@ impl Queue {
         let live_logs = &self.mesh.inner.live_logs;
         let ending =
             effect.and_then(observed::Effect::ended_fence).map(|fence| (self.name.clone(), fence));
-        let with_output = ending.filter(|attempt| live_logs.ends(attempt).is_some());
+        let with_output = ending.as_ref().filter(|attempt| live_logs.ends(attempt).is_some());
         let mut result =
             if let TaskAction::Finish(_, result) = &mut action { Some(result) } else { None };
-        if let Some((_, fence)) = &with_output {
+        if let Some((_, fence)) = with_output {
             Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
         }
         if let Some(result) = &mut result {
             self.store_if_long(result, Purpose::Result).await?;
         }
         let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
-        let request = self.send_action(id, action);
-        let result = self.with_uploads(&uploads, request).await.map(drop);
+        let request = self.send_action(id, action, next);
+        let result = self.with_uploads(&uploads, request).await;
         if let Some(attempt) =
-            with_output.filter(|_| matches!(result, Ok(()) | Err(TaskError::Lost)))
+            with_output.filter(|_| matches!(result, Ok(_) | Err(TaskError::Lost)))
         {
             if has_result && result.is_err() {
                 // Standard output was left out as the result, which has been refused.
                 Box::pin(self.store_log(id, attempt.1, None)).await?;
             }
-            live_logs.remove(&attempt);
+            live_logs.remove(attempt);
+        }
+        if let Some((name, fence)) = ending.filter(|_| result.is_ok()) {
+            self.mesh.inner.leaders.context.needs_no_confirmation(name, fence);
         }
         effect.into_iter().for_each(|effect| self.note_action(effect, &result));
         result
@@ -220,6 +234,9 @@ impl Queue {
 
     async fn unverified(&self, id: &str) -> Result<Task, TaskError> {
         check_id(id)?;
+        // The leader would wait for that confirmation.
+        let is_of_task = |it: &TaskRequest| matches!(&it.op, TaskOp::Confirm(of, ..) if of == id);
+        self.mesh.inner.leaders.context.confirm_now(&self.name, is_of_task).await?;
         let query = typed::tasks(TaskQuery::TaskInFull(id.into()));
         let found = self.task_query_or(query, TaskQuery::Task(id.into())).await?.pop();
         found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
@@ -300,13 +317,19 @@ impl Queue {
     }
 
     async fn request(&self, nonce: u64, op: TaskOp) -> Result<Outcome, TaskError> {
-        match self.mesh.inner.leaders.context.request(self.request_for(nonce, op)).await? {
-            Outcome::Lost => Err(TaskError::Lost),
-            Outcome::Full => Err(TaskError::Full),
-            Outcome::Task(TaskOutcome::Unknown(id)) => Err(TaskError::Unknown(id)),
-            Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),
-            Outcome::Task(TaskOutcome::Blocked(id)) => Err(TaskError::Blocked(id)),
-            outcome => Ok(outcome),
-        }
+        refusal_as_error(
+            self.mesh.inner.leaders.context.request(self.request_for(nonce, op)).await?,
+        )
+    }
+}
+
+fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
+    match outcome {
+        Outcome::Lost => Err(TaskError::Lost),
+        Outcome::Full => Err(TaskError::Full),
+        Outcome::Task(TaskOutcome::Unknown(id)) => Err(TaskError::Unknown(id)),
+        Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),
+        Outcome::Task(TaskOutcome::Blocked(id)) => Err(TaskError::Blocked(id)),
+        outcome => Ok(outcome),
     }
 }

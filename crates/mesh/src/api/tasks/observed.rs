@@ -47,11 +47,11 @@ impl Queue {
         task
     }
 
-    pub(super) fn note_action(&self, effect: Effect, result: &Result<(), TaskError>) {
+    pub(super) fn note_action<T>(&self, effect: Effect, result: &Result<T, TaskError>) {
         let (spans, scope) = (&self.mesh.inner.spans, self.mesh.scope);
         match (effect, result) {
-            (Effect::Renews(fence, ttl), Ok(())) => spans.renew_attempt((scope, fence), ttl),
-            (Effect::Ends(fence, deed), Ok(())) => {
+            (Effect::Renews(fence, ttl), Ok(_)) => spans.renew_attempt((scope, fence), ttl),
+            (Effect::Ends(fence, deed), Ok(_)) => {
                 deed.into_iter().for_each(|deed| self.count(deed, 1));
                 spans.end_attempt((scope, fence), deed == Some(Deed::TaskFinished));
             }

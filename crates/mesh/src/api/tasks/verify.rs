@@ -12,7 +12,7 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use tokio::time::{Instant, sleep};
 
-use super::{BACKOFF, Payload, Queue, TaskAction, TaskError, TaskInfo, TaskState};
+use super::{BACKOFF, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState};
 use crate::api::files::FileInfo;
 use crate::blobs::catalogue;
 use crate::error::Stopped;
@@ -173,6 +173,7 @@ impl Queue {
         &self,
         id: &str,
         action: TaskAction,
+        next: Option<TakeOptions>,
     ) -> Result<Outcome, TaskError> {
         if let TaskAction::Renew(fence, _) = action {
             // This keeps a long attempt in the cache.
@@ -186,7 +187,7 @@ impl Queue {
             let signature =
                 Signature::for_result(&attempt, result, self.hash_of_file(result).await);
             let op = TaskOp::Finish(id.into(), *fence, result.clone(), signature);
-            match self.request(0, op).await {
+            match self.send_result(op, next).await {
                 Err(TaskError::Leaders(ClaimError::Version(_))) => {}
                 outcome => return outcome,
             }

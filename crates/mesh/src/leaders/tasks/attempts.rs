@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::exclusion::keep_undone;
 use super::millis;
+use super::prefetch::{is_prefetched, set_prefetched};
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
@@ -37,21 +38,29 @@ impl QueueMut<'_> {
         };
         if own.is_none() {
             *fence = fence.saturating_add(1);
-            self.begin(number, holder, take, *fence);
+            self.begin(number, holder, take, (*fence, false));
+        } else {
+            let until = self.clock.saturating_add(take.ttl);
+            self.change(number, |task| extend(task, until));
         }
-        let clock = self.clock;
-        let mut outcome = Outcome::Lost;
-        self.change(number, |task| {
-            extend(task, clock.saturating_add(take.ttl));
-            let mut seen = detail.of(task, clock);
-            seen.spec.after.clear();
-            seen.details.after_batches.clear();
-            outcome = Outcome::Task(TaskOutcome::Taken(Box::new(seen)));
-        });
-        outcome
+        self.taken(number, detail)
     }
 
-    fn begin(&mut self, number: u64, holder: Holder, take: &TakeRequest, fence: u64) {
+    pub(super) fn taken(&self, number: u64, detail: Detail) -> Outcome {
+        let Some(task) = self.queue.tasks.get(&number) else { return Outcome::Lost };
+        let mut seen = detail.of(task, self.clock);
+        seen.spec.after.clear();
+        seen.details.after_batches.clear();
+        Outcome::Task(TaskOutcome::Taken(Box::new(seen)))
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        number: u64,
+        holder: Holder,
+        take: &TakeRequest,
+        (fence, is_prefetched): (u64, bool),
+    ) {
         let (clock, unix_ms) = (self.clock, self.totals.unix_ms(self.clock));
         let worker = worker_key(&holder, take.worker);
         let beside = self.queue.held_by(worker).filter(|_| take.worker != 0);
@@ -74,6 +83,7 @@ impl QueueMut<'_> {
                     agent: holder.agent.clone(),
                     worker,
                     is_shared: !beside.is_empty(),
+                    is_prefetched,
                     started_ms,
                     duration_ms: 0,
                     end: None,
@@ -84,13 +94,19 @@ impl QueueMut<'_> {
             }
             (task.state, task.holder, task.fence) = (Held, Some(holder), fence);
             task.ends = clock.saturating_add(task.spec.limit);
+            extend(task, clock.saturating_add(take.ttl));
         });
     }
 
     pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
         let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
-        self.release(number);
-        Outcome::Granted(self.queue.tasks.get(&number).map_or(0, |task| task.fence))
+        let Some(task) = self.queue.tasks.get(&number) else { return Outcome::Applied };
+        let fence = task.fence;
+        match is_prefetched(task) {
+            true => self.undo_prefetch(number),
+            false => self.release(number),
+        }
+        Outcome::Granted(fence)
     }
 
     pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
@@ -121,7 +137,13 @@ impl QueueMut<'_> {
         }
         match (action, state) {
             (Renew(_, ttl), Held) => {
-                self.change(number, |task| extend(task, clock.saturating_add(ttl)));
+                self.change(number, |task| {
+                    if is_prefetched(task) {
+                        set_prefetched(task, false);
+                        task.due = None;
+                    }
+                    extend(task, clock.saturating_add(ttl));
+                });
             }
             (Finish(_, result), Held) => self.finish(number, |task| {
                 end_attempt(task, AttemptEnd::Done, "", clock);
@@ -172,8 +194,9 @@ impl QueueMut<'_> {
     /// Whether the last attempt has only lost its lease, and nothing has happened since.
     fn can_resume(&self, task: &Task) -> bool {
         let is_lost = |last: &AttemptRecord| {
-            last.end == Some(AttemptEnd::Lost)
-                && task.attempts.saturating_add(last.is_shared.into()) == last.number
+            last.is_prefetched
+                || last.end == Some(AttemptEnd::Lost)
+                    && task.attempts.saturating_add(last.is_shared.into()) == last.number
         };
         task.state == Waiting
             && self.clock < task.ends
@@ -207,6 +230,9 @@ impl QueueMut<'_> {
     pub(super) fn on_timer(&mut self, number: u64) {
         if self.queue.tasks.get(&number).is_some_and(|task| task.is_hidden()) {
             return self.remove(number);
+        }
+        if self.queue.tasks.get(&number).is_some_and(|task| is_prefetched(task)) {
+            return self.expire_prefetch(number);
         }
         match self.queue.tasks.get(&number).map(|task| (task.state, task.due == Some(task.ends))) {
             Some((Held, true)) => {
@@ -275,6 +301,7 @@ pub(super) fn set_duration(task: &mut Task, clock: Duration) {
 
 fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
     set_duration(task, clock);
+    set_prefetched(task, false);
     if let Some(attempt) = running(task) {
         (attempt.end, attempt.error) = (Some(end), error.into());
         trim_history(task);
@@ -284,7 +311,7 @@ fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
 /// Undoes the expiry of the lease, because the worker is alive.
 fn resume(task: &mut Task) {
     let [earlier @ .., last] = &mut task.details.history[..] else { return };
-    (last.end, last.error) = (None, String::new());
+    (last.end, last.error, last.is_prefetched) = (None, String::new(), false);
     let errors = earlier.iter().map(|attempt| &attempt.error);
     task.error = errors.rev().find(|error| !error.is_empty()).cloned().unwrap_or_default();
     (task.state, task.attempts, task.due) = (Held, last.number, None);

@@ -1,19 +1,18 @@
-//! Answers the queries that scan a queue. They need no index, so a queue that nobody looks at costs
-//! nothing. The log waits during a scan, so each one is bounded.
+//! Answers the queries about a whole queue. The log waits during a scan, so each one is bounded.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::queue::{Detail, Queue};
+use super::queue_mut::set;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord};
 use crate::protocol::inspection::{
     FailureGroup, INTERVAL_MS, INTERVALS, LastHour, MAX_SPANS, Search, Span, group_failures,
     searched_texts,
 };
-use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held};
+use crate::protocol::tasks::TaskState::{Done, Failed};
 use crate::protocol::tasks::{PART_BYTES, Task};
 
 /// One step of a search reads this many bytes, and counts each task as at least `TASK_BYTES`.
@@ -21,6 +20,38 @@ const SEARCHED_BYTES: usize = 4 << 20;
 const TASK_BYTES: usize = 128;
 /// The most failed tasks that are grouped: those that were added last.
 const MAX_GROUPED: usize = 20_000;
+
+/// The attempts of a queue by the time of their end. The first screen of the page needs them, so
+/// they are not found by a scan.
+#[derive(Clone, Default, Debug)]
+pub(super) struct AttemptIndex {
+    /// The end, the number of the task, and the position in its history. Running ones come last.
+    by_end: BTreeSet<(u64, u64, usize)>,
+    /// How many succeeded and failed in each interval since 1970 that has any.
+    intervals: BTreeMap<u64, [u32; 2]>,
+}
+
+impl AttemptIndex {
+    /// Enters the attempts of a task, or takes them out.
+    pub(super) fn index(&mut self, task: &Task, is_in: bool) {
+        for (at, attempt) in task.details.history.iter().enumerate().filter(|_| !task.is_hidden()) {
+            let ended_ms = match attempt.end {
+                Some(_) => attempt.started_ms.saturating_add(attempt.duration_ms),
+                None => u64::MAX,
+            };
+            set(&mut self.by_end, (ended_ms, task.number, at), is_in);
+            let kind = match end_of(task, attempt) {
+                Some(AttemptEnd::Released | AttemptEnd::Cancelled) | None => continue,
+                Some(end) => usize::from(end != AttemptEnd::Done),
+            };
+            let counts = self.intervals.entry(ended_ms / INTERVAL_MS).or_default();
+            counts[kind] = counts[kind].saturating_add_signed(if is_in { 1 } else { -1 });
+            if *counts == [0; 2] {
+                self.intervals.remove(&(ended_ms / INTERVAL_MS));
+            }
+        }
+    }
+}
 
 impl Queue {
     fn numbered<'a>(
@@ -66,36 +97,16 @@ impl Queue {
         group_failures(self.numbered(self.by_state[Failed as usize].iter().rev().take(MAX_GROUPED)))
     }
 
-    /// The capacity for finished tasks bounds this scan.
     pub(super) fn last_hour(&self, now_ms: u64) -> LastHour {
-        let begun = [Held, Failed, Cancelled, Done].map(|state| &self.by_state[state as usize]);
-        let waiting = self.numbered(self.retried.iter()).filter(|task| task.state != Held);
-        // The newest first, so that few of the later ones enter the heap.
-        let tasks = self.numbered(begun.into_iter().flat_map(|all| all.iter().rev()));
-        let (mut intervals, mut latest) = (vec![[0_u32; 2]; INTERVALS], BinaryHeap::new());
-        for task in tasks.chain(waiting).filter(|task| !task.is_hidden()) {
-            for (at, attempt) in task.details.history.iter().enumerate() {
-                let ended_ms = match attempt.end {
-                    Some(_) => attempt.started_ms.saturating_add(attempt.duration_ms),
-                    None => u64::MAX,
-                };
-                let age = (now_ms / INTERVAL_MS).saturating_sub(ended_ms / INTERVAL_MS);
-                let Some(interval) = (INTERVALS as u64 - 1).checked_sub(age) else { continue };
-                let [done, failed] = &mut intervals[interval as usize];
-                match end_of(task, attempt) {
-                    Some(AttemptEnd::Done) => *done += 1,
-                    Some(AttemptEnd::Released | AttemptEnd::Cancelled) | None => {}
-                    Some(_) => *failed += 1,
-                }
-                let entry = Reverse((ended_ms, task.number, at));
-                if latest.len() < MAX_SPANS {
-                    latest.push(entry);
-                } else if let Some(mut oldest) = latest.peek_mut().filter(|it| entry < **it) {
-                    *oldest = entry;
-                }
-            }
+        let now = now_ms / INTERVAL_MS;
+        let first = now.saturating_sub(INTERVALS as u64 - 1);
+        let mut intervals = vec![[0_u32; 2]; INTERVALS];
+        for (at, [done, failed]) in self.attempts.intervals.range(first..) {
+            let sum = &mut intervals[INTERVALS - 1 - now.saturating_sub(*at) as usize];
+            *sum = [sum[0] + done, sum[1] + failed];
         }
-        let spans = latest.into_sorted_vec().into_iter().filter_map(|Reverse((_, number, at))| {
+        let latest = self.attempts.by_end.range((first * INTERVAL_MS, 0, 0)..).rev();
+        let spans = latest.take(MAX_SPANS).filter_map(|&(_, number, at)| {
             let task = self.tasks.get(&number)?;
             Some(span(task, task.details.history.get(at)?, now_ms))
         });

@@ -8,6 +8,7 @@ mod exclusion;
 mod inspection;
 mod journal;
 mod merge;
+pub(super) mod prefetch;
 mod queue;
 mod queue_mut;
 mod select;
@@ -121,7 +122,10 @@ impl Tasks {
         clock: Duration,
         work: impl FnOnce(&mut QueueMut<'_>) -> R,
     ) -> R {
-        let queue = self.queues.entry(name.clone()).or_default();
+        let queue = match self.queues.get_mut(name) {
+            Some(queue) => queue,
+            None => self.queues.entry(name.clone()).or_default(),
+        };
         let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
         if queue.tasks.is_empty() {
             self.queues.remove(name);
@@ -165,6 +169,9 @@ impl Tasks {
             TaskOp::Finish(id, fence, result, signature) => {
                 edit.finish_signed(id, &holder, (fence, result), signature)
             }
+            TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
+            TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
+            TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, holder.clone(), (fence, ttl)),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
             TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => {
@@ -285,7 +292,7 @@ impl Tasks {
     pub(super) fn counts_if_no_task_for(&self, request: &TaskRequest) -> Option<Counts> {
         let take = match &request.op {
             TaskOp::Take(_) => &TakeRequest::default(),
-            TaskOp::TakeAs(take) => take,
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take,
             _ => return None,
         };
         let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::authors::OpenTasks;
 use super::batch::Batch;
+use super::inspection::AttemptIndex;
 use super::shares::QueueShare;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
@@ -70,8 +71,11 @@ pub(in crate::leaders) struct Queue {
     pub(super) batches: BTreeMap<String, Batch>,
     /// The held tasks of each worker.
     pub(super) by_worker: BTreeSet<(WorkerKey, u64)>,
+    /// The fences and numbers of the tasks that are prefetched.
+    pub(super) prefetched: BTreeSet<(u64, u64)>,
     /// The tasks that are not finished, and have had a failed attempt.
     pub(super) retried: BTreeSet<u64>,
+    pub(super) attempts: AttemptIndex,
     /// How many tasks were dropped for their age or for room since it was last cleared.
     pub(super) forgotten: u64,
 }

@@ -57,6 +57,7 @@ impl QueueMut<'_> {
         set(&mut queue.ready, ready_key(task), is_ready);
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
+        queue.attempts.index(task, is_in);
         set(&mut queue.by_state[task.state as usize], task.number, is_in && !task.is_hidden());
         let timers = if task.counts_as_finished() {
             let of = usize::from(task.state != Done);
@@ -77,6 +78,8 @@ impl QueueMut<'_> {
             };
             if let Some(attempt) = task.details.history.last() {
                 set(&mut queue.by_worker, (attempt.worker, task.number), is_in);
+                let is_prefetched = is_in && attempt.is_prefetched;
+                set(&mut queue.prefetched, (task.fence, task.number), is_prefetched);
             }
         }
         if !task.state.is_finished() && task.details.failed_at().next().is_some() {

@@ -83,3 +83,17 @@ fn the_last_hour_counts_all_attempts_and_lists_the_latest() {
     assert_eq!((&*spans[0].task, spans[0].duration_ms, spans[0].end), ("t302", 3_000, None));
     assert_eq!((spans.len(), &*spans[1].task, &*spans[199].task), (200, "t301", "t103"));
 }
+
+#[test]
+fn the_last_hour_counts_an_attempt_once_and_forgets_it_with_its_task() {
+    let mut bench = of_version_3(3, "");
+    bench.end_next(Some("broken"));
+    bench.act("t0", TaskAction::Retry);
+    bench.end_next(None);
+    bench.end_next(Some("broken"));
+    let LastHour { intervals, spans, .. } = bench.last_hour();
+    assert_eq!((intervals[359], spans.len()), ([1, 2], 3));
+    bench.request(0, TaskOp::Clear);
+    let LastHour { intervals, spans, .. } = bench.last_hour();
+    assert_eq!((intervals[359], spans.len()), ([0, 0], 0));
+}

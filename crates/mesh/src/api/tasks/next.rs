@@ -1,0 +1,97 @@
+//! Gets a worker's next task in the commit of its last result: on request, or by a prefetch.
+
+use std::time::Duration;
+
+use super::{Next, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo};
+use crate::leaders::prefetcher::Asking;
+use crate::protocol::Outcome;
+use crate::protocol::attempts::{FinishAndTake, TakeRequest};
+use crate::protocol::tasks::{TaskOp, TaskOutcome};
+
+impl Queue {
+    /// Finishes the attempt with `fence`, and takes the next task in the same request and commit.
+    /// It does not wait for one. After `None`, the worker asks with [`Queue::take_with`] and the
+    /// same nonce. Leaders of protocol version 2 only accept the result.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::act`]. If the result is refused, no task is taken. After a transient
+    /// error, repeat the call, or [give back](Queue::give_back) what it may have taken.
+    pub async fn finish_and_take(
+        &self,
+        id: &str,
+        fence: u64,
+        result: Payload,
+        next: TakeOptions,
+    ) -> Result<Option<TaskInfo>, TaskError> {
+        let finishing = self.act_and_take(id, TaskAction::Finish(fence, result), Some(next));
+        self.accept_next(Box::pin(finishing).await?, Some(next)).await
+    }
+
+    /// Verifies the task that has come with the answer to a result.
+    pub(super) async fn accept_next(
+        &self,
+        outcome: Outcome,
+        next: Option<TakeOptions>,
+    ) -> Result<Option<TaskInfo>, TaskError> {
+        let (Outcome::Task(TaskOutcome::Taken(task)), Some(next)) = (outcome, next) else {
+            return Ok(None);
+        };
+        if next.until_empty {
+            self.note_seen_task(next.worker);
+        }
+        Ok(match Box::pin(self.accept(*task, next)).await? {
+            Next::Task(task) => Some(*task),
+            _ => None,
+        })
+    }
+
+    pub(super) fn take_request(&self, options: TakeOptions) -> TakeRequest {
+        let TakeOptions { worker, ttl, wait, until_empty, .. } = options;
+        let authors = self.authors.to_vec();
+        TakeRequest { ttl, worker, wait, until_empty, authors, ..TakeRequest::default() }
+    }
+
+    /// Sends a [`TaskOp::Finish`].
+    pub(super) async fn send_result(
+        &self,
+        finish: TaskOp,
+        next: Option<TakeOptions>,
+    ) -> Result<Outcome, TaskError> {
+        let context = &self.mesh.inner.leaders.context;
+        let Some(next) = next else {
+            return super::refusal_as_error(context.finish(self.request_for(0, finish)).await?);
+        };
+        let holder = self.mesh.holder(next.nonce);
+        context.bypass_prefetch(&self.name, &holder).await?;
+        let take = self.take_request(TakeOptions { wait: Duration::ZERO, ..next });
+        let lease = context.task_lease(&self.name, holder);
+        let outcome = self.request(next.nonce, FinishAndTake::of(finish, take, false)).await;
+        lease.keep();
+        outcome
+    }
+
+    /// Hands over a task that this node has prefetched for the worker, if there is one.
+    pub(super) async fn take_prefetched(
+        &self,
+        asking: &Asking,
+        options: TakeOptions,
+    ) -> Result<Option<Next>, TaskError> {
+        let wait = if options.until_empty { Duration::ZERO } else { options.wait };
+        let Some((task, lease)) = asking.prefetched(wait).await else {
+            // If the request is a repetition, the leader has to know its nonce.
+            let (context, holder) = (&self.mesh.inner.leaders.context, asking.holder());
+            context.confirm_now(&self.name, |request| request.holder == *holder).await?;
+            return Ok(None);
+        };
+        if options.until_empty {
+            self.note_seen_task(options.worker);
+        }
+        let next = Box::pin(self.accept(*task, TakeOptions { nonce: lease.keep(), ..options }));
+        let mut next = next.await?;
+        if let Next::Task(task) = &mut next {
+            asking.hand_over(&task.id, task.fence, options.ttl);
+            task.left = Some(options.ttl.min(task.limit));
+        }
+        Ok(Some(next))
+    }
+}

@@ -1,0 +1,446 @@
+//! The worker's node prefetches tasks (ADR 0110). If a worker has asked for a task right after its
+//! last result, the commit of its next result also takes a task. The node hands that over without
+//! asking the leader and confirms it later, or gives it back if the worker does not ask.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use knhk_mesh_base::future::boxed;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::verifier::Cache;
+use super::{Context, lock, task_client};
+use crate::protocol::attempts::{FinishAndTake, TakeRequest, WorkerKey, worker_key};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskRequest};
+use crate::protocol::{ClaimError, Holder, Name, Outcome};
+
+/// A worker is in a loop if it asks within this time after a result. A prefetched task is kept
+/// for as long, and an attempt that ends as soon needs no confirmation.
+const WINDOW: Duration = Duration::from_millis(50);
+/// The lease of a prefetched task, unless the worker's is shorter. It outlasts an election.
+const LEASE: Duration = Duration::from_secs(5);
+/// The time after which a confirmation is sent again, or follows a result that has no answer yet.
+const RESEND: Duration = Duration::from_millis(250);
+/// For how long after an empty answer the queue counts as short.
+const SHORT_FOR: Duration = Duration::from_secs(1);
+/// The most workers that are known. Further ones get their tasks from the leader.
+const MAX_WORKERS: usize = 2_048;
+/// The most prefetches that wait at leaders. They share their permits with idle workers.
+const MAX_LONG_POLLS: usize = 64;
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+type Key = (Name, WorkerKey);
+
+#[derive(Default)]
+pub(super) struct Prefetcher(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    workers: BTreeMap<Key, Worker>,
+    /// The worker of each attempt, by the hash of its queue, agent and fence.
+    attempts: Cache<WorkerKey, u64>,
+    /// The hashes of recent nonces, and whether each was used again. The leader may have a task
+    /// under such a nonce, so it must not get a second one here.
+    nonces: Cache<bool, u64>,
+    hasher: RandomState,
+    /// The tasks that were handed over, by queue and fence.
+    unconfirmed: BTreeMap<(Name, u64), Unconfirmed>,
+    long_polls: usize,
+    has_timer: bool,
+}
+
+struct Worker {
+    /// Its last request for a task, and when that came.
+    take: TakeRequest,
+    asked_at: Instant,
+    /// When its last result was accepted, and how long that took.
+    finished: Option<(Instant, Duration)>,
+    is_looping: bool,
+    /// How many of its requests for a task are under way.
+    asking: usize,
+    found_empty_at: Option<Instant>,
+    prefetched: VecDeque<Prefetched>,
+    /// Present while a prefetch waits at the leader, with the take that waits for it.
+    long_poll: Option<Option<oneshot::Sender<()>>>,
+}
+
+impl Worker {
+    fn lease(&self) -> Duration {
+        self.take.ttl.min(LEASE)
+    }
+
+    /// A prefetch must not take from a short queue what the worker is asking for already.
+    fn wants_prefetch(&self) -> bool {
+        let is_short = self.found_empty_at.is_some_and(|at| at.elapsed() < SHORT_FOR);
+        let is_fast = self.finished.is_some_and(|(_, took)| took < self.lease() / 4);
+        self.is_looping && is_fast && !(is_short && self.asking > 0)
+    }
+
+    fn prefetch_request(&self) -> TakeRequest {
+        TakeRequest { ttl: self.lease(), wait: Duration::ZERO, ..self.take.clone() }
+    }
+}
+
+struct Prefetched {
+    task: Box<Task>,
+    lease: TaskLease,
+    until: Instant,
+}
+
+struct Unconfirmed {
+    request: TaskRequest,
+    due: Instant,
+    expires: Instant,
+}
+
+/// Gives back what the leader may hold under a nonce, unless it is kept.
+pub(crate) struct TaskLease {
+    context: Weak<Context>,
+    give_back: Option<TaskRequest>,
+}
+
+impl TaskLease {
+    /// Returns its nonce, for which the caller is responsible from now on.
+    pub(crate) fn keep(mut self) -> u64 {
+        self.give_back.take().map_or(0, |request| request.holder.nonce)
+    }
+}
+
+impl Drop for TaskLease {
+    fn drop(&mut self) {
+        if let Some((request, context)) = self.give_back.take().zip(self.context.upgrade()) {
+            // If this fails, the lease expires.
+            spawn(async move { drop(context.request(request).await) });
+        }
+    }
+}
+
+fn spawn(work: impl Future<Output = ()> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(boxed(work));
+    }
+}
+
+impl State {
+    fn hash(&self, name: &Name, agent: &str, number: u64) -> u64 {
+        self.hasher.hash_one((&name.region, &name.text, agent, number))
+    }
+
+    fn note_nonce(&mut self, name: &Name, holder: &Holder) {
+        let nonce = self.hash(name, &holder.agent, holder.nonce);
+        let is_repeated = self.nonces.get(&nonce).is_some();
+        self.nonces.insert(nonce, is_repeated);
+    }
+
+    fn is_repeated(&mut self, name: &Name, holder: &Holder) -> bool {
+        let nonce = self.hash(name, &holder.agent, holder.nonce);
+        self.nonces.get(&nonce) != Some(false)
+    }
+
+    fn begin_long_poll(&mut self, key: &Key) -> Option<TakeRequest> {
+        let worker = self.workers.get_mut(key)?;
+        worker.found_empty_at = Some(Instant::now());
+        let waits = !worker.take.wait.is_zero() && !worker.take.until_empty;
+        let is_idle = worker.asking == 0 && worker.long_poll.is_none();
+        (waits && is_idle && self.long_polls < MAX_LONG_POLLS).then(|| {
+            self.long_polls += 1;
+            worker.long_poll = Some(None);
+            worker.prefetch_request()
+        })
+    }
+
+    fn register(&mut self, key: &Key, take: TakeRequest) -> Option<&mut Worker> {
+        let now = Instant::now();
+        if !self.workers.contains_key(key) {
+            self.workers.retain(|_, it| it.asking > 0 || now < it.asked_at + FORGET_AFTER);
+            if self.workers.len() >= MAX_WORKERS {
+                return None;
+            }
+            let (finished, is_looping, asking, found_empty_at, prefetched, long_poll) =
+                Default::default();
+            let take = take.clone();
+            let worker = Worker {
+                take,
+                asked_at: now,
+                finished,
+                is_looping,
+                asking,
+                found_empty_at,
+                prefetched,
+                long_poll,
+            };
+            self.workers.insert(key.clone(), worker);
+        }
+        let worker = self.workers.get_mut(key)?;
+        let has_same_authors = worker.take.authors == take.authors;
+        if !has_same_authors {
+            worker.prefetched.clear();
+        }
+        let is_prompt = worker.finished.is_some_and(|(at, _)| now < at + WINDOW);
+        worker.is_looping = has_same_authors && is_prompt;
+        (worker.take, worker.asked_at) = (take, now);
+        worker.asking += 1;
+        Some(worker)
+    }
+}
+
+/// A worker's request for a task, while it is under way.
+pub(crate) struct Asking {
+    context: Arc<Context>,
+    key: Key,
+    holder: Holder,
+}
+
+impl Asking {
+    pub(crate) const fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    /// The oldest task that was prefetched for the worker. If a prefetch waits at the leader, this
+    /// waits up to `wait` for it.
+    pub(crate) async fn prefetched(&self, wait: Duration) -> Option<(Box<Task>, TaskLease)> {
+        let answered = {
+            let state = &mut lock(&self.context.prefetcher.0);
+            if state.is_repeated(&self.key.0, &self.holder) {
+                return None;
+            }
+            let worker = state.workers.get_mut(&self.key)?;
+            let may_wait = worker.prefetched.is_empty() && !wait.is_zero();
+            let free = worker.long_poll.as_mut().filter(|waiter| may_wait && waiter.is_none());
+            free.map(|waiter| {
+                let (sender, answered) = oneshot::channel();
+                *waiter = Some(sender);
+                answered
+            })
+        };
+        if let Some(answered) = answered {
+            // The sender is dropped when the leader has answered.
+            let _ = timeout(wait, answered).await;
+        }
+        let state = &mut lock(&self.context.prefetcher.0);
+        if state.is_repeated(&self.key.0, &self.holder) {
+            return None;
+        }
+        let next = state.workers.get_mut(&self.key)?.prefetched.pop_front()?;
+        // After a pause of this process, the timer may not have run yet.
+        (Instant::now() < next.until + WINDOW).then_some((next.task, next.lease))
+    }
+
+    /// The worker gets a prefetched task.
+    pub(crate) fn hand_over(&self, id: &str, fence: u64, ttl: Duration) {
+        let (name, holder, now) = (self.key.0.clone(), self.holder.clone(), Instant::now());
+        let op = TaskOp::Confirm(id.into(), fence, ttl);
+        let request = TaskRequest { name: name.clone(), holder, op };
+        let unconfirmed = Unconfirmed { request, due: now + WINDOW, expires: now + ttl };
+        let state = &mut lock(&self.context.prefetcher.0);
+        state.unconfirmed.insert((name, fence), unconfirmed);
+        self.context.start_timer(state);
+    }
+
+    /// The worker gets the attempt with this fence, from here or from the leader.
+    pub(crate) fn note_attempt(&self, fence: u64) {
+        let state = &mut lock(&self.context.prefetcher.0);
+        let attempt = state.hash(&self.key.0, &self.holder.agent, fence);
+        state.attempts.insert(attempt, self.key.1);
+    }
+
+    pub(crate) fn note_empty(&self) {
+        self.context.with_worker(&self.key, |it| it.found_empty_at = Some(Instant::now()));
+    }
+}
+
+impl Drop for Asking {
+    fn drop(&mut self) {
+        self.context.with_worker(&self.key, |worker| worker.asking -= 1);
+    }
+}
+
+impl Context {
+    fn with_worker<R>(&self, key: &Key, change: impl FnOnce(&mut Worker) -> R) -> Option<R> {
+        lock(&self.prefetcher.0).workers.get_mut(key).map(change)
+    }
+
+    pub(crate) fn task_lease(self: &Arc<Self>, name: &Name, holder: Holder) -> TaskLease {
+        let give_back = Some(TaskRequest { name: name.clone(), holder, op: TaskOp::GiveBack });
+        TaskLease { context: Arc::downgrade(self), give_back }
+    }
+
+    /// Validates and records a [`TaskOp::TakeAs`]; `None` if nothing is prefetched for its worker.
+    pub(crate) fn begin_asking(
+        self: &Arc<Self>,
+        request: TaskRequest,
+    ) -> Result<Option<Asking>, ClaimError> {
+        task_client::check(&request)?;
+        let TaskRequest { name, holder, op: TaskOp::TakeAs(take) } = request else {
+            return Ok(None);
+        };
+        let key = (name, worker_key(&holder, take.worker));
+        let state = &mut lock(&self.prefetcher.0);
+        state.note_nonce(&key.0, &holder);
+        let is_repeated = state.is_repeated(&key.0, &holder);
+        let Some(worker) = state.register(&key, take) else { return Ok(None) };
+        worker.is_looping &= !is_repeated;
+        Ok(Some(Asking { context: Arc::clone(self), key, holder }))
+    }
+
+    /// Precedes a request that has the leader take or give back a task under the nonce of `holder`.
+    pub(crate) async fn bypass_prefetch(
+        &self,
+        name: &Name,
+        holder: &Holder,
+    ) -> Result<(), ClaimError> {
+        lock(&self.prefetcher.0).note_nonce(name, holder);
+        self.confirm_now(name, |request| request.holder == *holder).await
+    }
+
+    /// Sends the first confirmation that `is_wanted` now, because another request depends on it.
+    pub(crate) async fn confirm_now(
+        &self,
+        name: &Name,
+        is_wanted: impl Fn(&TaskRequest) -> bool,
+    ) -> Result<(), ClaimError> {
+        let found = {
+            let state = lock(&self.prefetcher.0);
+            let mut all = state.unconfirmed.values().map(|unconfirmed| &unconfirmed.request);
+            all.find(|request| request.name == *name && is_wanted(request)).cloned()
+        };
+        match found {
+            Some(request) => Box::pin(self.confirm(request)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn confirm(&self, request: TaskRequest) -> Result<(), ClaimError> {
+        let (name, TaskOp::Confirm(_, fence, _)) = (request.name.clone(), &request.op) else {
+            return Ok(());
+        };
+        let fence = *fence;
+        self.request(request).await?;
+        self.needs_no_confirmation(name, fence);
+        Ok(())
+    }
+
+    pub(crate) fn needs_no_confirmation(&self, name: Name, fence: u64) {
+        lock(&self.prefetcher.0).unconfirmed.remove(&(name, fence));
+    }
+
+    /// Sends a [`TaskOp::Finish`], and prefetches a task in its commit if the worker is in a loop.
+    pub(crate) async fn finish(
+        self: &Arc<Self>,
+        mut request: TaskRequest,
+    ) -> Result<Outcome, ClaimError> {
+        let Some((key, take)) = self.prepare_finish(&request) else {
+            return self.request(request).await;
+        };
+        let (mut lease, began) = (None, Instant::now());
+        if let Some(take) = take {
+            request.holder.nonce = self.random();
+            request.op = FinishAndTake::of(request.op, take, true);
+            lease = Some(self.task_lease(&key.0, request.holder.clone()));
+        }
+        let holder = request.holder.clone();
+        let outcome = self.request(request).await?;
+        self.with_worker(&key, |it| it.finished = Some((Instant::now(), began.elapsed())));
+        let Some(lease) = lease else { return Ok(outcome) };
+        match outcome {
+            Outcome::Task(TaskOutcome::Taken(task)) => self.store(&key, task, lease, began),
+            Outcome::Task(TaskOutcome::Empty(counts)) => {
+                lease.keep();
+                if counts.ready == 0 {
+                    self.start_long_poll(key, holder);
+                }
+            }
+            other => {
+                lease.keep();
+                return Ok(other);
+            }
+        }
+        Ok(Outcome::Applied)
+    }
+
+    /// The worker that finishes, and its request if a task is to be prefetched for it.
+    fn prepare_finish(&self, request: &TaskRequest) -> Option<(Key, Option<TakeRequest>)> {
+        let TaskRequest { name, holder, op: TaskOp::Finish(_, fence, ..) } = request else {
+            return None;
+        };
+        let state = &mut *lock(&self.prefetcher.0);
+        if let Some(unconfirmed) = state.unconfirmed.get_mut(&(name.clone(), *fence)) {
+            unconfirmed.due = Instant::now() + RESEND;
+        }
+        let attempt = state.hash(name, &holder.agent, *fence);
+        let key = (name.clone(), state.attempts.get(&attempt)?);
+        let worker = state.workers.get_mut(&key)?;
+        let take = worker.wants_prefetch().then(|| worker.prefetch_request());
+        Some((key, take))
+    }
+
+    /// Keeps a task that was asked for at `began`, if its worker may still come in time.
+    fn store(self: &Arc<Self>, key: &Key, task: Box<Task>, lease: TaskLease, began: Instant) {
+        let (state, now) = (&mut *lock(&self.prefetcher.0), Instant::now());
+        let Some(worker) = state.workers.get_mut(key) else { return };
+        let has_waiter = worker.long_poll.iter().flatten().any(|waiter| !waiter.is_closed());
+        let since = worker.finished.filter(|_| !has_waiter).map_or(now, |(at, _)| at);
+        if now < since + WINDOW && now < began + worker.lease() / 2 {
+            worker.prefetched.push_back(Prefetched { task, lease, until: since + WINDOW });
+            self.start_timer(state);
+        } else {
+            worker.is_looping = false;
+        }
+    }
+
+    /// Lets the leader prefetch the next task in the commit that adds it.
+    fn start_long_poll(self: &Arc<Self>, key: Key, holder: Holder) {
+        let Some(take) = lock(&self.prefetcher.0).begin_long_poll(&key) else { return };
+        let context = Arc::clone(self);
+        spawn(async move {
+            let holder = Holder { nonce: context.random(), ..holder };
+            let (lease, began) = (context.task_lease(&key.0, holder.clone()), Instant::now());
+            let request = TaskRequest { name: key.0.clone(), holder, op: TaskOp::Prefetch(take) };
+            match context.request(request).await {
+                Ok(Outcome::Task(TaskOutcome::Taken(task))) => {
+                    context.store(&key, task, lease, began);
+                }
+                Ok(_) => _ = lease.keep(),
+                Err(_) => drop(lease),
+            }
+            context.with_worker(&key, |worker| worker.long_poll = None);
+            lock(&context.prefetcher.0).long_polls -= 1;
+        });
+    }
+
+    fn start_timer(self: &Arc<Self>, state: &mut State) {
+        if !std::mem::replace(&mut state.has_timer, true) {
+            let context = Arc::clone(self);
+            spawn(async move {
+                sleep(WINDOW).await;
+                while context.on_timer() {
+                    sleep(WINDOW / 2).await;
+                }
+            });
+        }
+    }
+
+    /// Gives back and confirms what is due. Returns whether anything is left.
+    fn on_timer(self: &Arc<Self>) -> bool {
+        let (state, now) = (&mut *lock(&self.prefetcher.0), Instant::now());
+        let mut has_tasks = false;
+        for worker in state.workers.values_mut() {
+            let before = worker.prefetched.len();
+            worker.prefetched.retain(|prefetched| now < prefetched.until);
+            worker.is_looping &= worker.prefetched.len() == before;
+            has_tasks |= !worker.prefetched.is_empty();
+        }
+        let has_stopped = self.handle.has_stopped();
+        state.unconfirmed.retain(|_, unconfirmed| now < unconfirmed.expires && !has_stopped);
+        for unconfirmed in state.unconfirmed.values_mut().filter(|it| it.due <= now) {
+            unconfirmed.due = now + RESEND;
+            let (context, request) = (Arc::clone(self), unconfirmed.request.clone());
+            spawn(async move { drop(context.confirm(request).await) });
+        }
+        state.has_timer = has_tasks || !state.unconfirmed.is_empty();
+        state.has_timer
+    }
+}
