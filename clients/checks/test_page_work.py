@@ -8,12 +8,13 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 from pathlib import Path
 
 import httpx
 import pytest
 from conftest import PATIENCE
-from page_tools import check_looks, go, shows
+from page_tools import PHONE, check_looks, go, shows
 from playwright.sync_api import expect
 
 MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
@@ -42,6 +43,35 @@ def end(node, queue, task, **act):
     node.post(f"tasks/{queue}/{task['id']}", json=act).raise_for_status()
 
 
+def work_off(node, queue, outcome):
+    """Does all ready tasks. `outcome` gives a task's result or error. Many requests share a commit,
+    and httpx would need more processor time than the node."""
+    headers = {"Authorization": node.headers["Authorization"], "Content-Type": "application/json"}
+
+    def work(_):
+        connection = HTTPConnection(node.base_url.host, node.base_url.port, timeout=PATIENCE)
+
+        def post(path, body):
+            connection.request("POST", f"/v1/{path}", json.dumps(body).encode(), headers)
+            response = connection.getresponse()
+            answer = response.read()
+            assert response.status < 300, answer
+            return answer
+
+        while True:
+            taking = {"nonce": int.from_bytes(os.urandom(6), "big"), "ttl_ms": 600_000}
+            if not (task := json.loads(post(f"attempts/{queue}", taking))["task"]):
+                return connection.close()
+            act = outcome(task)
+            act |= {"action": "fail" if "error" in act else "finish", "fence": task["fence"]}
+            post(f"tasks/{queue}/{task['id']}", act)
+            if task["number"] % 10_000 == 0:
+                print(f"{task['number']} tasks are finished", flush=True)
+
+    with ThreadPoolExecutor(48) as pool:
+        list(pool.map(work, range(48)))
+
+
 def press(page, name, within="main"):
     page.locator(within).get_by_role("button", name=name, exact=True).click()
 
@@ -50,12 +80,19 @@ def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(a
     page.goto(bob.json("page")["url"])
     shows(page, "#queues", "knhk-mesh task add")
     page.evaluate("window.wasNotReloaded = true")
-    # Only the worker's first task is ready, because 10,000 processes would take minutes.
-    tasks = [{"id": f"t{n}", "body": f"row {n}", "delay_ms": 3_600_000} for n in range(10_000)]
-    tasks[7_654] = {"id": "t7654", "body": "row 7654", "attempts": 1}
-    add(http(ada), "import", tasks)
+    # Only the task that fails gets a process, because 10,000 processes would take minutes.
+    node = http(ada)
+    tasks = [{"id": f"t{n}", "body": f"row {n}", "attempts": 1} for n in range(10_000)]
     script = "import json; print('read', json.load(open('settings.json')))"
-    ada.spawn("work", "import", "--", sys.executable, "-c", script)
+    worker = "work", "import", "--until-empty", "--", sys.executable, "-c", script
+    add(node, "import", tasks[:7_654])
+    work_off(node, "import", lambda _: {"result": "fine"})
+    add(node, "import", tasks[7_654:7_655])
+    ada.run(*worker)
+    add(node, "import", tasks[7_655:])
+    work_off(node, "import", lambda _: {"result": "fine"})
+    ada.spawn(*(word for word in worker if word != "--until-empty"))
+    shows(page, "#queues", "9,999 done")
     last_line = "FileNotFoundError: [Errno 2] No such file or directory: 'settings.json'"
     shows(page, "#queues", last_line)
     check_looks(page, axe, "work")
@@ -72,6 +109,8 @@ def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(a
     press(page, "Retry")
     shows(page, ".heading .state", "done")
     shows(page, "#result", "read 42")
+    expect(page.locator("#attempts td:first-child")).to_have_text(["Attempt 1", "Attempt 2"])
+    shows(page, "#output", "Output of attempt 2")
 
     page.go_back()
     shows(page, "#tasks", "No task matches")
@@ -79,6 +118,27 @@ def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(a
     page.locator("#search").press_sequentially("ROW 9999")
     expect(page.locator("#tasks tbody tr td:first-child")).to_have_text(["t9999"])
     assert page.evaluate("window.wasNotReloaded")
+
+
+def test_back_and_a_reload_return_to_the_scroll_position(ada, page):
+    add(http(ada), "q", [{"id": f"t{n}"} for n in range(25)])
+    page.set_viewport_size(PHONE)
+    page.goto(ada.json("page")["url"])
+    go(page, "/queues/q")
+    last = page.get_by_role("link", name="t24")
+    shows(page, "#view", "No worker serves this queue")
+    expect(page.get_by_text("Loading…")).to_have_count(0)
+    last.scroll_into_view_if_needed()
+    position = page.evaluate("scrollY")
+    assert position > PHONE["height"]
+    last.click()
+    shows(page, "#about", "Attempts")
+    expect(page.locator("h1")).to_be_in_viewport()
+    # After a reload, the view has to wait for its data.
+    for step in page.go_back, page.reload:
+        step()
+        expect(last).to_be_in_viewport()
+        expect(page.locator("html")).to_have_js_property("scrollTop", position)
 
 
 def test_all_that_others_write_is_text(ada, bob, page, axe):
@@ -254,13 +314,10 @@ def test_100000_tasks_appear_within_1_s_and_cost_under_5_percent_of_a_core(ada, 
     node, total = http(ada), int(os.environ.get("PAGE_TASKS", "100000"))
     add(node, "q", [{"id": f"t{n}", "body": f"row {n}", "attempts": 1} for n in range(total)])
 
-    def work(client):
-        while task := take(client, "q"):
-            outcome = {"result": "fine"} if task["number"] % 20 else {"error": f"no {task['body']}"}
-            end(client, "q", task, **outcome)
+    def outcome(task):
+        return {"result": "fine"} if task["number"] % 20 else {"error": f"no {task['body']}"}
 
-    with ThreadPoolExecutor(16) as pool:
-        list(pool.map(work, [http(ada) for _ in range(16)]))
+    work_off(node, "q", outcome)
     # A slow job goes on, so that the counts change and the page keeps asking.
     add(node, "q", [{} for _ in range(1000)])
     ada.spawn("work", "q", "--", "sleep", "0.5", stdout=subprocess.DEVNULL)
@@ -276,3 +333,10 @@ def test_100000_tasks_appear_within_1_s_and_cost_under_5_percent_of_a_core(ada, 
         shares[path] = round(100 * (cpu_share(ada, page) - idle), 1)
     print(f"first screen after {took:.2f} s; % of a core above {100 * idle:.1f}: {shares}")
     assert took < 1 and max(shares.values()) < 5
+
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")
+    page.wait_for_timeout(1000)
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+    page.wait_for_timeout(10_000)
+    assert asked == []

@@ -71,6 +71,9 @@ export function use(key, load, { every = 2000, version, unchanged = 30_000, isCh
 export const useGet = (path, query = {}, options = {}) =>
     use(withQuery(path, query), () => get(path, query), options);
 
+// Whether a request is on its way whose answer has never been drawn.
+export const awaitsFirstAnswer = () => [...cache.values()].some(({ at }) => at === undefined);
+
 export function dropUnused() {
     for (const [key, entry] of cache) {
         if (entry.usedAt < performance.now() - UNUSED_MS) cache.delete(key);

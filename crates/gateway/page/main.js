@@ -1,7 +1,15 @@
 // Takes the token from the address, and draws the view that the address names while it is visible.
 
 import { agentsView } from "./agents.js";
-import { dropUnused, isReadOnly, resetSession, session, useGet, useStatus } from "./api.js";
+import {
+    awaitsFirstAnswer,
+    dropUnused,
+    isReadOnly,
+    resetSession,
+    session,
+    useGet,
+    useStatus,
+} from "./api.js";
 import { $, fill, html } from "./dom.js";
 import { sentence } from "./format.js";
 import { machineView, machinesView } from "./machines.js";
@@ -10,6 +18,7 @@ import { drawNetwork, networkProblems, networkView, usePicture } from "./network
 import { overview } from "./overview.js";
 import { queueView } from "./queue.js";
 import { currentRoute, href } from "./route.js";
+import { followHistory, restoreScroll } from "./scroll.js";
 import { storedView } from "./stored.js";
 import { taskView } from "./task.js";
 import { badge, bold, heading, link, loaded, prose } from "./widgets.js";
@@ -91,6 +100,7 @@ function draw() {
     isScheduled = false;
     if (isPaused || document.hidden) return stopListening();
     const [view, problems] = content();
+    const isReturning = followHistory();
     const { parts } = currentRoute();
     const path = parts.join("/");
     const isStale = !session.isReachable && Boolean(sessionStorage.token);
@@ -114,13 +124,14 @@ function draw() {
     const title = document.querySelector("h1");
     document.title = `${title?.textContent ?? "Connecting"} · knhk-mesh`;
     if (title && path !== shownPath) {
-        if (shownPath !== undefined) title.focus();
+        if (shownPath !== undefined) title.focus({ preventScroll: isReturning });
         shownPath = path;
     }
     // The list that an error filters may be below the screen.
     const { cause } = currentRoute().query;
-    if (cause && cause !== shownCause) $("tasks")?.scrollIntoView();
+    if (cause && cause !== shownCause && !isReturning) $("tasks")?.scrollIntoView();
     shownCause = cause;
+    restoreScroll(!awaitsFirstAnswer());
 }
 
 function schedule() {

@@ -34,6 +34,6 @@ export function changedHref(changes) {
 
 // Changes the address without a new entry in the history, as is right for typing.
 export function replaceQuery(changes) {
-    history.replaceState(null, "", changedHref(changes));
+    history.replaceState(history.state, "", changedHref(changes));
     dispatchEvent(new Event("render"));
 }

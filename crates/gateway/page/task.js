@@ -177,7 +177,9 @@ const dependencies = (queue, { after }) =>
     after.map((id, i) => [i > 0 && ", ", link(queueHref(queue, { text: id }), id)]);
 
 function details(queue, task, path, fence) {
-    const history = task.history ?? [];
+    // The node numbers attempts against the task's limit, so from 1 again after a retry.
+    const history = (task.history ?? []).map((attempt, i) => ({ ...attempt, number: i + 1 }));
+    const uncounted = history.length - task.attempts;
     const chosen = history.find((attempt) => String(attempt.fence) === fence) ?? history.at(-1);
     const git = gitTaskOf(task);
     const body_hash = git?.prompt_hash && textOf(git.prompt_hash);
@@ -193,7 +195,10 @@ function details(queue, task, path, fence) {
                 Author: task.author ?? (task.rejected === "task" ? "rejected" : "unsigned"),
                 Added: task.added_ms ? date(task.added_ms) : null,
                 Worker: task.holder,
-                Attempts: `${task.attempts} of ${task.max_attempts}`,
+                Attempts: [
+                    `${task.attempts} of ${task.max_attempts}`,
+                    uncounted > 0 && quiet(`, and ${uncounted} not counted`),
+                ],
                 "Time limit": duration(task.limit_ms),
                 Priority: task.priority || null,
                 "Ready in":

@@ -38,6 +38,7 @@ const FILES: &[(&str, &str, &str)] = &[
     page_file!("picture.js", SCRIPT),
     page_file!("queue.js", SCRIPT),
     page_file!("route.js", SCRIPT),
+    page_file!("scroll.js", SCRIPT),
     page_file!("stored.js", SCRIPT),
     page_file!("task.js", SCRIPT),
     page_file!("widgets.js", SCRIPT),
