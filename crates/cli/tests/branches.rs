@@ -75,7 +75,7 @@ impl Site {
     fn has_no_worktree(&self) -> bool {
         let is_empty =
             |path| fs::read_dir(self.folder.path(path)).into_iter().flatten().count() == 0;
-        is_empty(".cache/knhk-mesh/worktrees") && is_empty("bob/.git/worktrees")
+        is_empty(".cache/knhk-mesh/worktrees") && is_empty("bob/.git/knhk-mesh")
     }
 }
 
@@ -231,4 +231,81 @@ fn a_later_task_does_not_rely_on_a_bundle_of_since() {
     site.add("whole", "echo y >y", "");
     site.work("");
     assert_eq!(site.show("whole")["state"], "done");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_command_sees_the_refs_and_settings_of_the_clone_and_cannot_change_them() {
+    let site = Site::new();
+    site.sh("bob", "git branch mine; git tag -am v1 v1; echo kept >>a; git stash -q");
+    site.sh("bob", "git config user.name Bob; echo '*.log' >>.git/info/exclude");
+    let state = "git for-each-ref refs/heads refs/tags; git stash list; cat .git/config; git fsck";
+    let before = site.sh("bob", state);
+    let script = "set -e; git describe mine >seen; git branch -f mine HEAD; git tag -d v1; \
+                  git switch -c new; echo 1 >a; git stash; git stash clear; touch x.log; \
+                  git config core.editor ed; git add seen; git commit -m own; git gc --prune=now";
+    site.add("x", script, "");
+    site.work("");
+    assert_eq!(site.sh("bob", state), before);
+    has(&site.ok("ada", "task fetch q"), "1 file, +1 -0");
+    assert_eq!(
+        site.sh("ada", "git show mesh/q/x:seen; git log -1 --format=%an mesh/q/x"),
+        "v1\nBob\n"
+    );
+}
+
+#[test]
+#[ignore = "needs git"]
+fn shallow_partial_bare_and_sha256_clones_can_work() {
+    let site = Site::new();
+    site.sh("ada", "git config uploadpack.allowFilter true");
+    for (id, options) in [("a", "--depth=1"), ("b", "--filter=blob:none -n"), ("c", "--bare")] {
+        site.sh(".", &format!("git clone -q {options} file://$PWD/ada {id}"));
+        site.add(id, "git log && git status && cat b >>a", "");
+        has(&site.ok(id, "work q --worktree --until-empty -- sh"), "done");
+        has(&site.ok("ada", &format!("task fetch q {id}")), "1 file, +1 -0");
+    }
+    site.sh(".", "git init -q --object-format=sha256 d; git -C d commit -qm one --allow-empty");
+    site.ok("d", "task add r 'echo 1 >a' --git");
+    site.ok("d", "work r --worktree --until-empty -- sh");
+    has(&site.ok("d", "task fetch r"), "1 file, +1 -0");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_worker_cannot_hide_a_change_in_the_start_of_its_result() {
+    let site = Site::new();
+    site.add("p-1", "echo 1 >p1", "");
+    site.add("p-2", "echo 2 >p2", "");
+    site.add("honest", "echo 3 >small", "--after p");
+    site.work("");
+    has(&site.ok("ada", "task fetch q honest"), "1 file, +1 -0  echo");
+    site.ok("ada", "task fetch q");
+    let base = site.sh("ada", "git rev-parse HEAD");
+    for (id, hide) in
+        [("commit", ""), ("merge", "git merge -q --no-commit mesh/q/p-2 2>/dev/null;")]
+    {
+        site.add(id, "echo 3 >small", "--after p");
+        let result = format!(
+            r#"git switch -q --detach mesh/q/p-1; {hide} seq 50 >big; git add .; git commit -qm a
+            echo 3 >small; git add .; git commit -qm b
+            printf '{{"knhk_mesh_git_result":1,"message":"","start":"%s","commit":"%s","files":1,' \
+                $(git rev-parse HEAD~ HEAD)
+            echo '"insertions":1,"deletions":0,"diff_bytes":0,"diff_truncated":false}}'
+            git switch -q --detach {base}"#
+        );
+        // The clone has the commits, so the result needs no bundle.
+        let result = site.sh("ada", &result);
+        let mut connection = Connection::open(&site.node.data).unwrap();
+        let take = serde_json::json!({ "nonce": id.len() }).to_string();
+        connection
+            .ask(Request::named(Method::POST, "/v1/attempts", "q").body(take), TIMEOUT)
+            .unwrap();
+        let fence = &site.show(id)["fence"];
+        let act = serde_json::json!({ "action": "finish", "fence": fence, "result": result });
+        let request = Request::named(Method::POST, "/v1/tasks/q", id).body(act.to_string());
+        connection.ask(request, TIMEOUT).unwrap();
+        let size = if hide.is_empty() { "3 files, +52" } else { "4 files, +53" };
+        has(&site.ok("ada", &format!("task fetch q {id}")), &format!("{size} -0 from the base"));
+    }
 }

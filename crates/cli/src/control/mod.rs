@@ -2,7 +2,9 @@
 //! socket, the control socket. That grants full access, so only the node's user can open it.
 
 pub(crate) mod claimant;
+mod coding_client;
 pub(crate) mod former_member;
+mod git_format;
 pub(crate) mod git_task;
 pub(crate) mod known_folders;
 pub(crate) mod lease;

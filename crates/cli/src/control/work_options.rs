@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
+pub(crate) use super::coding_client::Client;
 use crate::failure::{Code, Failure};
 use crate::flags::{duration, millis};
 
@@ -16,44 +17,6 @@ const MAX_ARGUMENT: usize = (128 << 10) - 1;
 pub(crate) const TOO_LONG: &str =
     "the body is too long for an argument; without -I, the command gets it on standard input";
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
-
-/// A coding agent that a worker can run.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Client {
-    Claude,
-    Codex,
-}
-
-impl Client {
-    pub(crate) fn program(self) -> &'static str {
-        match self {
-            Client::Claude => "claude",
-            Client::Codex => "codex",
-        }
-    }
-
-    /// The command that reads a prompt from standard input, and prints events as JSON. It may edit
-    /// its folder, unless `arguments` choose the permissions.
-    fn command(self, arguments: &[OsString]) -> Vec<OsString> {
-        let (fixed, permission, choices): (&[&str], _, &[&str]) = match self {
-            Client::Claude => (
-                &["--print", "--output-format=stream-json", "--verbose"],
-                "--permission-mode=acceptEdits",
-                &["--permission-mode", "--dangerously-skip-permissions"],
-            ),
-            Client::Codex => (
-                &["exec", "--json"],
-                "--sandbox=workspace-write",
-                &["-s", "--sandbox", "--approve-for-me", "--dangerously-bypass-approvals"],
-            ),
-        };
-        let is_choice =
-            |word: &OsString| choices.iter().any(|it| word.as_bytes().starts_with(it.as_bytes()));
-        let permission = (!arguments.iter().any(is_choice)).then_some(permission);
-        let words = [self.program()].into_iter().chain(fixed.iter().copied()).chain(permission);
-        words.map(OsString::from).chain(arguments.iter().cloned()).collect()
-    }
-}
 
 /// The value of `--agent`. In released commands, that is the old name of `--node`.
 #[derive(Clone, Copy, Debug)]

@@ -53,12 +53,7 @@ pub(super) fn remove_if_abandoned(folder: &Path) {
     };
     let _ = lock.as_ref().map(|mut lock| lock.read_to_string(&mut also_in));
     let other = folder.file_name().filter(|_| also_in.starts_with('/'));
-    let is_other_gone = other.is_none_or(|name| {
-        let other = Path::new(&also_in).join(name);
-        // Without this file, git ignores the record of a worktree, and cannot see half of it.
-        let _ = fs::remove_file(other.join("gitdir"));
-        remove(&other)
-    });
+    let is_other_gone = other.is_none_or(|name| remove(&Path::new(&also_in).join(name)));
     if remove(folder) && is_other_gone {
         let _ = fs::remove_file(path);
     }

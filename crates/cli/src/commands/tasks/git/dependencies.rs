@@ -51,6 +51,42 @@ pub(super) async fn import(
     Ok(result)
 }
 
+/// Whether `result.start` is nothing but `base` merged with accepted results of the dependencies.
+/// The worker names it, and must not hide a change in it.
+pub(super) async fn is_start(
+    repository: &Repository,
+    link: &Link,
+    (queue, task): (&str, &Task),
+    base: &Oid,
+    GitResult { start, commit, .. }: &GitResult,
+) -> bool {
+    let mut accepted = Vec::new();
+    for (earlier, _) in super::among(find(link, queue, task).await.unwrap_or_default()) {
+        let bytes = Payload::of(&earlier, Purpose::Result).load(link).await.unwrap_or_default();
+        accepted.extend(GitResult::decode(&bytes).map(|(result, _)| result.commit));
+    }
+    // The first parent of a commit that merges an accepted result, and adds nothing.
+    let before = async |merge: &str| {
+        let ours = repository.resolve(&format!("{merge}^1")).await?;
+        let theirs = repository.resolve(&format!("{merge}^2")).await;
+        let theirs = theirs.filter(|commit| accepted.contains(commit))?;
+        // This needs git 2.38.
+        let expected = repository.git(&["merge-tree", "--write-tree", &ours, &theirs]).oid();
+        let tree = repository.git(&["rev-parse", &format!("{merge}^{{tree}}")]).oid();
+        (expected.await.ok()? == tree.await.ok()?).then_some(ours)
+    };
+    let mut at = start.clone();
+    for _ in 0..=accepted.len() {
+        if at == *base || accepted.contains(&at) {
+            return repository.is_ancestor(base, &at).await
+                && repository.is_ancestor(start, commit).await;
+        }
+        let Some(earlier) = before(&at).await else { break };
+        at = earlier;
+    }
+    false
+}
+
 async fn find(link: &Link, queue: &str, task: &Task) -> Result<Vec<Task>, Failure> {
     let get = async |id: &str| link.call(GetTask::new(format!("{queue}/{id}"))).await;
     let mut all = Vec::new();

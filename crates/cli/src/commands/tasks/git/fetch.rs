@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::super::{SCOPE, read, table, warn};
-use super::repository::Repository;
+use super::repository::{NUMSTAT, Repository};
 use super::{dependencies, guards};
 use crate::control::git_task::{GitTask, Oid, Size, branch};
 use crate::control::link::Link;
@@ -46,6 +46,8 @@ struct Fetched {
     commit: Oid,
     #[serde(flatten)]
     size: Size,
+    /// Whether the size includes the dependencies, because their merge could not be verified.
+    size_from_base: bool,
     prompt: String,
 }
 
@@ -97,11 +99,11 @@ async fn fetch(
     git: &GitTask,
 ) -> Result<Fetched, Failure> {
     let result = dependencies::import(repository, link, task, git).await?;
-    // The worker chooses `start`, and must not hide a change behind it.
-    let has_merged =
-        !task.after.is_empty() && repository.is_ancestor(&result.start, &result.commit).await;
-    let size = repository.size(if has_merged { &result.start } else { &git.base }, &result.commit);
-    let (size, branch) = (size.await?, branch(queue, &task.id));
+    let is_verified = result.start == git.base
+        || dependencies::is_start(repository, link, (queue, task), &git.base, &result).await;
+    let start = if is_verified { &result.start } else { &git.base };
+    let size = repository.git(&NUMSTAT).arguments([&**start, &*result.commit]).size().await?;
+    let branch = branch(queue, &task.id);
     let name = format!("refs/heads/{branch}");
     let existing = repository.resolve(&name).await;
     match &existing {
@@ -119,7 +121,8 @@ async fn fetch(
     }
     guards::note_fetched(task)?;
     let (id, prompt) = (task.id.clone(), git.prompt.clone());
-    Ok(Fetched { id, branch, new: existing.is_none(), commit: result.commit, size, prompt })
+    let (new, size_from_base) = (existing.is_none(), !is_verified);
+    Ok(Fetched { id, branch, new, commit: result.commit, size, size_from_base, prompt })
 }
 
 impl Repository {
@@ -136,7 +139,12 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
     }
     let row = |one: &Fetched| {
         let prompt = escaped(one.prompt.trim().lines().next().unwrap_or_default());
-        [one.branch.clone(), one.size.to_string(), table::keep_start(&prompt, MAX_PROMPT_CHARS)]
+        let note = if one.size_from_base { " from the base" } else { "" };
+        [
+            one.branch.clone(),
+            format!("{}{note}", one.size),
+            table::keep_start(&prompt, MAX_PROMPT_CHARS),
+        ]
     };
     stdout::print(&table::aligned(&all.iter().map(row).collect::<Vec<_>>()))
 }

@@ -11,6 +11,7 @@ mod base;
 pub(super) mod dependencies;
 pub(super) mod fetch;
 pub(super) mod guards;
+mod private;
 pub(super) mod repository;
 pub(super) mod view;
 pub(super) mod worktree;

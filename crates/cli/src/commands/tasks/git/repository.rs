@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::private;
 use crate::control::claimant::random_nonce;
 use crate::control::git_task::{Oid, Size};
 use crate::control::payloads::MAX_PAYLOAD;
@@ -29,8 +30,8 @@ const SETTINGS: [&str; 6] = [
     "rerere.enabled=false",
     "submodule.recurse=false",
 ];
+pub(super) const NUMSTAT: [&str; 4] = ["diff-tree", "-r", "-M", "--numstat"];
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const FORGET_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ERROR_BYTES: usize = 600;
 
 #[derive(Default)]
@@ -97,8 +98,8 @@ impl Repository {
         Git { repository: self, name, request, input: Vec::new() }
     }
 
-    /// Excludes other jobs and workers, because git fails when it meets a worktree that is half
-    /// made, or a ref that is being written.
+    /// Excludes other jobs and workers, because git fails when it meets a ref that is being
+    /// written.
     pub(super) async fn lock(&self) -> Result<File, Failure> {
         let path = self.common.join("knhk-mesh.lock");
         let failed = |error| unwritable(&path, &error);
@@ -120,20 +121,16 @@ impl Repository {
         let project: String = project.take(24).map(|byte| char::from(*byte)).collect();
         let name = format!("{project}-{:010x}", random_nonce() >> 24);
         let parent = super::cache("worktrees")?;
-        Scratch::new(&parent, name.trim_start_matches('-'), &self.common.join("worktrees"))
+        Scratch::new(&parent, name.trim_start_matches('-'), &self.common.join(private::PARENT))
             .map_err(|error| unwritable(&parent, &error))
     }
 
-    /// Removes git's record of the worktree at `place`, as `git worktree prune` does for all.
-    pub(crate) async fn forget(&self, place: &Scratch) {
-        // Whatever fails here is left to the removal of `place`.
-        if let Ok(Ok(_lock)) = tokio::time::timeout(FORGET_TIMEOUT, self.lock()).await {
-            let _ = std::fs::remove_dir_all(self.record_of(&place.folder));
-        }
-    }
-
-    fn record_of(&self, worktree: &Path) -> PathBuf {
-        self.common.join("worktrees").join(worktree.file_name().unwrap_or_default())
+    /// Makes an empty worktree at `head` in `folder`, with a [`private`] repository.
+    pub(super) async fn add_worktree(&self, folder: &Path, head: &Oid) -> Result<(), Failure> {
+        let list = self.git(&["for-each-ref", "--format=%(objectname) %(refname)"]);
+        let refs = list.arguments(["refs/heads", "refs/remotes", "refs/tags"]).bytes().await?;
+        private::create(&self.common, folder, head, &refs)
+            .map_err(|error| unwritable(private::git_dir(&self.common, folder), &error))
     }
 
     /// The commit that `revision` names, if there is one.
@@ -153,19 +150,6 @@ impl Repository {
         older == newer
             || self.git(&["merge-base", "--is-ancestor", older, newer]).bytes().await.is_ok()
     }
-
-    pub(super) async fn size(&self, from: &Oid, to: &Oid) -> Result<Size, Failure> {
-        let lines = self.git(&["diff-tree", "-r", "-M", "--numstat", from, to]).text().await?;
-        let mut size = Size::default();
-        for line in lines.lines() {
-            // A binary file has hyphens.
-            let mut counts = line.split('\t').map(|count| count.parse().unwrap_or(0));
-            size.files += 1;
-            size.insertions += counts.next().unwrap_or(0);
-            size.deletions += counts.next().unwrap_or(0);
-        }
-        Ok(size)
-    }
 }
 
 pub(super) fn unwritable(path: impl AsRef<Path>, error: &std::io::Error) -> Failure {
@@ -183,10 +167,10 @@ impl Git<'_> {
         self
     }
 
-    /// Names the worktree's own record, since the command may have changed its file `.git`.
+    /// Names the worktree's repository, since the command may have changed its file `.git`.
     pub(super) fn in_worktree(mut self, folder: &Path) -> Self {
-        let record = self.repository.record_of(folder);
-        let location = ["--git-dir".into(), record.into(), "--work-tree".into(), folder.into()];
+        let own = private::git_dir(&self.repository.common, folder);
+        let location = ["--git-dir".into(), own.into(), "--work-tree".into(), folder.into()];
         self.request.arguments.splice(..0, location);
         self.request.worktree = Some(folder.into());
         self
@@ -229,6 +213,19 @@ impl Git<'_> {
 
     pub(super) async fn text(self) -> Result<String, Failure> {
         Ok(String::from_utf8_lossy(&self.bytes().await?).trim_end_matches('\n').into())
+    }
+
+    /// Sums the output of [`NUMSTAT`].
+    pub(super) async fn size(self) -> Result<Size, Failure> {
+        let mut size = Size::default();
+        for line in self.text().await?.lines() {
+            // A binary file has hyphens.
+            let mut counts = line.split('\t').map(|count| count.parse().unwrap_or(0));
+            size.files += 1;
+            size.insertions += counts.next().unwrap_or(0);
+            size.deletions += counts.next().unwrap_or(0);
+        }
+        Ok(size)
     }
 
     pub(super) async fn oid(self) -> Result<Oid, Failure> {

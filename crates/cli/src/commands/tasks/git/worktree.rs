@@ -1,9 +1,9 @@
-//! The worktree of one attempt. Its HEAD is detached, so no branch is made or moved.
+//! The worktree of one attempt. Its HEAD is detached, and its repository is its own.
 
 use std::path::Path;
 
 use super::dependencies::Dependency;
-use super::repository::{Git, Repository};
+use super::repository::{Git, NUMSTAT, Repository};
 use crate::control::git_task::{GitResult, Oid, Tokens};
 use crate::failure::{Failure, Local};
 use crate::supervisor::scratch::Scratch;
@@ -20,9 +20,6 @@ pub(crate) struct Worktree<'a> {
     /// The commit with which the command begins.
     start: Oid,
 }
-
-/// In a sparse checkout, `git add` would silently skip changes outside the patterns.
-const NOT_SPARSE: [&str; 2] = ["-c", "core.sparseCheckout=false"];
 
 fn refused(message: &str, help: &str) -> Failure {
     Failure::new(Local::Git, &message, help)
@@ -43,11 +40,7 @@ impl<'a> Worktree<'a> {
         {
             (own.start, rest) = (commit.clone(), later);
         }
-        let lock = repository.lock().await?;
-        let add = repository.git(&NOT_SPARSE).arguments(["worktree", "add"]);
-        let add = add.arguments(["--quiet", "--detach", "--no-checkout"]);
-        add.arguments([folder]).arguments([&*own.start]).bytes().await?;
-        drop(lock);
+        repository.add_worktree(folder, &own.start).await?;
         // Files are written on all cores.
         own.git(&["-c", "checkout.workers=0", "read-tree", "--reset", "-u", "HEAD"])
             .bytes()
@@ -59,7 +52,12 @@ impl<'a> Worktree<'a> {
     }
 
     fn git(&self, arguments: &[&str]) -> Git<'a> {
-        self.repository.git(&NOT_SPARSE).arguments(arguments).in_worktree(self.folder)
+        self.repository.git(arguments).in_worktree(self.folder)
+    }
+
+    async fn descends_from_start(&self, commit: &Oid) -> bool {
+        *commit == self.start
+            || self.git(&["merge-base", "--is-ancestor", &self.start, commit]).bytes().await.is_ok()
     }
 
     async fn merge(&mut self, (id, commit): &Dependency) -> Result<(), Failure> {
@@ -95,7 +93,7 @@ impl<'a> Worktree<'a> {
         }
         self.check_changes(&changes).await?;
         let mut commit = match self.git(&["rev-parse", "HEAD"]).oid().await {
-            Ok(head) if self.repository.is_ancestor(&self.start, &head).await => head,
+            Ok(head) if self.descends_from_start(&head).await => head,
             _ => self.start.clone(),
         };
         if self.git(&["rev-parse", &format!("{}^{{tree}}", &*commit)]).oid().await? != tree {
@@ -163,7 +161,7 @@ impl<'a> Worktree<'a> {
         let (diff, diff_truncated) = diff.head(MAX_DIFF).await?;
         let bundle = self.git(&["bundle", "create", "--quiet", "-", "HEAD", "--not", &self.base]);
         let bundle = bundle.bytes().await?;
-        let size = self.repository.size(&self.start, &commit).await?;
+        let size = self.git(&NUMSTAT).arguments([&*self.start, &*commit]).size().await?;
         let (start, diff_bytes) = (self.start.clone(), diff.len());
         let header = GitResult {
             version: 1,

@@ -57,7 +57,7 @@ pub(super) struct Attempt<'a> {
     pub(super) shared: &'a Shared,
     pub(super) worker: &'a Worker,
     pub(super) task: &'a Task,
-    limit: Instant,
+    pub(super) limit: Instant,
     pub(super) logs: Logs<'a>,
     lease: Held,
     /// Its worktree, which is removed after the outcome is reported.

@@ -1,6 +1,8 @@
 //! Reads the events that Claude Code and Codex print, one JSON object a line. It turns them into a
 //! log for people, and notes the last words, the tokens, and whether the account is at fault.
 
+use std::time::{Duration, Instant};
+
 use serde_json::Value;
 
 use crate::control::git_task::Tokens;
@@ -11,9 +13,11 @@ use crate::failure::{Failure, Local};
 const MAX_LINE: usize = 8 << 20;
 /// How many characters of a tool's input or output the log has.
 const MAX_DETAIL: usize = 300;
-/// After so many refused requests, an agent that has done nothing yet is stopped. Claude Code would
-/// retry for minutes, and could reach the time limit of the attempt.
+/// After so many failed requests in a row, an agent is stopped if it has done nothing yet, or if the
+/// time limit of the attempt is near. Claude Code would retry for minutes, and Codex for ever.
 const MAX_RETRIES: u64 = 3;
+/// The limit is near if less is left. This is longer than a client's pause between two requests.
+const NEAR_LIMIT: Duration = Duration::from_secs(120);
 /// Codex reports errors only as text. These are in lower case.
 const CODEX_LIMIT: [&str; 7] = [
     "usage limit",
@@ -31,6 +35,18 @@ const CODEX_LOGIN: [&str; 5] = [
     "refresh token",
     "missing environment variable",
 ];
+const CODEX_OUTAGE: [&str; 8] = [
+    "status 5",
+    "status: 5",
+    "high demand",
+    "at capacity",
+    "stream disconnected",
+    "connection failed",
+    "error sending request",
+    "timed out",
+];
+/// The model has cut its answer, which Codex reports like a broken connection.
+const CODEX_CUT_ANSWER: &str = "incomplete response";
 
 /// Why a client can do no task at present.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,8 +56,22 @@ enum Obstacle {
     Outage,
 }
 
+impl Obstacle {
+    fn of_codex(error: &str) -> Option<Self> {
+        let error = error.to_lowercase();
+        let has = |any: &[&str]| any.iter().any(|words| error.contains(words));
+        let is_outage = has(&CODEX_OUTAGE) && !has(&[CODEX_CUT_ANSWER]);
+        let limit = has(&CODEX_LIMIT).then_some(Self::Limit);
+        limit.or(has(&CODEX_LOGIN).then_some(Self::Login)).or(is_outage.then_some(Self::Outage))
+    }
+}
+
 pub(super) struct Transcript {
     client: Client,
+    /// When the attempt times out.
+    limit: Instant,
+    /// The failed requests of Codex since the last answer.
+    retries: u64,
     line: Vec<u8>,
     has_begun: bool,
     obstacle: Option<(Obstacle, String)>,
@@ -71,11 +101,13 @@ fn brief(text: &str) -> String {
 }
 
 impl Transcript {
-    pub(super) fn new(client: Client) -> Self {
+    pub(super) fn new(client: Client, limit: Instant) -> Self {
         let (line, has_begun, obstacle, error, last_words, tokens, denied, is_stuck) =
             Default::default();
         Transcript {
             client,
+            limit,
+            retries: 0,
             line,
             has_begun,
             obstacle,
@@ -112,10 +144,18 @@ impl Transcript {
         log.push(self.last_words.clone());
     }
 
+    /// Notes that `count` requests in a row have failed.
+    fn retry(&mut self, count: u64, obstacle: Obstacle, cause: String) {
+        if count >= MAX_RETRIES && (!self.has_begun || Instant::now() + NEAR_LIMIT > self.limit) {
+            (self.obstacle, self.is_stuck) = (Some((obstacle, cause)), true);
+        }
+    }
+
     fn claude(&mut self, event: &Value, log: &mut Vec<String>) {
         let obstacle = match text(&event["error"]) {
             "rate_limit" | "billing_error" => Some(Obstacle::Limit),
-            "authentication_failed" => Some(Obstacle::Login),
+            "authentication_failed" | "oauth_org_not_allowed" => Some(Obstacle::Login),
+            "server_error" | "overloaded" => Some(Obstacle::Outage),
             _ => None,
         };
         let blocks = items(&event["message"]["content"]);
@@ -124,10 +164,8 @@ impl Transcript {
                 let (error, status) = (text(&event["error"]), &event["error_status"]);
                 let cause = format!("its requests fail with {error} (status {status})");
                 log.push(format!("[retry] {cause}"));
-                if !self.has_begun && event["attempt"].as_u64() >= Some(MAX_RETRIES) {
-                    self.obstacle = Some((obstacle.unwrap_or(Obstacle::Outage), cause));
-                    self.is_stuck = true;
-                }
+                let count = event["attempt"].as_u64().unwrap_or(0);
+                self.retry(count, obstacle.unwrap_or(Obstacle::Outage), cause);
             }
             "assistant" if event["error"].is_string() => {
                 let cause = blocks.first().map_or("", |block| text(&block["text"]));
@@ -174,6 +212,10 @@ impl Transcript {
 
     fn codex(&mut self, event: &Value, log: &mut Vec<String>) {
         let item = &event["item"];
+        // An item of the type `error` is a warning of the client.
+        if item.is_object() && item["type"] != "error" {
+            (self.has_begun, self.retries) = (true, 0);
+        }
         match (text(&event["type"]), text(&item["type"])) {
             ("item.completed", "agent_message") => self.say(&item["text"], log),
             ("item.started", "command_execution") => {
@@ -195,7 +237,18 @@ impl Transcript {
             ("item.completed", "web_search") => {
                 log.push(format!("[search] {}", text(&item["query"])));
             }
-            ("error", _) => log.push(format!("[error] {}", text(&event["message"]))),
+            ("error", _) => {
+                let cause = text(&event["message"]);
+                log.push(format!("[error] {cause}"));
+                // Other retries end by themselves. At the start they may be those of a WebSocket,
+                // after which Codex falls back to HTTPS.
+                if (self.has_begun || cause.contains("waiting for network"))
+                    && let Some(obstacle) = Obstacle::of_codex(cause)
+                {
+                    self.retries += 1;
+                    self.retry(self.retries, obstacle, brief(cause));
+                }
+            }
             ("turn.completed", _) => {
                 let count = |name: &str| event["usage"][name].as_u64().unwrap_or(0);
                 let (input, cached) = (count("input_tokens"), count("cached_input_tokens"));
@@ -203,10 +256,7 @@ impl Transcript {
             }
             ("turn.failed", _) => {
                 let cause = text(&event["error"]["message"]);
-                let has = |any: &[&str]| any.iter().any(|it| cause.to_lowercase().contains(it));
-                let limit = has(&CODEX_LIMIT).then_some(Obstacle::Limit);
-                let obstacle = limit.or(has(&CODEX_LOGIN).then_some(Obstacle::Login));
-                self.obstacle = obstacle.map(|obstacle| (obstacle, brief(cause)));
+                self.obstacle = Obstacle::of_codex(cause).map(|obstacle| (obstacle, brief(cause)));
                 self.error = Some(brief(cause));
             }
             _ => {}
@@ -227,7 +277,9 @@ impl Transcript {
                 ("has reached a usage limit", "the worker tries again by itself".into())
             }
             Obstacle::Login => ("is not logged in", format!("run `{program}` here, and log in")),
-            Obstacle::Outage => ("cannot reach its model", "check the network".into()),
+            Obstacle::Outage => {
+                ("cannot reach its model", "the worker tries again by itself".into())
+            }
         };
         Err(Failure::new(Local::AgentUnavailable, &format!("{program} {what}: {cause}"), &help))
     }
@@ -240,7 +292,11 @@ mod tests {
     use super::*;
 
     fn read(client: Client, events: &[Value]) -> (Transcript, String) {
-        let mut transcript = Transcript::new(client);
+        read_within(100 * NEAR_LIMIT, client, events)
+    }
+
+    fn read_within(limit: Duration, client: Client, events: &[Value]) -> (Transcript, String) {
+        let mut transcript = Transcript::new(client, Instant::now() + limit);
         let bytes: String = events.iter().map(|event| format!("{event}\n")).collect();
         let log = bytes.as_bytes().chunks(7).map(|part| transcript.push(part)).collect();
         (transcript, log)
@@ -256,6 +312,44 @@ mod tests {
         assert!(transcript.check_available().is_ok() && transcript.error.is_some());
         let (transcript, _) = read(Client::Codex, &[failed("You’ve hit your usage limit.")]);
         assert!(transcript.check_available().unwrap_err().message.contains("usage limit"));
+    }
+
+    #[test]
+    fn an_outage_in_the_middle_of_a_task_is_not_the_fault_of_the_task() {
+        let said = json!({ "type": "item.completed", "item": { "type": "agent_message" } });
+        for (cause, is_outage) in [
+            ("unexpected status 503 Service Unavailable: boom", true),
+            ("We’re currently experiencing high demand, which may cause temporary errors.", true),
+            ("Selected model is at capacity. Please try a different model.", true),
+            ("stream disconnected before completion: stream closed", true),
+            ("stream disconnected before completion: Incomplete response returned", false),
+            ("unexpected status 400 Bad Request", false),
+        ] {
+            let failed = json!({ "type": "turn.failed", "error": { "message": cause } });
+            let (transcript, _) = read(Client::Codex, &[said.clone(), failed]);
+            assert_eq!(transcript.check_available().is_err(), is_outage, "{cause}");
+        }
+        for (error, is_outage) in [("server_error", true), ("invalid_request", false)] {
+            let events = [
+                json!({ "type": "assistant" }),
+                json!({ "type": "assistant", "error": error }),
+                json!({ "type": "result", "is_error": true }),
+            ];
+            assert_eq!(read(Client::Claude, &events).0.check_available().is_err(), is_outage);
+        }
+    }
+
+    #[test]
+    fn codex_waits_for_the_network_only_while_it_has_work_to_lose_and_time() {
+        let errors = |cause| vec![json!({ "type": "error", "message": cause }); 3];
+        let offline = errors("Reconnecting... waiting for network (Connection failed: error)");
+        assert!(read(Client::Codex, &offline).0.is_stuck);
+        assert!(!read(Client::Codex, &errors("Reconnecting... 2/5 (timed out)")).0.is_stuck);
+        let said = json!({ "type": "item.completed", "item": { "type": "agent_message" } });
+        let later = [vec![said], offline].concat();
+        assert!(!read(Client::Codex, &later).0.is_stuck);
+        let (transcript, _) = read_within(NEAR_LIMIT / 2, Client::Codex, &later);
+        assert!(transcript.is_stuck && transcript.check_available().is_err());
     }
 
     #[test]

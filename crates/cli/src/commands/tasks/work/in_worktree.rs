@@ -101,7 +101,8 @@ impl Attempt<'_> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
-        let transcript = self.shared.work.options.client().map(Transcript::new).map(RefCell::new);
+        let transcript = |client| RefCell::new(Transcript::new(client, self.limit.into_std()));
+        let transcript = self.shared.work.options.client().map(transcript);
         let outcome = self.run_command(slot, prompt, Some(folder), transcript.as_ref()).await?;
         let transcript = transcript.map(RefCell::into_inner);
         if matches!(outcome, Outcome::Done(_) | Outcome::Failed(_)) {

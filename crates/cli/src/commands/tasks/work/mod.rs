@@ -255,9 +255,6 @@ impl Shared {
 
     /// Removes a worktree in the background.
     async fn remove(&self, place: Scratch) {
-        if let Some(repository) = &self.repository {
-            repository.forget(&place).await;
-        }
         let permit = Arc::clone(&self.removals).acquire_owned().await;
         drop(spawn_blocking(move || drop((place, permit))));
     }
