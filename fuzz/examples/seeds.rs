@@ -41,6 +41,8 @@ fn seeds_of(target: &str) -> Seeds {
         "postcard" => vectors(),
         "relay" => relay_datagrams(),
         "hosts" => hosts(),
+        "git_task" => git_tasks(),
+        "wal" => write_ahead_logs(),
         _ => plans(),
     }
 }
@@ -281,6 +283,28 @@ fn hosts() -> Seeds {
         ("line", [&invitation[1..], b"@vm.example.org:9000@192.0.2.1:443"].concat()),
         ("proxy", b"http://ada:p%40ss@proxy:3128/\n10.0.0.0/8,::1".to_vec()),
         ("answer", b"HTTP/1.1 200 OK\r\nVia: proxy\r\n\r\n".to_vec()),
+    ])
+}
+
+fn git_tasks() -> Seeds {
+    let (short, long) = ("a".repeat(40), "b".repeat(64));
+    let body = r#"{"knhk_mesh_git_task":1,"prompt":"Fix it","base":"#;
+    let result = format!(
+        r#"{{"knhk_mesh_git_result":1,"message":"Done","start":"{short}","commit":"{short}",{},{}"#,
+        r#""files":1,"insertions":2,"deletions":3,"tokens":{"input":4,"cached":0,"output":5}"#,
+        r#""diff_bytes":4,"diff_truncated":false}"#,
+    );
+    named([
+        ("body", format!(r#"{body}"{short}"}}"#).into()),
+        ("long_prompt", format!(r#"{body}"{long}","prompt_hash":"{long}"}}"#).into()),
+        ("result", format!("{result}\ndiffbundle").into()),
+    ])
+}
+
+fn write_ahead_logs() -> Seeds {
+    named([
+        ("rows", b"\0\0\0\x02\xac\x02\x01\x07\x03row".into()),
+        ("damaged_records", b"\x98\0\x01\x01\0\0\0a\x03\0\0\0one\xff".into()),
     ])
 }
 

@@ -260,3 +260,8 @@ pub fn hosts(input: &[u8]) -> bool {
     });
     knhk_mesh::fuzzing::proxy_connects(input) || host.is_ok() || line.is_ok() || proxy.is_ok()
 }
+
+/// The entries of a write-ahead log, and damage to it.
+pub fn wal(input: &[u8]) -> bool {
+    knhk_mesh::fuzzing::write_ahead_log(input).is_some_and(|valid| valid > 0)
+}

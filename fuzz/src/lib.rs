@@ -5,6 +5,7 @@ pub use knhk_mesh::transport::batch as batch_format;
 
 pub mod decoders;
 pub mod forge;
+pub mod git_task;
 pub mod host;
 pub mod node;
 pub mod ranges;
@@ -13,7 +14,7 @@ pub mod ranges;
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 15] = [
     ("codec_reader", decoders::codec_reader),
     ("signed", decoders::signed),
     ("message", decoders::message),
@@ -25,6 +26,8 @@ pub const TARGETS: [Target; 13] = [
     ("postcard", decoders::postcard),
     ("relay", decoders::relay),
     ("hosts", decoders::hosts),
+    ("git_task", git_task::run),
+    ("wal", decoders::wal),
     ("node", node::run),
     ("ranges", ranges::run),
 ];
