@@ -11,7 +11,7 @@
 //! current one. The offsets below are from redb's design document for its file layout 3.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, Write};
 use std::ops::{Bound, Range};
 use std::path::Path;
 
@@ -117,52 +117,6 @@ pub fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error>
     transaction.set_durability(redb::Durability::Immediate)?;
     transaction.set_two_phase_commit(true);
     Ok(transaction)
-}
-
-/// A database whose commits take one fsync instead of two. The two-phase flag is written afterwards
-/// without a sync, so it survives a process crash and is never set too early.
-pub struct OneSync {
-    database: Database,
-    file: File,
-}
-
-impl OneSync {
-    /// `database` has to be open, and be the one at `path`.
-    pub fn new(database: Database, path: &Path) -> io::Result<Self> {
-        Ok(OneSync { database, file: OpenOptions::new().read(true).write(true).open(path)? })
-    }
-
-    /// Commits `change` atomically and durably.
-    pub fn commit(
-        &mut self,
-        change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
-    ) -> Result<(), redb::Error> {
-        let transaction = self.database.begin_write()?;
-        change(&transaction)?;
-        transaction.commit()?;
-        Ok(self.mark_complete()?)
-    }
-
-    /// The size of the file in bytes.
-    pub fn file_len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
-    }
-
-    /// Moves the pages in use to the front of the file, and cuts off the rest. A crash meanwhile
-    /// loses nothing.
-    pub fn compact(&mut self) -> Result<(), redb::Error> {
-        self.database.compact()?;
-        Ok(self.mark_complete()?)
-    }
-
-    fn mark_complete(&mut self) -> io::Result<()> {
-        let offset = SeekFrom::Start(FLAGS as u64);
-        let mut flags = [0];
-        self.file.seek(offset)?;
-        self.file.read_exact(&mut flags)?;
-        self.file.seek(offset)?;
-        self.file.write_all(&[flags[0] | TWO_PHASES])
-    }
 }
 
 /// The format version, if the database has one.
@@ -412,14 +366,13 @@ mod tests {
         let path = folder.path().join("file");
         killed_and_stopped(&path, 1);
         let (database, _) = open(&path, &path, 1, count).unwrap();
-        let mut database = OneSync::new(database, &path).unwrap();
         let value = b"\x04 the last value";
-        let insert = |transaction: &WriteTransaction| {
-            transaction.open_table(META)?.insert("count", &value[..])?;
-            Ok(())
-        };
-        database.commit(insert).unwrap();
+        // A release committed to `leaders*.redb` in one phase, and set the flag afterwards.
+        let transaction = database.begin_write().unwrap();
+        transaction.open_table(META).unwrap().insert("count", &value[..]).unwrap();
+        transaction.commit().unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
+        bytes[FLAGS] |= TWO_PHASES;
         assert_eq!(count_in(&bytes, &path).unwrap().0, 4);
         let at = bytes.windows(value.len()).position(|window| window == value).unwrap();
         bytes[at] ^= 1;

@@ -20,7 +20,7 @@ use super::database::{self, CACHE_BYTES, FORMAT, META};
 use super::logged;
 use super::packed::PackedFiles;
 use super::repeats::{self, Remembered};
-use super::wal::Generation;
+use super::wal::{self, Generation};
 use crate::fs::StoreError;
 
 pub(super) use super::database::catch_panic;
@@ -32,8 +32,6 @@ const MESH: &str = "mesh";
 const NODE: &str = "node";
 /// Present in a restored backup until an incarnation is committed.
 const OUTDATED: &str = "outdated";
-/// The generation of `state.wal` that holds the latest commits. Present in [`FORMAT_LOGGED`].
-const WAL: &str = "wal";
 
 /// The format of a file that is complete: a backup, or the store of a node that was stopped. It
 /// also changes with the signature scheme (docs/adr/0018).
@@ -255,20 +253,11 @@ fn apply(own: &mut Table<'_, &[u8], &[u8]>, records: &Records) -> Result<(), red
 fn set_log(meta: &mut Table<'_, &str, &[u8]>, log: Option<Generation>) -> Result<(), redb::Error> {
     let format = if log.is_some() { FORMAT_LOGGED } else { FORMAT_COMPLETE };
     meta.insert(FORMAT, format.to_le_bytes().as_slice())?;
-    match log {
-        Some(generation) => meta.insert(WAL, generation.to_bytes().as_slice())?,
-        None => meta.remove(WAL)?,
-    };
-    Ok(())
+    Generation::store(log, meta)
 }
 
 fn log_generation(database: &Database) -> Result<Option<Generation>, redb::Error> {
-    if database::format_of(database)? != Some(FORMAT_LOGGED) {
-        return Ok(None);
-    }
-    let held = database.begin_read()?.open_table(META)?.get(WAL)?;
-    let generation = held.and_then(|held| Generation::from_bytes(held.value()));
-    generation.map(Some).ok_or_else(|| redb::Error::Corrupted("it does not name its log".into()))
+    wal::generation_in(database, FORMAT_LOGGED)
 }
 
 /// Why this node cannot use a file.

@@ -143,7 +143,7 @@ fn encode(records: &Records) -> Vec<u8> {
 }
 
 /// The newest value of each key in `entries`.
-fn replay(entries: &[Bytes], path: &Path) -> Result<Records, StoreError> {
+pub(super) fn replay(entries: &[Bytes], path: &Path) -> Result<Records, StoreError> {
     let mut records = Records::new();
     for mut entry in entries.iter().cloned() {
         while !entry.is_empty() {

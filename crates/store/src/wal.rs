@@ -21,20 +21,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::StorageBackend;
 use redb::backends::FileBackend;
+use redb::{Database, ReadableDatabase as _, StorageBackend, Table};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use super::database::unusable;
+use super::database::{META, format_of, unusable};
 use super::file::damaged;
 use crate::fs::StoreError;
 use crate::fs::new_file::sync_folder_of;
 use crate::fs::sealed::{self, Unreadable};
 
 const FORMAT: u32 = 1;
+/// The row of [`META`] with the generation of the log that continues a database.
+const WAL: &str = "wal";
 /// The length of the sealed header, and the offset of the first entry.
 const SEALED_BYTES: usize = 76;
-const HEADER_BYTES: usize = 128;
+pub(super) const HEADER_BYTES: usize = 128;
 const ENTRY_HEADER_BYTES: usize = 24;
 const MARKER_BYTES: usize = 24;
 const ALIGNMENT: usize = 8;
@@ -62,6 +64,18 @@ impl Generation {
         Some(Generation { id: *id, number: u64::from_le_bytes(number.try_into().ok()?) })
     }
 
+    /// Stores which generation continues a database, if any does.
+    pub(super) fn store(
+        generation: Option<Self>,
+        meta: &mut Table<'_, &str, &[u8]>,
+    ) -> Result<(), redb::Error> {
+        match generation {
+            Some(generation) => meta.insert(WAL, generation.to_bytes().as_slice())?,
+            None => meta.remove(WAL)?,
+        };
+        Ok(())
+    }
+
     fn checksum(self, offset: usize, payload: &[u8]) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.id).update(&self.number.to_le_bytes());
@@ -72,6 +86,19 @@ impl Generation {
     fn marker(self, offset: usize) -> Vec<u8> {
         [&self.id[..8], &self.number.to_le_bytes(), &self.checksum(offset, &[])[..8]].concat()
     }
+}
+
+/// The generation that continues `database`, if that has the format `logged`.
+pub(super) fn generation_in(
+    database: &Database,
+    logged: u64,
+) -> Result<Option<Generation>, redb::Error> {
+    if format_of(database)? != Some(logged) {
+        return Ok(None);
+    }
+    let held = database.begin_read()?.open_table(META)?.get(WAL)?;
+    let generation = held.and_then(|held| Generation::from_bytes(held.value()));
+    generation.map(Some).ok_or_else(|| redb::Error::Corrupted("it does not name its log".into()))
 }
 
 /// Where a log is stored.

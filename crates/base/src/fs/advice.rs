@@ -18,18 +18,27 @@ pub fn newer(path: &Path, found: u64, known: u64) -> String {
 
 /// The remedy for the damaged file at `path`, which depends on its name.
 pub fn for_damage(path: &Path) -> String {
-    let recover = |scope| {
+    let recover = |what: &str, scope| {
         format!(
-            "move it away and start the node again. If most voters are other nodes, they send the \
-             claims again within a minute. If not, claims stay stopped until you run `knhk-mesh \
-             leaders recover --yes{scope}`. If no other member has a copy, that forgets which \
-             tasks are done, so that they can run again, unless you first put a copy of the file \
-             in its place"
+            "move {what} away and start the node again. If most voters are other nodes, they send \
+             the claims again within a minute. If not, claims stay stopped until you run \
+             `knhk-mesh leaders recover --yes{scope}`. If no other member has a copy, that forgets \
+             which tasks are done, so that they can run again, unless you first put a copy of the \
+             file in its place"
+        )
+    };
+    let recover_log = |name, scope| {
+        format!(
+            "it holds the latest claims and tasks of {name}.redb. If this folder is a copy, copy \
+             both files again while the node is stopped. Otherwise {}",
+            recover(&format!("{name}.redb"), scope)
         )
     };
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
-        "leaders.redb" => recover(""),
-        "leaders-region.redb" => recover(" --scope region"),
+        "leaders.redb" => recover("it", ""),
+        "leaders-region.redb" => recover("it", " --scope region"),
+        "leaders.wal" => recover_log("leaders", ""),
+        "leaders-region.wal" => recover_log("leaders-region", " --scope region"),
         "state.wal" => "it holds the latest writes of the node. If this folder is a copy, copy \
             state.redb and state.wal again while the node is stopped. Otherwise move state.redb \
             away, which lacks only those writes, and run `knhk-mesh restore FILE` with it: the \

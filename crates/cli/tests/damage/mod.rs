@@ -192,6 +192,21 @@ fn the_only_voter_grants_nothing_after_damage_until_it_is_told_to_and_a_copy_kee
 }
 
 #[test]
+fn a_missing_write_ahead_log_of_claims_is_named_and_the_advice_works() {
+    let site = Site::new(true);
+    fs::remove_file(site.path("leaders.wal")).unwrap();
+    let files = site.files();
+    for said in [site.doctor("leaders.wal").unwrap().0, site.up().err().unwrap()] {
+        assert!(said.contains("leaders.wal is damaged") && said.contains("missing"), "{said}");
+        assert!(said.contains("move leaders.redb away"), "{said}");
+    }
+    assert_untouched(&site, &files, "leaders.wal");
+    fs::rename(site.path("leaders.redb"), site.folder.path("moved")).unwrap();
+    let _started = site.up().unwrap();
+    assert_eq!(site.claim("task", "mesh"), NO_LEADER);
+}
+
+#[test]
 fn a_done_task_stays_done_when_one_of_three_voters_moves_its_damaged_file_away() {
     let folder = Folder::new();
     let member = |name, args: &[&str]| {

@@ -1,5 +1,5 @@
-//! Entry points of the fuzz targets: everything that postcard encodes, the datagrams of relays, and
-//! the answers of proxies. They are here because these types are private.
+//! Entry points of the fuzz targets: everything that postcard encodes, the datagrams of relays, the
+//! answers of proxies, and the write-ahead logs. They are here because these types are private.
 
 #[cfg(test)]
 mod task_vectors;
@@ -16,6 +16,8 @@ use crate::agents::read_index;
 use crate::leaders::log::{Meta, Owner};
 use crate::leaders::table::Table;
 use crate::protocol::{Agent, Announcement, Answer, Batch, Name, Request, Types, VoterId, encode};
+
+pub use crate::storage::fuzzing::write_ahead_log;
 
 /// Whether a proxy that answers this has opened the connection.
 #[must_use]

@@ -2,21 +2,22 @@
 //! data folder, each change is on disk before it is acknowledged. The log has a file of its own, so
 //! that writes of records never delay it.
 
+mod writes;
+
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
-use std::ops::{Range, RangeBounds};
+use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
-use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::Scope;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
     Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
     SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
 };
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::Database;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -28,15 +29,12 @@ use super::stall::Writes;
 use super::table::Table;
 use crate::fs::{StoreError, blocking};
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
-use crate::storage::damaged;
-use crate::storage::database::{self, FORMAT, META, OneSync};
+use crate::storage::rows::{self, FORMAT_KNOWN, RowFile, Rows};
+use crate::storage::{damaged, database};
 
 /// The files in the data folder, by scope.
 pub(super) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
-/// The format version of these files. A file without one has this version too.
-const FORMAT_VERSION: u64 = 1;
-/// The entries by their index, and four other rows.
-pub(super) const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+/// The keys of four rows. The others are the entries, by their index.
 pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
@@ -63,7 +61,8 @@ pub(super) struct Log {
     pub(super) owner: Owner,
     state: Arc<Mutex<State>>,
     /// `None` without a data folder. The database is taken out when the log is closed.
-    file: Option<Arc<Mutex<Option<OneSync>>>>,
+    file: Option<Arc<Mutex<Option<RowFile>>>>,
+    order: Arc<tokio::sync::Mutex<writes::Order>>,
     /// The lock is held while a snapshot is written, so that an older one cannot replace it.
     pub(super) writing_snapshot: Arc<tokio::sync::Mutex<()>>,
     pub(super) snapshot_due: Arc<Notify>,
@@ -146,19 +145,6 @@ fn failed(error: &io::Error) -> StorageError<VoterId> {
     StorageIOError::write(error).into()
 }
 
-fn read_rows(database: &Database) -> Result<BTreeMap<u64, Vec<u8>>, redb::Error> {
-    let rows = match database.begin_read()?.open_table(ROWS) {
-        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
-        rows => rows?,
-    };
-    let mut all = BTreeMap::new();
-    for row in rows.iter()? {
-        let (key, value) = row?;
-        all.insert(key.value(), value.value().to_vec());
-    }
-    Ok(all)
-}
-
 /// What the file of a voter holds.
 struct FileContents {
     owner: Owner,
@@ -166,7 +152,7 @@ struct FileContents {
 }
 
 /// Returns `None` if the file has no log yet.
-fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Option<FileContents>> {
+fn decode_rows(file: &Database, rows: &Rows) -> io::Result<Option<FileContents>> {
     let Some(owner) = rows.get(&OWNER) else { return Ok(None) };
     let vote = rows.get(&VOTE).map(|vote| decode(vote)).transpose()?;
     let inherited = decode_table(rows.get(&INHERITED).map_or(&[], Vec::as_slice))?;
@@ -188,51 +174,51 @@ fn decode_rows(file: &Database, rows: &BTreeMap<u64, Vec<u8>>) -> io::Result<Opt
 }
 
 fn read_file(database: &Database, path: &Path) -> Result<Option<FileContents>, StoreError> {
-    let rows = read_rows(database).map_err(|error| damaged(path, &error))?;
+    let rows = rows::read(database, path, &rows::log_of(path))?;
     decode_rows(database, &rows).map_err(|error| damaged(path, &error))
 }
 
 /// Checks whether a node could start with the log of `scope` in `folder`. Changes nothing.
 pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
     let path = folder.join(FILES[scope as usize]);
-    database::look(&path, FORMAT_VERSION, |copy| read_file(copy, &path)).map(drop)
+    database::look(&path, FORMAT_KNOWN, |copy| read_file(copy, &path)).map(drop)
 }
 
-/// Writes the format version if it is missing. That happens in place, because a new file would
-/// count as a copy.
-fn write_format(database: &Database) -> Result<(), redb::Error> {
-    if database::format_of(database)?.is_none() {
-        let transaction = database::begin_write(database)?;
-        transaction.open_table(META)?.insert(FORMAT, &FORMAT_VERSION.to_le_bytes()[..])?;
-        transaction.commit()?;
+/// Deletes the closed log of `scope` in `folder`.
+pub(super) fn remove(folder: &Path, scope: Scope) -> io::Result<()> {
+    let path = folder.join(FILES[scope as usize]);
+    std::fs::remove_file(&path)?;
+    // It is left only after an error of the disk.
+    match rows::log_of(&path).remove() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
-    Ok(())
 }
 
 /// Opens or creates the file of `scope`, and returns what it holds and when it was created.
 async fn open_file(
     folder: &Path,
     scope: Scope,
-) -> Result<(OneSync, Option<FileContents>, Option<SystemTime>), StoreError> {
+) -> Result<(RowFile, Option<FileContents>, Option<SystemTime>), StoreError> {
     let path = folder.join(FILES[scope as usize]);
     let name = path.clone();
     let open = move || {
         let unusable = |reason| database::unusable(&path, reason);
         database::create(&path)?;
         let (file, kept) =
-            database::open(&path, &path, FORMAT_VERSION, |copy| read_file(copy, &path))?;
-        write_format(&file).map_err(io::Error::other).map_err(unusable)?;
-        let file = OneSync::new(file, &path).map_err(unusable)?;
+            database::open(&path, &path, FORMAT_KNOWN, |copy| read_file(copy, &path))?;
+        // A migration happens in place, because a new file would count as a copy.
+        let file = RowFile::open(file, &path, rows::log_of(&path))?;
         Ok((file, kept, path.metadata().map_err(unusable)?.created().ok()))
     };
     spawn_blocking(open).await.map_err(|ended| database::unusable(&name, ended.into()))?
 }
 
 impl Log {
-    fn new(owner: Owner, database: Option<OneSync>) -> Self {
+    fn new(owner: Owner, database: Option<RowFile>) -> Self {
         let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
-        let (state, writing_snapshot, snapshot_due, writes) = Default::default();
-        Log { owner, state, file, writing_snapshot, snapshot_due, writes }
+        let (state, order, writing_snapshot, snapshot_due, writes) = Default::default();
+        Log { owner, state, file, order, writing_snapshot, snapshot_due, writes }
     }
 
     /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
@@ -250,7 +236,8 @@ impl Log {
         let log = Log::new(Owner { group, id, created }, Some(database));
         let frozen = inherited.freeze();
         let table = blocking(move || frozen.encode()).await;
-        log.write(0..u64::MAX, vec![(OWNER, encode(&log.owner)), (INHERITED, table)]).await?;
+        let rows = vec![(OWNER, encode(&log.owner)), (INHERITED, table)];
+        log.store(|file| file.replace(rows)).await?;
         log.state().inherited = inherited;
         Ok(log)
     }
@@ -275,72 +262,6 @@ impl Log {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
-
-    pub(super) fn write(
-        &self,
-        remove: Range<u64>,
-        insert: Vec<(u64, Vec<u8>)>,
-    ) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async move {
-            let change = move |transaction: &WriteTransaction| {
-                let mut rows = transaction.open_table(ROWS)?;
-                if !remove.is_empty() {
-                    rows.retain_in(remove, |_, _| false)?;
-                }
-                for (key, value) in insert {
-                    rows.insert(key, &value[..])?;
-                }
-                Ok(false)
-            };
-            self.commit(change).await.map(drop)
-        })
-    }
-
-    /// Commits `change` to disk, and returns its result; false if there is no data folder.
-    pub(super) async fn commit(
-        &self,
-        change: impl FnOnce(&WriteTransaction) -> Result<bool, redb::Error> + Send + 'static,
-    ) -> io::Result<bool> {
-        let _open = self.writes.begin();
-        #[cfg(test)]
-        drop(self.writes.gate.lock().await);
-        let Some(file) = self.file.clone() else { return Ok(false) };
-        let write = move || {
-            let (mut file, mut result) = (lock(&file), false);
-            let database = file.as_mut().ok_or_else(|| io::Error::other("the log is closed"))?;
-            let committed =
-                database.commit(|transaction| change(transaction).map(|changed| result = changed));
-            committed.map(|()| result).map_err(io::Error::other)
-        };
-        let written = spawn_blocking(write).await?;
-        if let Err(why) = &written {
-            self.state().last_error.get_or_insert_with(|| why.to_string());
-        }
-        written
-    }
-
-    pub(super) const fn has_file(&self) -> bool {
-        self.file.is_some()
-    }
-
-    /// Runs `work` on the file, between two commits.
-    pub(super) async fn with_file(
-        &self,
-        work: fn(&mut OneSync) -> Result<u64, redb::Error>,
-    ) -> io::Result<u64> {
-        let closed = || io::Error::other("the log is closed");
-        let file = self.file.clone().ok_or_else(closed)?;
-        let run = move || work(lock(&file).as_mut().ok_or_else(closed)?).map_err(io::Error::other);
-        spawn_blocking(run).await?
-    }
-
-    /// Closes the file, after any write that is in progress.
-    pub(super) async fn close(&self) {
-        if let Some(file) = self.file.clone() {
-            // This fails only if the runtime ends, which closes the file too.
-            let _ = spawn_blocking(move || drop(lock(&file).take())).await;
-        }
-    }
 }
 
 impl RaftLogReader<Types> for Log {
@@ -352,10 +273,13 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Stored<Vec<Entry<Types>>> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for (_, entry) in self.state().entries.range(start..end) {
-            bytes += encode(entry).len();
+        let (state, mut entries, mut bytes) = (self.state(), Vec::new(), 0);
+        // This is where openraft learns that a write in the background has failed.
+        if let Some(why) = &state.last_error {
+            return Err(failed(&io::Error::other(why.clone())));
+        }
+        for (_, entry) in state.entries.range(start..end) {
+            bytes += if end - start > 1 { encode(entry).len() } else { 0 };
             if bytes > BYTES_PER_APPEND && !entries.is_empty() {
                 break;
             }
@@ -378,8 +302,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote<VoterId>) -> Stored<()> {
-        self.state().vote = Some(*vote);
-        self.write(0..0, vec![(VOTE, encode(vote))]).await.map_err(|error| failed(&error))
+        self.write_vote(*vote).await.map_err(|error| failed(&error))
     }
 
     async fn read_vote(&mut self) -> Stored<Option<Vote<VoterId>>> {
@@ -390,18 +313,13 @@ impl RaftLogStorage<Types> for Log {
     where
         I: IntoIterator<Item = Entry<Types>> + Send,
     {
-        let mut rows = Vec::new();
-        for entry in entries {
-            rows.push((entry.log_id.index, encode(&entry)));
-            self.state().entries.insert(entry.log_id.index, entry);
-        }
-        flushed.log_io_completed(self.write(0..0, rows).await);
+        let entries = Vec::from_iter(entries);
+        flushed.log_io_completed(self.write_entries(entries).await);
         Ok(())
     }
 
     async fn truncate(&mut self, from: LogId<VoterId>) -> Stored<()> {
-        self.state().entries.retain(|index, _| *index < from.index);
-        self.write(from.index..OWNER, Vec::new()).await.map_err(|error| failed(&error))
+        self.remove_entries_from(from.index).await.map_err(|error| failed(&error))
     }
 
     /// The disk drops the entries when it has their snapshot, which may be later.
@@ -551,7 +469,7 @@ mod tests {
             let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 7), index);
             log.apply([Entry { log_id, payload: EntryPayload::Normal(batch) }]).await.unwrap();
             if index % 300 == 0 {
-                log.write(0..0, vec![(index, vec![0])]).await.unwrap();
+                log.store(move |file| file.write(0..0, vec![(index, vec![0])])).await.unwrap();
                 log.build_snapshot().await.unwrap();
             }
         }
@@ -560,10 +478,12 @@ mod tests {
         assert_eq!(log.state().table.tasks.counts(&name).waiting, 600);
         let file = lock(log.file.as_ref().unwrap()).take();
         drop(file);
-        let file = Database::open(folder.path().join(FILES[0])).unwrap();
+        let path = folder.path().join(FILES[0]);
+        let file = Database::open(&path).unwrap();
         let mut older = Vec::new();
         read_parts(&file, 300, &mut older).unwrap();
-        assert!(older.is_empty() && read_rows(&file).unwrap().keys().all(|key| *key >= OWNER));
+        let rows = rows::read(&file, &path, &rows::log_of(&path)).unwrap();
+        assert!(older.is_empty() && rows.keys().all(|key| *key >= OWNER));
     }
 
     #[tokio::test]

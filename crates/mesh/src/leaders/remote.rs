@@ -1,10 +1,14 @@
 //! openraft's network: sends its calls to the other voters over the mesh's links.
+//!
+//! After each commit, openraft sends an append without entries to tell it. That one is held back,
+//! because the next entries usually follow soon and tell it too (ADR 0102).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use knhk_mesh_base::future::boxed;
 use openraft::error::{
     Fatal, InstallSnapshotError, RPCError, RaftError, ReplicationClosed, StreamingError,
     Unreachable,
@@ -14,12 +18,14 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{EntryPayload, RaftNetwork, RaftNetworkFactory, Snapshot, Vote};
+use openraft::{EntryPayload, LogId, RaftNetwork, RaftNetworkFactory, Snapshot, Vote};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::LeaderSettings;
-use super::log::BYTES_PER_REQUEST;
+use super::log::{BYTES_PER_REQUEST, Log};
 use super::timeouts::{Progress, until_new_link, until_overdue};
+use crate::dropped::Dropped;
 use crate::node_task::NodeHandle;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId, typed};
@@ -40,6 +46,7 @@ const MAX_WINDOW: usize = 8;
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 
 /// A voter on another node.
+#[derive(Clone)]
 pub(crate) struct Remote {
     handle: NodeHandle,
     pub(super) id: VoterId,
@@ -65,6 +72,7 @@ impl Remote {
 pub(super) struct Peers {
     pub(super) handle: NodeHandle,
     pub(super) settings: LeaderSettings,
+    pub(super) log: Log,
     pub(super) catch_up: Arc<Progress>,
 }
 
@@ -72,7 +80,8 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Replica;
 
     async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Replica {
-        Replica { remote: Remote::new(&self.handle, id, *node), peers: self.clone(), timeouts: 1 }
+        let (remote, peers) = (Remote::new(&self.handle, id, *node), self.clone());
+        Replica { remote, peers, timeouts: 1, taken: None, commit_timer: JoinSet::new() }
     }
 }
 
@@ -82,9 +91,40 @@ pub(super) struct Replica {
     peers: Peers,
     /// For how many timeouts an append is awaited. It doubles while that is not enough.
     timeouts: u32,
+    /// Set if the last append that was sent had only batches, and was taken.
+    taken: Option<Taken>,
+    /// Sends the append that was held back, unless another one comes first.
+    commit_timer: JoinSet<()>,
+}
+
+/// The last entry that a receiver has taken, and the last commit that openraft has told it.
+#[derive(Clone, Copy)]
+struct Taken {
+    last: LogId<VoterId>,
+    committed: Option<LogId<VoterId>>,
 }
 
 impl Replica {
+    /// Whether `request` only tells that batches are committed which the receiver has. A replica
+    /// serves one term of its leader.
+    fn only_tells_commit(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        self.taken.is_some_and(|Taken { last, committed }| {
+            request.entries.is_empty()
+                && request.prev_log_id == Some(last)
+                && request.leader_commit > committed
+        })
+    }
+
+    /// Sends `request` after a delay. If it is lost, the answer to a heartbeat shows that.
+    fn hold_back(&mut self, request: AppendEntriesRequest<Types>) {
+        let (remote, settings) = (self.remote.clone(), self.peers.settings);
+        self.commit_timer.spawn(boxed(async move {
+            sleep(settings.heartbeat / 4).await;
+            let sent = remote.ask(typed::append(request), settings.failover).await;
+            sent.or_debug("a follower was not told of a commit");
+        }));
+    }
+
     fn timeout(&self) -> Duration {
         5 * self.peers.settings.silence()
     }
@@ -176,6 +216,21 @@ impl RaftNetwork<Types> for Replica {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<VoterId>, Failed> {
+        self.commit_timer.abort_all();
+        while self.commit_timer.try_join_next().is_some() {}
+        let committed = request.leader_commit;
+        if self.only_tells_commit(&request) {
+            self.taken = self.taken.map(|it| Taken { committed, ..it });
+            self.hold_back(request);
+            return Ok(AppendEntriesResponse::Success);
+        }
+        self.taken = None;
+        // A new leader, a hand-over or a change of the voters is told at once.
+        let are_batches = request.entries.iter().all(|entry| match &entry.payload {
+            EntryPayload::Normal(batch) => !matches!(batch.commands[..], [Command::Tick]),
+            _ => false,
+        });
+        let last_batch = request.entries.last().filter(|_| are_batches).map(|entry| entry.log_id);
         let commands = request.entries.iter().flat_map(|entry| match &entry.payload {
             EntryPayload::Normal(batch) => &batch.commands[..],
             _ => &[],
@@ -192,8 +247,13 @@ impl RaftNetwork<Types> for Replica {
             Ok(_) if sent.elapsed() < self.timeout() => self.timeouts = 1,
             _ => {}
         }
-        if is_backlog && matches!(answer, Ok(AppendEntriesResponse::Success)) {
-            self.peers.catch_up.advance();
+        if matches!(answer, Ok(AppendEntriesResponse::Success)) {
+            if is_backlog {
+                self.peers.catch_up.advance();
+            }
+            // openraft counts the leader's own copy already.
+            self.peers.log.until_synced().await.map_err(|why| Unreachable::new(&why))?;
+            self.taken = last_batch.map(|last| Taken { last, committed });
         }
         answer.map_err(unreachable)
     }

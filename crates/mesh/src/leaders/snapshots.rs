@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
-use super::log::{Log, Meta, OWNER, ROWS, SNAPSHOT, State};
+use super::log::{Log, Meta, OWNER, SNAPSHOT, State};
 use super::voter::Voter;
 use crate::protocol::encode;
+use crate::storage::rows::ROWS;
 
 /// The chunks of a snapshot after the first one, by its last log index and the chunk number.
 const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
@@ -99,20 +100,30 @@ impl Log {
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
         let index = last.index.min(OWNER - 1);
         let before = kept.map(|id| id.index.min(OWNER - 1));
-        while self.commit(move |transaction| remove_some(transaction, before)).await? {}
+        // A snapshot that was not completed may have left parts with this index.
+        self.remove_replaced(before).await?;
         for number in 1..table.len().div_ceil(PART_BYTES) {
             let table = Arc::clone(&table);
             let write = move |transaction: &WriteTransaction| {
                 let part = table.chunks(PART_BYTES).nth(number).unwrap_or_default();
                 transaction.open_table(PARTS)?.insert((index, number as u32), part)?;
-                Ok(false)
+                Ok(())
             };
-            self.commit(write).await?;
+            self.store(|file| file.commit(write)).await?;
         }
         let row = encode(&(meta, &table[..table.len().min(PART_BYTES)]));
-        self.write(0..0, vec![(SNAPSHOT, row)]).await?;
+        self.store(move |file| {
+            file.commit(|it| Ok(it.open_table(ROWS)?.insert(SNAPSHOT, &row[..]).map(drop)?))?;
+            file.skip_before(index + 1);
+            Ok(())
+        })
+        .await?;
         self.state().snapshot = (meta.clone(), table);
-        while self.commit(move |transaction| remove_some(transaction, Some(index))).await? {}
+        self.remove_replaced(Some(index)).await
+    }
+
+    async fn remove_replaced(&self, index: Option<u64>) -> io::Result<()> {
+        while self.store(move |file| file.commit(|it| remove_some(it, index))).await? {}
         Ok(())
     }
 }

@@ -111,6 +111,33 @@ mod tests {
         assert_eq!(writes.stalled_for(SECOND), None);
     }
 
+    /// The indexes of the last entry that each node has, and of the last that it has applied.
+    fn progress(nodes: &[Mesh]) -> Vec<(u64, u64)> {
+        let of = |node: &Mesh| {
+            let voter = node.inner.leaders.voter(Scope::Mesh).unwrap();
+            let state = voter.log.state();
+            (state.last_log_id().unwrap().index, state.last_applied().unwrap().index)
+        };
+        nodes.iter().map(of).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn followers_store_an_entry_during_the_sync_of_the_leader_and_hear_of_its_commit_later() {
+        let nodes = nodes(3).await;
+        let _first = nodes[1].claim("first", TTL).await.unwrap();
+        let (writes, (last, _)) = (writes(&nodes[0]), progress(&nodes)[0]);
+        let stall = writes.gate.lock().await;
+        let mut second = Box::pin(nodes[1].claim("second", TTL));
+        assert!(timeout(SECOND / 2, &mut second).await.is_err());
+        assert_eq!(progress(&nodes), [(last + 1, last); 3]);
+        drop(stall);
+        let _second = second.await.unwrap();
+        sleep(SECOND / 20).await;
+        assert_eq!(progress(&nodes), [(last + 1, last + 1), (last + 1, last), (last + 1, last)]);
+        sleep(SECOND / 10).await;
+        assert_eq!(progress(&nodes), [(last + 1, last + 1); 3]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn the_others_replace_a_leader_whose_disk_stalls() {
         let nodes = nodes(3).await;

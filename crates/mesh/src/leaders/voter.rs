@@ -109,7 +109,7 @@ impl Voter {
         });
         let catch_up = Arc::new(Progress::new());
         let (handle, settings) = (context.handle.clone(), context.settings);
-        let peers = Peers { handle, settings, catch_up: Arc::clone(&catch_up) };
+        let peers = Peers { handle, settings, log: log.clone(), catch_up: Arc::clone(&catch_up) };
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);

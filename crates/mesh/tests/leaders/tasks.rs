@@ -15,11 +15,12 @@ async fn an_idle_worker_writes_nothing_and_gets_a_task_from_the_next_leader() {
     let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
     let [adder, worker] = [1, 2].map(|i| cluster.nodes[(leader + i) % 3].queue("q"));
     let idle = tokio::spawn(async move { worker.take().await.unwrap().finish("42").await });
-    let log = || std::fs::read(cluster.folder.path().join(format!("{leader}/leaders.redb")));
+    let file = |name| std::fs::read(cluster.folder.path().join(format!("{leader}/{name}")));
+    let log = || ["leaders.redb", "leaders.wal"].map(|name| file(name).unwrap());
     sleep(seconds(2)).await;
-    let before = log().unwrap();
+    let before = log();
     sleep(seconds(25)).await;
-    assert!(log().unwrap() == before);
+    assert!(log() == before);
     cluster.kill(leader).await;
     eventually(|| async { adder.add(NewTask::new("6 * 7").id("a")).await.is_ok() }).await;
     timeout(seconds(5), idle).await.unwrap().unwrap().unwrap();

@@ -2,6 +2,7 @@
 
 mod disk;
 mod power_loss;
+mod rows;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

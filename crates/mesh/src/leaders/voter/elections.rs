@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use openraft::Vote;
+use openraft::{LogId, Vote};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -50,6 +50,7 @@ impl Voter {
     pub(in crate::leaders) async fn run_timers(self: Arc<Self>) {
         let mut changes = self.raft.server_metrics();
         let mut heartbeats = JoinSet::new();
+        let mut applied = None;
         loop {
             while heartbeats.try_join_next().is_some() {}
             if let Some(vote) = self.leads() {
@@ -58,8 +59,11 @@ impl Voter {
                 lock(&self.timers).answered.retain(|id, _| is_member(id));
                 lock(&self.timers).rtts.retain(|id, _| is_member(id));
                 let is_alone = others.is_empty();
+                // The followers hear of the latest commits with a delay.
+                let told =
+                    std::mem::replace(&mut applied, self.raft.metrics().borrow().last_applied);
                 for other in others {
-                    heartbeats.spawn(boxed(Arc::clone(&self).send_heartbeat(other, vote)));
+                    heartbeats.spawn(boxed(Arc::clone(&self).send_heartbeat(other, vote, told)));
                 }
                 if self.has_quorum() {
                     lock(&self.timers).elections = 0;
@@ -86,9 +90,14 @@ impl Voter {
         }
     }
 
-    async fn send_heartbeat(self: Arc<Self>, to: Remote, own: Vote<VoterId>) {
+    /// `told` is an entry that the receiver should have applied by now.
+    async fn send_heartbeat(
+        self: Arc<Self>,
+        to: Remote,
+        own: Vote<VoterId>,
+        told: Option<LogId<VoterId>>,
+    ) {
         lock(&self.timers).answered.entry(to.id).or_insert_with(Instant::now);
-        let own_applied = self.raft.metrics().borrow().last_applied;
         let heartbeat = typed::heartbeat(own, self.has_quorum());
         let measure = async {
             let rtt = self.context.handle.rtt(to.node).await;
@@ -101,7 +110,7 @@ impl Voter {
             // A new entry for a learner that gets no more heartbeats would later look like silence.
             lock(&self.timers).answered.entry(to.id).and_modify(|at| *at = Instant::now());
         }
-        if vote != own || applied < own_applied {
+        if vote != own || applied < told {
             // openraft brings the other voter up to date, or learns of the newer leader.
             let _ = self.raft.trigger().heartbeat().await;
         }
