@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: help test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
-	clients-typescript eslint typescript-build typescript-types typescript-test \
+	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check compat compat-api compat-python \
 	compat-upgrade api-accept released-source released-binary
 
@@ -164,6 +164,16 @@ clients: clients-python clients-typescript ## Installs what clients-test needs i
 clients-test: binary ## Checks HTTP, MCP, Python, TypeScript and the page from outside; CLIENTS_ARGS="-k mcp".
 	@[ -x target/clients/bin/pytest ] || { echo "clients-test: run 'make clients' first"; exit 1; }
 	target/clients/bin/pytest $(CLIENTS_FILES) $(CLIENTS_ARGS)
+
+FRAMEWORKS := langgraph openai_agents crewai
+target/frameworks/%/requirements.txt: labs/frameworks/%.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	cp $< $@
+
+frameworks: binary $(FRAMEWORKS:%=target/frameworks/%/requirements.txt) ## Runs the guide's lines for LangGraph, the OpenAI Agents SDK and CrewAI; needs root.
+	for name in $(FRAMEWORKS); do \
+		labs/frameworks/run $${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/frameworks/$$name $$name; done
 
 mypy: clients-python ## Checks the types of the Python client, the labs and the release tools.
 	target/clients/bin/mypy --strict --cache-dir target/mypy clients/python/src/knhk_mesh

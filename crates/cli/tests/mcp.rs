@@ -1,5 +1,7 @@
 //! `mcp` as a client sees it, and waking an agent that sleeps.
 
+mod conversations;
+
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;

@@ -152,6 +152,8 @@ pub(crate) struct Worker {
     pub(crate) link: Link,
     pub(crate) queue: String,
     pub(crate) nonce: u64,
+    /// The leader counts the attempts of an agent with one id as those of one worker.
+    pub(crate) id: u64,
     pub(crate) ttl: Duration,
     /// From [`ids_of_authors`]: it takes only tasks that one of these has signed.
     pub(crate) authors: Option<String>,
@@ -163,6 +165,7 @@ impl Worker {
             link: link.clone(),
             queue: queue.into(),
             nonce: random_nonce(),
+            id: *WORKER_ID,
             ttl,
             authors: None,
         }
@@ -175,7 +178,7 @@ impl Worker {
         (taking.wait_ms, taking.until_empty) = (millis(wait), until_empty);
         let link = self.link.with_extra_timeout(wait);
         let mut with_id = taking;
-        with_id.worker = *WORKER_ID;
+        with_id.worker = self.id;
         match link.call(TakeTask::new(&self.queue, with_id).authors(self.authors.clone())).await {
             Err(why) if is_unknown_field(&why, "worker") && self.authors.is_some() => {
                 let message = "the node runs an older release, which cannot check authors";

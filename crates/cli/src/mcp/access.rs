@@ -22,6 +22,16 @@ pub(super) enum Needs {
 }
 
 impl Needs {
+    /// Whether the tool takes or ends claims or paths.
+    pub(super) const fn is_for_claiming(self) -> bool {
+        matches!(self, Needs::Path | Needs::Right(Verb::Claim))
+    }
+
+    /// Whether the tool takes or ends claims, paths or tasks.
+    pub(super) const fn is_for_holding(self) -> bool {
+        self.is_for_claiming() || matches!(self, Needs::Right(Verb::Work))
+    }
+
     pub(super) fn is_met_by_token(self, rights: &Rights) -> bool {
         self.is_met_by_pass(rights) && (matches!(self, Needs::Look) || !only_looks(rights))
     }

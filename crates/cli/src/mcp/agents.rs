@@ -33,18 +33,22 @@ struct Agents {
     skill: String,
 }
 
-async fn whoami(Call { session, .. }: Call, Whoami {}: Whoami) -> Answer {
+async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer {
     let address = address(&session).await?;
     let status = session.link.call(GetStatus::new()).await?.status;
     let mut problems: Vec<_> = status.problems.into_iter().map(|one| one.message).collect();
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
     }
+    let [claims, tasks, paths] = session.held(|other| *other == owner);
     let mut answer = json!({
-        "address": address, "skills": session.skills, "claims": session.claims.held(),
-        "tasks": session.tasks.held(), "paths": session.paths.held(),
-        "nodes": status.members, "problems": problems,
+        "address": address, "skills": session.skills, "claims": claims, "tasks": tasks,
+        "paths": paths, "nodes": status.members, "problems": problems,
     });
+    let [claims, tasks, paths] = session.held(|other| other.is_subagent());
+    if !owner.is_subagent() && claims.len() + tasks.len() + paths.len() > 0 {
+        answer["subagents"] = json!({ "claims": claims, "tasks": tasks, "paths": paths });
+    }
     for (field, rights) in [("rights", &session.access.own), ("node_rights", &session.access.node)]
     {
         if let Some(texts) = rights.texts() {

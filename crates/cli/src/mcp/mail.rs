@@ -1,5 +1,6 @@
 //! The tools `send`, `ask`, `inbox` and `reply`: direct messages and questions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::AgentState;
@@ -11,16 +12,17 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
 use super::session::Session;
-use super::tool::{Call, MAX_WAIT_SECONDS, Tool, seconds, wait_deadline};
+use super::tool::{Call, MAX_WAIT, Tool, seconds, wait_deadline};
 use crate::control::letters::Letters;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::{address, age, seconds_until};
+use crate::process::boxed;
 
 pub(super) fn tools() -> Vec<Tool> {
     let sends = "Sends a message to one agent, also one that is asleep.";
@@ -75,7 +77,7 @@ struct Reply {
 }
 
 fn longest_wait() -> f64 {
-    MAX_WAIT_SECONDS
+    MAX_WAIT.as_secs_f64()
 }
 
 fn default_wait() -> f64 {
@@ -177,20 +179,39 @@ fn with_tools(mut why: Failure) -> Failure {
     why
 }
 
-async fn ask(Call { session, id }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
+async fn ask(Call { session, id, .. }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
     let to = session.receiver(to).await?.address;
-    let within = Duration::from_secs_f64(wait_seconds.clamp(1.0, MAX_WAIT_SECONDS));
+    let mut within = Duration::from_secs_f64(wait_seconds.clamp(1.0, longest_wait()));
+    if session.kept.is_some() {
+        // The process may end with this call, so it cannot take a later answer.
+        within = within.min(session.max_wait);
+    }
+    let mut asking = boxed(answer_of(Arc::clone(&session), to.clone(), text, within));
     let mut input = session.input.clone();
     let answer = tokio::select! {
-        answer = session.link.ask(&to, text.into_bytes(), within) => answer.map_err(with_tools)?,
+        answer = &mut asking => Some(answer?),
         _ = input.changed() => return Err(Failure::interrupted()),
+        () = sleep(session.max_wait), if session.max_wait < within => None,
     };
-    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?.letter;
-    let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
-    let answer = json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING });
+    let Some(answer) = answer else {
+        tokio::spawn(boxed(async move {
+            let failed = |why: Failure| json!({ "to": to, "error": why.to_json() });
+            session.undo.add_late_answer(asking.await.unwrap_or_else(failed));
+        }));
+        let help = "The question stays open. Do not ask again: a later result, such as that of \
+                    inbox, brings the answer.";
+        return Ok(json!({ "answered": false, "help": help }));
+    };
     let dropped = answer.clone();
     session.undo.on_cancel(id, |session| async move { session.undo.add_late_answer(dropped) });
     Ok(answer)
+}
+
+async fn answer_of(session: Arc<Session>, to: String, text: String, within: Duration) -> Answer {
+    let answer = session.link.ask(&to, text.into_bytes(), within).await.map_err(with_tools)?;
+    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?.letter;
+    let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
+    Ok(json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING }))
 }
 
 async fn reply(Call { session, .. }: Call, Reply { question_id, text }: Reply) -> Answer {
@@ -220,8 +241,8 @@ async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer
     Ok(answer)
 }
 
-async fn inbox(Call { session, id }: Call, Wait { wait_seconds }: Wait) -> Answer {
-    let end = wait_deadline(wait_seconds);
+async fn inbox(Call { session, id, .. }: Call, Wait { wait_seconds }: Wait) -> Answer {
+    let end = wait_deadline(&session, wait_seconds);
     session.inbox.newer_call.notify_waiters();
     let mut newer_call = std::pin::pin!(session.inbox.newer_call.notified());
     let mut input = session.input.clone();

@@ -1,5 +1,5 @@
-//! `mcp`: a server of the Model Context Protocol on standard input and output. It attaches one
-//! agent to the node, and turns calls of tools into requests to the node's socket.
+//! `mcp`: a server of the Model Context Protocol on standard input and output. It attaches an
+//! agent to the node for each conversation, and turns calls of tools into requests to its socket.
 //!
 //! ```text
 //!   coding agent ─> stdio ─> Server ─> agents, mail, tasks, paths and so on ─> Link ─> node
@@ -10,12 +10,16 @@
 mod access;
 mod agents;
 mod answer;
+mod caller;
 mod claims;
+mod conversations;
 mod files;
+mod kept;
 mod mail;
 mod node;
 mod notes;
 mod paths;
+mod restarts;
 mod secrets;
 mod session;
 mod stdio;
@@ -41,17 +45,17 @@ use rmcp::service::{NotificationContext, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
-use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{AgentRights, ConnectionFlags};
+use crate::flags::{AgentRights, ConnectionFlags, duration};
 use crate::output::eprint;
 use crate::output::terminal::escaped_json;
 use crate::process::{StopSignals, block_on_current_thread, listen};
 use answer::Answer;
-use session::Session;
-use tool::{Call, Tool};
+use caller::Caller;
+use conversations::Conversations;
+use tool::{Call, MAX_WAIT, Tool};
 
 const INSTRUCTIONS: &str = "These tools connect you with other agents, on this machine \
     and on others. Get work with task_take, and end each task with task_finish. Reserve shared \
@@ -68,6 +72,10 @@ const LIMITED_INSTRUCTIONS: &str = "These tools connect you with other agents, o
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clients kill a server that takes longer to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// `--max-wait` shortens the timeout of requests to the node, but not below this.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a call that needs no holdings waits for those of `--keep-holdings`.
+const SHORT_MERGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Mcp {
@@ -80,6 +88,17 @@ pub(crate) struct Mcp {
     /// Take only tasks that this node has signed: its id or its name; can be repeated
     #[arg(long = "author", value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     authors: Vec<String>,
+    /// Keep claims, tasks and paths at exit until --ttl is over, for the next `mcp` with this
+    /// --name; for clients that start one for each call
+    #[arg(long, requires = "name")]
+    keep_holdings: bool,
+    /// How long claims, tasks and paths stay held while no `mcp` renews them, from 1s to 24h
+    /// [default: 30s, or 1min with --keep-holdings]
+    #[arg(long, value_name = "D", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// The longest time that a tool waits, up to 50s; 3s suits a client that gives up after 5s
+    #[arg(long, value_name = "D", value_parser = max_wait, default_value = "50s")]
+    max_wait: Duration,
     #[command(flatten)]
     rights: AgentRights,
     #[command(flatten)]
@@ -91,8 +110,22 @@ fn name(text: &str) -> Result<String, &'static str> {
     is_name(text).then(|| text.into()).ok_or(rule)
 }
 
+fn ttl(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(86_400);
+    Some(duration(text)?).filter(|time| allowed.contains(time)).ok_or("from 1s to 24h".into())
+}
+
+fn max_wait(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?).filter(|time| *time <= MAX_WAIT).ok_or("50s at most".into())
+}
+
 /// Runs `mcp` until its input ends or a signal arrives.
-pub(crate) fn run(options: Mcp) -> Result<(), Failure> {
+pub(crate) fn run(mut options: Mcp) -> Result<(), Failure> {
+    // The client should still be there when the error says why the node does not answer.
+    let shortened = options.max_wait.max(MIN_REQUEST_TIMEOUT);
+    if shortened < options.connection.request_timeout() {
+        options.connection.timeout.get_or_insert(shortened);
+    }
     let rights = Rights::parse(&options.rights.allow, &options.rights.roles)
         .map_err(|why| Failure::new(Code::Usage, &why, "see `knhk-mesh mcp --help`"))?;
     if io::stdin().is_terminal() {
@@ -116,8 +149,10 @@ async fn serve(options: Mcp, rights: Rights, stop: impl Future<Output = ()>) -> 
     let stdio::Stdio { stream, input, mut output } = stdio::open()?;
     let tools = [agents::tools, mail::tools, topics::tools, claims::tools, notes::tools];
     let tools = tools.into_iter().chain([tasks::tools, paths::tools, files::tools]);
-    let tools = tools.flat_map(|family| family()).collect();
-    let server = Arc::new(Server { options, rights, tools, input, session: OnceCell::new() });
+    let tools = tools.flat_map(|family| family());
+    let tools = tools.map(|tool| tool.waiting_at_most(options.max_wait)).collect();
+    let conversations = Conversations::new(options, rights, input);
+    let server = Arc::new(Server { tools, conversations });
     let serving = async {
         match Arc::clone(&server).serve(stream).await {
             Ok(running) => drop(running.waiting().await?),
@@ -131,45 +166,43 @@ async fn serve(options: Mcp, rights: Rights, stop: impl Future<Output = ()>) -> 
     let result = tokio::select! {
         result = serving => result,
         () = stop => Ok(()),
+        () = server.conversations.follow_hooks() => Ok(()),
     };
-    if let Some(session) = server.session.get() {
-        // If this takes too long, the claims and the agent expire after their time.
-        let _ = timeout(SHUTDOWN_TIMEOUT, session.close()).await;
-    }
+    server.conversations.close().await;
     result
 }
 
 struct Server {
-    options: Mcp,
-    /// The rights that the options grant.
-    rights: Rights,
     tools: Vec<Tool>,
-    input: watch::Receiver<()>,
-    session: OnceCell<Arc<Session>>,
+    conversations: Conversations,
 }
 
 impl Server {
-    /// Opens the session once the client has sent its name. If that fails, each tool call tries
-    /// again and returns the error, because clients hide what a server prints.
-    async fn session(&self, client: Option<Implementation>) -> Result<&Arc<Session>, Failure> {
-        let client = client.map_or_else(|| "agent".into(), |client| client.name);
-        let open = || Session::open(&self.options, &self.rights, &client, self.input.clone());
-        self.session.get_or_try_init(open).await
+    fn meet(&self, client: Option<Implementation>) {
+        if let Some(client) = client {
+            self.conversations.client.get_or_init(|| client.name);
+        }
     }
 
     /// The tools that the agent may use. The node refuses the requests of all others, and names the
     /// missing right.
     fn usable_tools(&self) -> impl Iterator<Item = &Tool> {
-        let node = self.session.get().map(|session| &session.access.node);
+        let session = self.conversations.all().pop();
         self.tools.iter().filter(move |tool| {
-            tool.needs.is_met_by_token(&self.rights)
-                && node.is_none_or(|node| tool.needs.is_met_by_pass(node))
+            tool.needs.is_met_by_token(&self.conversations.rights)
+                && session.as_ref().is_none_or(|one| tool.needs.is_met_by_pass(&one.access.node))
         })
     }
 
-    /// Opens the session early, so that others find the agent before its first tool call.
+    /// Opens a session early, so that others find the agent before its first tool call. If that
+    /// fails, each call tries again and returns the error, as clients hide what a server prints.
+    async fn open_early(&self, client: Option<Implementation>) {
+        self.meet(client);
+        let _ = self.conversations.find(&mut Caller::default()).await;
+    }
+
     async fn begin(&self, context: &RequestContext<RoleServer>) {
-        let _ = timeout(STARTUP_TIMEOUT, self.session(context.client_info())).await;
+        let _ = timeout(STARTUP_TIMEOUT, self.open_early(context.client_info())).await;
     }
 
     async fn answer(
@@ -181,22 +214,67 @@ impl Server {
         let wrong = |why| Failure::new(Code::Usage, &why, "correct the call, and repeat it");
         let arguments = request.arguments.unwrap_or_default().into();
         let handler = (tool.prepare)(arguments).map_err(wrong)?;
-        let session = self.session(context.client_info()).await?;
+        self.meet(context.client_info());
+        let mut caller = Caller::of(&context.meta);
+        let (session, is_announced) = self.conversations.find(&mut caller).await?;
+        let advice = session.restarts.as_ref().and_then(|restarts| restarts.record_call());
+        let call = Call {
+            session: Arc::clone(&session),
+            id: context.id.clone(),
+            owner: caller.owner.clone(),
+            may_be_subagent: caller.tool_use.is_some() && !is_announced,
+        };
+        let within = match tool.needs.is_for_holding() {
+            true => session.link.connection.request_timeout(),
+            false => SHORT_MERGE_TIMEOUT,
+        };
+        let mut turn = None;
         let answering = async {
             node::restart_if_stopped(&session.link.socket).await?;
-            handler(Call { session: Arc::clone(session), id: context.id.clone() }).await
+            if let Some(kept) = session.kept.as_ref().filter(|_| tool.needs.is_for_claiming()) {
+                turn = Some(kept.turn(within).await?);
+            }
+            match session.merge_kept(true, within).await {
+                Ok(()) => handler(call).await,
+                Err(why) if tool.needs.is_for_holding() => Err(why),
+                Err(why) => handler(call).await.map(|mut answer| {
+                    answer["holdings_error"] = why.to_json();
+                    answer
+                }),
+            }
+        };
+        let interrupted = async {
+            tokio::select! {
+                () = context.ct.cancelled() => {}
+                () = session.closed() => {}
+            }
         };
         let answer = tokio::select! {
             biased;
-            () = context.ct.cancelled(), if tool.may_be_cancelled => Err(Failure::interrupted())?,
+            () = interrupted, if tool.may_be_cancelled => Err(Failure::interrupted()),
             answer = answering => answer,
         };
         // The cancellation may have arrived before the tool registered its undo step.
         if context.ct.is_cancelled() {
-            session.undo.run(&context.id, session).await;
+            session.undo.run(&context.id, &session).await;
         }
+        if session.is_closed() {
+            session.let_go().await;
+        }
+        let stored = session.merge_kept(false, within).await;
+        drop(turn);
         let mut answer = answer.unwrap_or_else(|why| json!({ "error": why.to_json() }));
-        session.add_notices(&mut answer).await;
+        if let Err(why) = stored {
+            answer["holdings_error"] = why.to_json();
+        }
+        if context.ct.is_cancelled() {
+            return Ok(answer);
+        }
+        if let Some(advice) = advice.filter(|_| !caller.is_coding_client()) {
+            eprint(&format!("warning: {advice}\n"));
+            answer["advice"] = advice.into();
+        }
+        session.add_notices(&caller.owner, &mut answer).await;
         session.undo.restore_notices_on_cancel(context.id.clone(), &answer);
         Ok(answer)
     }
@@ -204,14 +282,15 @@ impl Server {
 
 impl ServerHandler for Server {
     fn get_info(&self) -> ServerConfig {
-        let instructions = if self.rights.is_all() { INSTRUCTIONS } else { LIMITED_INSTRUCTIONS };
+        let has_all_rights = self.conversations.rights.is_all();
+        let instructions = if has_all_rights { INSTRUCTIONS } else { LIMITED_INSTRUCTIONS };
         ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
             .with_server_info(Implementation::new("knhk-mesh", env!("CARGO_PKG_VERSION")))
             .with_instructions(instructions)
     }
 
     async fn on_initialized(&self, context: NotificationContext<RoleServer>) {
-        let _ = self.session(context.peer.peer_info().map(|info| info.client_info.clone())).await;
+        self.open_early(context.peer.peer_info().map(|info| info.client_info.clone())).await;
     }
 
     /// Newer versions of the protocol begin with this request, or with none.
@@ -267,8 +346,11 @@ impl ServerHandler for Server {
         cancelled: CancelledNotificationParam,
         _: NotificationContext<RoleServer>,
     ) {
-        if let (Some(session), Some(call)) = (self.session.get(), cancelled.request_id) {
-            tokio::join!(session.keep_unread(&call), session.undo.run(&call, session));
+        let Some(call) = cancelled.request_id else { return };
+        for session in self.conversations.all() {
+            tokio::join!(session.keep_unread(&call), session.undo.run(&call, &session));
+            // If this fails, the next call merges again.
+            let _ = session.merge_kept(false, SHORT_MERGE_TIMEOUT).await;
         }
     }
 }

@@ -1,7 +1,12 @@
-//! The tool `reserve`. A session has one set of paths, which it renews, and frees when it ends.
+//! The tool `reserve`. A conversation and each of its subagents have one set of paths, which the
+//! session renews, and frees when it ends.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use knhk_mesh::Mesh;
+use knhk_mesh::clock::WallClock;
+use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,7 +15,8 @@ use tokio::sync::OnceCell;
 
 use super::access::Needs;
 use super::answer::{Answer, WARNING};
-use super::claims::TTL;
+use super::caller::Owner;
+use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use super::undo::lock;
@@ -18,6 +24,9 @@ use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::project::Project;
 use crate::failure::{Code, Failure};
+
+/// The maximum number of subagents of a session that have paths, or are told that they lost them.
+const MAX_OWNERS: usize = 64;
 
 pub(super) fn tools() -> Vec<Tool> {
     let about = "Reserves files or folders of this project for you, all or none, and frees those \
@@ -41,59 +50,113 @@ struct Reserve {
 
 #[derive(Default)]
 pub(super) struct Paths {
-    held: Mutex<Option<Reservation>>,
-    /// The project and the nonce. With one nonce, the agent's own paths do not conflict.
-    owner: OnceCell<(Project, u64)>,
-    /// The lock is held while the set changes.
+    owners: Mutex<BTreeMap<Owner, Slot>>,
+    project: OnceCell<Project>,
+    /// The lock is held while a set changes.
     changing: tokio::sync::Mutex<()>,
+}
+
+struct Slot {
+    /// With one nonce, the paths of an owner do not conflict with each other.
+    nonce: u64,
+    held: Option<Reservation>,
 }
 
 struct Reservation {
     claimant: Claimant,
+    fence: Option<u64>,
     lease: Held,
 }
 
-async fn reserve(Call { session, id }: Call, Reserve { paths }: Reserve) -> Answer {
-    let (project, _) = session.paths.owner().await?;
-    let (paths, before) = (project.inside(&paths)?, session.paths.held());
+impl Reservation {
+    fn new(claimant: Claimant, fence: Option<u64>, deadline: Deadline) -> Reservation {
+        let lease = claimant.hold(fence, deadline, OnExpiry::KeepTrying { ttl: claimant.ttl });
+        Reservation { claimant, fence, lease }
+    }
+
+    fn is_lost(&self) -> bool {
+        self.lease.is_lost() || self.lease.is_expired()
+    }
+}
+
+async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
+    let Call { session, id, owner, may_be_subagent } = call;
+    let project = session.paths.project().await?;
+    let own = || session.paths.held(|other| *other == owner);
+    let (paths, before) = (project.inside(&paths)?, own());
+    let freed = without(&project.name, before.clone(), &paths);
     // After a cancellation, the agent believes that it still has its old paths, so they are
     // reserved again.
-    session.undo.on_cancel(id, |session| async move { drop(replace(&session, before).await) });
-    match replace(&session, paths.clone()).await {
-        Ok(()) => Ok(json!({ "reserved": true, "project": project.name, "paths": paths })),
+    let unaware = owner.clone();
+    session.undo.on_cancel(id, |session| async move {
+        drop(replace(&session, &unaware, before).await);
+    });
+    match replace(&session, &owner, paths.clone()).await {
+        Ok(()) => {
+            let mut answer = json!({ "reserved": true, "project": project.name, "paths": paths });
+            if may_be_subagent && !freed.is_empty() {
+                answer["freed"] = freed.into();
+                answer["help"] = "If you are a subagent, `freed` may be your parent's: reserve \
+                    these again. With the hooks of `knhk-mesh setup claude`, each has its own."
+                    .into();
+            }
+            Ok(answer)
+        }
         Err(why) if why.is(Code::Taken) => {
             let error = why.to_json();
-            Ok(json!({
+            let mut answer = json!({
                 "reserved": false, "holder": error["holder"],
                 "untrusted": { "path": error["path"] },
-                "warning": WARNING, "you_still_have": session.paths.held(),
-            }))
+                "warning": WARNING, "you_still_have": own(),
+            });
+            let relative = session.paths.owner_of(error["path"].as_str().unwrap_or_default());
+            if let Some(relative) = relative {
+                answer["help"] = advice(&owner, &relative).into();
+            }
+            Ok(answer)
         }
         Err(why) => Err(why),
     }
 }
 
-/// Normalises a path as the node does: lower case, and without the components from the first
-/// wildcard on.
-fn normalized(path: &str) -> String {
-    let parts = path.split('/').take_while(|part| !part.contains(['*', '?', '{']));
-    parts.filter(|part| *part != ".").collect::<Vec<_>>().join("/").to_lowercase()
+/// For `caller`, if another owner in its conversation has a path.
+const fn advice(caller: &Owner, holder: &Owner) -> &'static str {
+    match (caller.is_subagent(), holder.is_subagent()) {
+        (false, _) => {
+            "A subagent of yours has it. If that has ended, call release with the path as name."
+        }
+        (true, false) => "Your parent has it. Edit it only if your parent has told you to.",
+        (true, true) => "Another subagent of your parent has it.",
+    }
 }
 
-async fn replace(session: &Session, paths: Vec<String>) -> Result<(), Failure> {
+/// Whether the two spellings stand for the same claim.
+fn is_same(project: &str, a: &str, b: &str) -> bool {
+    let [a, b] = [a, b].map(|path| Mesh::claims_of_paths(project, &[path]).unwrap_or_default());
+    a.iter().any(|name| b.contains(name))
+}
+
+fn without(project: &str, mut paths: Vec<String>, others: &[String]) -> Vec<String> {
+    paths.retain(|path| !others.iter().any(|other| is_same(project, path, other)));
+    paths
+}
+
+async fn replace(session: &Session, owner: &Owner, paths: Vec<String>) -> Result<(), Failure> {
     let _guard = session.paths.changing.lock().await;
-    let (project, nonce) = session.paths.owner().await?;
-    let claimant = Claimant::new(session.link.clone(), project.name.clone(), *nonce, TTL);
+    let project = session.paths.project().await?.name.clone();
+    let nonce = session.paths.nonce(owner)?;
+    let claimant = Claimant::new(session.link.clone(), project.clone(), nonce, session.ttl);
     let claimant = Claimant { paths: paths.clone(), ..claimant };
     let mut held = None;
     if !paths.is_empty() {
         let (fence, deadline) = claimant.act_retrying(Verb::Take).await?;
-        let lease = claimant.hold(fence, deadline, OnExpiry::KeepTrying { ttl: TTL });
-        held = Some(Reservation { claimant, lease });
+        held = Some(Reservation::new(claimant, fence, deadline));
     }
-    let before = std::mem::replace(&mut *lock(&session.paths.held), held);
-    if let Some(mut before) = before.map(|held| held.claimant) {
-        before.paths.retain(|old| paths.iter().all(|new| normalized(new) != normalized(old)));
+    let before = lock(&session.paths.owners).insert(owner.clone(), Slot { nonce, held });
+    if let Some(mut before) = before.and_then(|slot| slot.held).map(|held| held.claimant) {
+        if before.name == project {
+            before.paths = without(&project, before.paths, &paths);
+        }
         release(&before).await;
     }
     Ok(())
@@ -106,34 +169,120 @@ async fn release(claimant: &Claimant) {
     }
 }
 
+/// Takes over the paths of another process of this agent.
+pub(super) async fn adopt(
+    session: &Session,
+    project: String,
+    paths: Vec<String>,
+    Grant { owner, nonce, fence }: Grant,
+) -> Result<(), Failure> {
+    let claimant = Claimant::new(session.link.clone(), project, nonce, session.ttl);
+    let claimant = Claimant { paths, ..claimant };
+    let deadline = Deadline::after(session.ttl, WallClock::system());
+    let renewed = claimant.act_retrying(Verb::Renew).await;
+    let mut held = Reservation::new(claimant, fence, deadline);
+    if !still_holds(renewed.map(|(now, _)| now == fence))? {
+        held.lease.abandon();
+    }
+    lock(&session.paths.owners).insert(owner, Slot { nonce, held: Some(held) });
+    Ok(())
+}
+
 impl Paths {
-    async fn owner(&self) -> Result<&(Project, u64), Failure> {
-        self.owner.get_or_try_init(|| async { Ok((Project::here(None)?, random_nonce())) }).await
+    async fn project(&self) -> Result<&Project, Failure> {
+        self.project.get_or_try_init(|| async { Project::here(None) }).await
     }
 
-    fn select(&self, wants_lost: bool) -> Vec<String> {
-        let held = lock(&self.held);
-        let is_lost = |held: &&Reservation| held.lease.is_lost() || held.lease.is_expired();
-        let wanted = held.as_ref().filter(|held| is_lost(held) == wants_lost);
-        wanted.map(|held| held.claimant.paths.clone()).unwrap_or_default()
+    fn nonce(&self, owner: &Owner) -> Result<u64, Failure> {
+        let mut owners = lock(&self.owners);
+        if owner.is_subagent() && !owners.contains_key(owner) && owners.len() >= MAX_OWNERS {
+            owners.retain(|other, slot| {
+                !other.is_subagent() || slot.held.as_ref().is_some_and(|held| !held.is_lost())
+            });
+            if owners.len() >= MAX_OWNERS {
+                let message = format!("{MAX_OWNERS} subagents of a conversation can have paths");
+                return Err(Failure::new(
+                    Code::QuotaExceeded,
+                    &message,
+                    "wait until one has ended",
+                ));
+            }
+        }
+        let new = || Slot { nonce: random_nonce(), held: None };
+        Ok(owners.entry(owner.clone()).or_insert_with(new).nonce)
     }
 
-    pub(super) fn held(&self) -> Vec<String> {
-        self.select(false)
+    /// Maps the reservations, and keeps the results that are not `None`.
+    fn select<T>(&self, map: impl Fn(&Owner, &Reservation) -> Option<T>) -> Vec<T> {
+        let owners = lock(&self.owners);
+        owners.iter().filter_map(|(owner, slot)| map(owner, slot.held.as_ref()?)).collect()
     }
 
-    pub(super) fn add_notices(&self, answer: &mut Json) {
-        let lost = self.select(true);
-        if !lost.is_empty() {
-            let help = "Others may edit these now. Stop, and call reserve again.";
-            answer["lost_paths"] = json!({ "paths": lost, "help": help });
+    pub(super) fn held(&self, of: impl Fn(&Owner) -> bool) -> Vec<String> {
+        let is_wanted = |owner: &Owner, held: &Reservation| of(owner) && !held.is_lost();
+        self.select(|owner, held| is_wanted(owner, held).then(|| held.claimant.paths.clone()))
+            .concat()
+    }
+
+    fn owner_of(&self, path: &str) -> Option<Owner> {
+        let mut owners = self.select(|owner, held| {
+            let Claimant { name, paths, .. } = &held.claimant;
+            let has_path = paths.iter().any(|other| is_same(name, other, path));
+            (has_path && !held.is_lost()).then(|| owner.clone())
+        });
+        owners.pop()
+    }
+
+    pub(super) fn kept(&self) -> Vec<Holding> {
+        self.select(|owner, Reservation { claimant, fence, lease }| {
+            let grant = Grant { owner: owner.clone(), nonce: claimant.nonce, fence: *fence };
+            let (project, paths) = (claimant.name.clone(), claimant.paths.clone());
+            (!lease.is_lost()).then_some(Holding::Paths { project, paths, grant })
+        })
+    }
+
+    pub(super) fn forget(&self, paths: &[String], grant: &Grant) {
+        if let Some(slot) = lock(&self.owners).get_mut(&grant.owner) {
+            slot.held.take_if(|held| held.claimant.paths == paths && held.fence == grant.fence);
         }
     }
 
-    pub(super) async fn release_all(&self) {
-        let held = lock(&self.held).take();
-        if let Some(claimant) = held.map(|held| held.claimant) {
+    pub(super) fn add_notices(&self, owner: &Owner, answer: &mut Json) {
+        let is_wanted = |other: &Owner, held: &Reservation| other == owner && held.is_lost();
+        let lost =
+            self.select(|other, held| is_wanted(other, held).then(|| held.claimant.paths.clone()));
+        if !lost.is_empty() {
+            let help = "Others may edit these now. Stop, and call reserve again.";
+            answer["lost_paths"] = json!({ "paths": lost.concat(), "help": help });
+        }
+    }
+
+    /// Frees the paths of `subagent`. If it goes on all the same, it is told that it has lost them.
+    pub(super) async fn take_from(&self, subagent: &Owner) {
+        let _guard = self.changing.lock().await;
+        let claimant = lock(&self.owners).get_mut(subagent).and_then(|slot| {
+            let held = slot.held.as_mut()?;
+            held.lease.abandon();
+            Some(held.claimant.clone())
+        });
+        if let Some(claimant) = claimant {
             release(&claimant).await;
+        }
+    }
+
+    /// Frees the paths of the subagent that has `path`. Returns whether there is one.
+    pub(super) async fn take_from_subagents(&self, path: &str) -> bool {
+        let Some(subagent) = self.owner_of(path).filter(Owner::is_subagent) else { return false };
+        self.take_from(&subagent).await;
+        true
+    }
+
+    pub(super) async fn release_all(&self) {
+        let all = std::mem::take(&mut *lock(&self.owners));
+        for slot in all.into_values() {
+            if let Some(claimant) = slot.held.map(|held| held.claimant) {
+                release(&claimant).await;
+            }
         }
     }
 }

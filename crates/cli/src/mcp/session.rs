@@ -1,10 +1,9 @@
-//! The session of one `mcp` process: the name of its agent, its state at the node, and its
-//! shutdown.
+//! The session of one conversation: the name of its agent, its state at the node, and its shutdown.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
-use std::path::Path;
-use std::sync::Arc;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh::{AgentState, Rights};
@@ -17,22 +16,29 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Mcp;
 use super::access::Access;
+use super::caller::Owner;
 use super::claims::Claims;
+use super::kept::Kept;
 use super::mail::Inbox;
 use super::node::{self, POLL_INTERVAL};
 use super::paths::Paths;
+use super::restarts::Restarts;
 use super::tasks::Tasks;
 use super::topics::Cursors;
 use super::undo::Undo;
 use crate::control::link::Link;
 use crate::control::sessions::{self, Started};
-use crate::failure::{Failure, Local};
+use crate::failure::{Code, Failure, Local};
 use crate::process::boxed;
 
 /// How often a session renews its agent at the node.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, the agent of a session that was killed is asleep.
 const AGENT_TTL_MS: u64 = 10_000;
+/// How long others wait for what a session held that was killed.
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
+/// With `--keep-holdings`, a lease also has to last while the model thinks.
+const DEFAULT_KEPT_TTL: Duration = Duration::from_secs(60);
 /// How long to wait for the agent's name, which a session that is ending may still have locked.
 const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -55,29 +61,45 @@ pub(super) struct Session {
     pub(super) authors: Vec<String>,
     /// Their ids, which are looked up once, because another node can take a name later.
     pub(super) author_ids: OnceCell<Option<String>>,
+    /// How long a claim, a task or a path stays held without a renewal.
+    pub(super) ttl: Duration,
+    pub(super) max_wait: Duration,
+    /// The folder of [`sessions`].
+    pub(super) registry: PathBuf,
+    /// Only with `--keep-holdings`.
+    pub(super) kept: Option<Kept>,
+    /// Only without it.
+    pub(super) restarts: Option<Restarts>,
+    conversation: OnceLock<String>,
+    is_closed: watch::Sender<bool>,
     background: Mutex<JoinSet<()>>,
-    _lock_of_name: File,
+    lock_of_name: File,
 }
 
 impl Session {
+    /// `taken` has the names of the other sessions of this process.
     pub(super) async fn open(
         options: &Mcp,
         rights: &Rights,
         client: &str,
         input: watch::Receiver<()>,
+        taken: &[String],
     ) -> Result<Arc<Session>, Failure> {
         let socket = node::find_or_start(&options.connection).await?;
         let folder = std::env::current_dir().unwrap_or_default();
         let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
-        let locks = sessions::folder(&socket, options.connection.number);
-        let (name, lock) = free_name(&locks, &wanted).await.map_err(|error| {
-            let message = format!("{}: {error}", locks.display());
+        let registry = sessions::folder(&socket, options.connection.number);
+        let keeps = options.keep_holdings;
+        let locked = free_name(&registry, &wanted, taken, keeps).await.map_err(|error| {
+            let message = format!("{}: {error}", registry.display());
             Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
         })?;
-        let started = Started::here(None);
-        let note = serde_json::to_vec(&started).unwrap_or_default();
+        let (name, lock) = locked.ok_or_else(|| {
+            let message = format!("an `mcp` without --keep-holdings has the name {wanted}");
+            Failure::new(Code::Conflict, &message, "end it, or choose another --name")
+        })?;
         // If this fails, the only effect is that the hook does not find the agent.
-        let _ = lock.set_len(0).and_then(|()| (&lock).write_all(&note));
+        let _ = Started::here(None).write(&lock);
         let owner = Link::at(socket, &options.connection);
         let (access, link) = Access::open(owner, &name, rights.clone()).await?;
         let session = Arc::new(Session {
@@ -90,19 +112,63 @@ impl Session {
             inbox: Inbox::default(),
             cursors: Cursors::default(),
             input,
+            kept: keeps.then(|| Kept::new(&registry, &name)),
+            restarts: (!keeps).then(|| Restarts::record_start(&registry, &name)),
             name,
             wanted,
             skills: options.skills.clone(),
             authors: options.authors.clone(),
             author_ids: OnceCell::new(),
+            ttl: options.ttl.unwrap_or(if keeps { DEFAULT_KEPT_TTL } else { DEFAULT_TTL }),
+            max_wait: options.max_wait,
+            registry,
+            conversation: OnceLock::new(),
+            is_closed: watch::Sender::new(false),
             background: Mutex::default(),
-            _lock_of_name: lock,
+            lock_of_name: lock,
         });
         if !session.access.only_looks() {
             session.attach().await?;
             session.background.lock().await.spawn(boxed(Arc::clone(&session).keep_alive()));
         }
         Ok(session)
+    }
+
+    /// The client's id of the conversation, once a call or a hook has named it.
+    pub(super) fn conversation(&self) -> Option<&str> {
+        self.conversation.get().map(String::as_str)
+    }
+
+    pub(super) fn bind(&self, conversation: &str) {
+        if self.conversation.set(conversation.into()).is_ok() {
+            // If this fails, the only effect is that the hook does not find the agent.
+            let _ = Started::here(Some(conversation.into())).write(&self.lock_of_name);
+        }
+    }
+
+    /// The claims, tasks and paths of these owners.
+    pub(super) fn held(&self, of: impl Fn(&Owner) -> bool) -> [Vec<String>; 3] {
+        [self.claims.held(&of), self.tasks.held(&of), self.paths.held(&of)]
+    }
+
+    /// See [`Kept::merge`]. Does nothing without `--keep-holdings`.
+    pub(super) async fn merge_kept(
+        self: &Arc<Self>,
+        adopts: bool,
+        within: Duration,
+    ) -> Result<(), Failure> {
+        match self.kept.as_ref().filter(|_| !self.is_closed()) {
+            Some(kept) => kept.merge(self, adopts, within).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Frees the paths of a subagent. Its claims and tasks pass to its parent, which may still have
+    /// to finish them.
+    pub(super) async fn end_subagent(&self, subagent: &Owner) {
+        self.claims.pass_to_parent(subagent);
+        self.tasks.pass_to_parent(subagent);
+        self.paths.take_from(subagent).await;
     }
 
     /// Keeps the agent attached. What fails is repeated at the next beat. This never starts the
@@ -115,28 +181,55 @@ impl Session {
         }
     }
 
-    /// Frees what it holds and marks the agent as asleep. If a request fails, the leases expire,
-    /// and the last messages are delivered again.
-    pub(super) async fn close(&self) {
+    /// Frees what the session holds, unless `--keep-holdings` keeps it.
+    pub(super) async fn let_go(&self) {
+        if self.kept.is_none() {
+            let Session { claims, tasks, paths, .. } = self;
+            tokio::join!(claims.release_all(), tasks.give_all_back(), paths.release_all());
+        } else if self.is_closed() {
+            // The renewals of claims would keep the session alive.
+            self.claims.forget_all();
+        }
+    }
+
+    /// Lets go of what it holds, marks the agent as asleep, and frees its name. If a request fails
+    /// or takes too long, the leases expire, and the last messages are delivered again.
+    pub(super) async fn close(&self, within: Duration) {
+        self.is_closed.send_replace(true);
         self.background.lock().await.shutdown().await;
+        if let Some(restarts) = &self.restarts
+            && !self.held(|_| true).concat().is_empty()
+        {
+            restarts.record_freeing();
+        }
         let asleep = async {
             // An agent that sleeps is woken for the messages that are left.
             let _ = self.remove_read(Duration::ZERO).await;
             let _ = self.set_state(AgentState::Asleep, String::new()).await;
         };
-        tokio::join!(
-            asleep,
-            self.claims.release_all(),
-            self.tasks.give_all_back(),
-            self.paths.release_all()
-        );
-        self.access.close().await;
+        let closing = async {
+            tokio::join!(asleep, self.let_go());
+            self.access.close().await;
+        };
+        let _ = timeout(within, closing).await;
+        // A call that is still running would keep the file open.
+        let _ = self.lock_of_name.unlock();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+
+    pub(super) async fn closed(&self) {
+        // This cannot fail, because `self` has the sender.
+        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
     /// Attaches the agent, also to a node that has restarted. While it holds something, its state
     /// is `working`.
     pub(super) async fn attach(&self) -> Result<Agent, Failure> {
-        let held = [self.tasks.held(), self.claims.held(), self.paths.held()].concat();
+        let [claims, tasks, paths] = self.held(|_| true);
+        let held = [tasks, claims, paths].concat();
         let note: String = held.join(", ").chars().take(64).collect();
         let state = if note.is_empty() { AgentState::Idle } else { AgentState::Working };
         self.set_state(state, note).await
@@ -154,21 +247,31 @@ impl Session {
 
     /// Adds notices of unread mail and lost leases to a result, because a model sees nothing but
     /// tool results.
-    pub(super) async fn add_notices(&self, answer: &mut Json) {
+    pub(super) async fn add_notices(&self, owner: &Owner, answer: &mut Json) {
         if self.access.only_looks() {
             return;
         }
         if let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await {
             answer["unread"] = unread.into();
         }
-        let lost = self.claims.report_lost();
+        let lost = self.claims.report_lost(owner);
         if !lost.is_empty() {
             let help = "Others may do these tasks now. Stop, and claim them again or release them.";
             answer["lost_claims"] = json!({ "names": lost, "help": help });
         }
-        self.tasks.add_notices(answer);
-        self.paths.add_notices(answer);
+        self.tasks.add_notices(owner, answer);
+        self.paths.add_notices(owner, answer);
         self.undo.add_notices(answer);
+        let losses = ["lost_claims", "lost_tasks", "lost_paths"];
+        let has_lost = losses.into_iter().any(|field| answer.get(field).is_some());
+        if self.kept.is_some() && has_lost {
+            let ttl = knhk_mesh::in_words(self.ttl);
+            let advice = format!(
+                "What you hold lasts {ttl} after your last call. Your user can raise that with \
+                 `knhk-mesh mcp --ttl`."
+            );
+            answer["advice"] = advice.into();
+        }
     }
 }
 
@@ -182,20 +285,35 @@ fn default_name(client: &str, folder: &Path) -> String {
 
 /// Locks the first of `wanted`, `wanted-2` and so on that is free, because two sessions with one
 /// name would take each other's messages. The system releases the lock however the process ends.
-async fn free_name(locks: &Path, wanted: &str) -> io::Result<(String, File)> {
-    fs::create_dir_all(locks)?;
+///
+/// With `shares`, the processes of one agent share the lock. They never move on to another name,
+/// under which the agent would not find its holdings, but return `None`.
+async fn free_name(
+    registry: &Path,
+    wanted: &str,
+    taken: &[String],
+    shares: bool,
+) -> io::Result<Option<(String, File)>> {
+    fs::create_dir_all(registry)?;
     let began = Instant::now();
     let mut number = 1;
     loop {
         let name = if number == 1 { wanted.into() } else { format!("{wanted:.58}-{number}") };
+        if taken.contains(&name) {
+            number += 1;
+            continue;
+        }
         // The file of another session has to stay as it is.
+        let path = sessions::lock_file(registry, &name);
         let file =
-            File::options().write(true).create(true).truncate(false).open(locks.join(&name))?;
-        match file.try_lock() {
-            Ok(()) => return Ok((name, file)),
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let locked = if shares { file.try_lock_shared() } else { file.try_lock() };
+        match locked {
+            Ok(()) => return Ok(Some((name, file))),
             Err(TryLockError::WouldBlock) if began.elapsed() < NAME_LOCK_TIMEOUT => {
                 sleep(POLL_INTERVAL).await;
             }
+            Err(TryLockError::WouldBlock) if shares => return Ok(None),
             Err(TryLockError::WouldBlock) => number += 1,
             Err(TryLockError::Error(error)) => return Err(error),
         }

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
-use super::claims::TTL;
+use super::caller::Owner;
+use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
 use super::undo::lock;
@@ -27,10 +28,13 @@ use crate::control::payloads;
 use crate::control::retry::Retry;
 use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
+use crate::flags::millis;
 use crate::process::boxed;
 
 /// The maximum number of tasks that a session holds.
 const MAX_HELD: usize = 16;
+/// The processes of an agent with `--keep-holdings` are one worker.
+const KEPT_WORKER_ID: u64 = 1;
 /// The maximum number of characters of a text in a list.
 const PREVIEW: usize = 200;
 
@@ -137,6 +141,8 @@ struct List {
 pub(super) struct Tasks(Mutex<BTreeMap<String, Attempt>>);
 
 struct Attempt {
+    owner: Owner,
+    id: String,
     worker: Worker,
     fence: u64,
     lease: Held,
@@ -195,17 +201,21 @@ async fn allowed_authors(session: &Session, wanted: &[String]) -> Result<Option<
     Ok(wanted.or_else(|| allowed.clone()))
 }
 
-async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
+async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer {
     let Take { queue, wait_seconds, authors } = take;
-    if session.tasks.held().len() >= MAX_HELD {
+    if session.tasks.held(|_| true).len() >= MAX_HELD {
         let message = format!("an agent can hold {MAX_HELD} tasks");
         return Err(Failure::new(Code::QuotaExceeded, &message, "finish one first"));
     }
-    let (mut worker, end) = (Worker::new(&session.link, &queue, TTL), wait_deadline(wait_seconds));
+    let end = wait_deadline(&session, wait_seconds);
+    let mut worker = Worker::new(&session.link, &queue, session.ttl);
+    if session.kept.is_some() {
+        worker.id = KEPT_WORKER_ID;
+    }
     worker.authors = allowed_authors(&session, &authors).await?;
     let unwanted = worker.clone();
     session.undo.on_cancel(id, |session| async move {
-        lock(&session.tasks.0).retain(|_, held| held.worker.nonce != unwanted.nonce);
+        session.tasks.forget(unwanted.nonce);
         unwanted.give_back().await;
     });
     let mut input = session.input.clone();
@@ -228,13 +238,14 @@ async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
         }
     };
     let Some(task) = &taken.task else {
-        return Ok(without_task(&session, &taken));
+        return Ok(without_task(&session, &owner, &taken));
     };
     if GitTask::of(task).is_some() {
         worker.give_back().await;
         return Err(needs_worktree(&queue, &task.id));
     }
-    let held = Attempt { lease: worker.hold(&task.id, task.fence), worker, fence: task.fence };
+    let lease = worker.hold(&task.id, task.fence);
+    let held = Attempt { owner, id: task.id.clone(), worker, fence: task.fence, lease };
     lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
     let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });
     shown["minutes"] = (task.limit_ms / 60_000).into();
@@ -242,7 +253,7 @@ async fn task_take(Call { session, id }: Call, take: Take) -> Answer {
     Ok(json!({ "task": shown, "warning": WARNING }))
 }
 
-fn without_task(session: &Session, taken: &Taken) -> Json {
+fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
     let mut answer = json!({ "task": null, "empty": taken.empty });
     if let Some(rejected) = &taken.rejected {
         answer["rejected"] = json!(rejected);
@@ -252,7 +263,7 @@ fn without_task(session: &Session, taken: &Taken) -> Json {
         answer["help"] = "You are paused, because your last tasks failed and those of other \
             workers did not. Tell your user, or mend the cause and call again later."
             .into();
-    } else if !taken.empty && !session.tasks.held().is_empty() {
+    } else if !taken.empty && !session.tasks.held(|other| other == owner).is_empty() {
         answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
     } else if !taken.empty {
         answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
@@ -359,23 +370,59 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
     Ok(answer)
 }
 
+/// Takes over an attempt of another process of this agent.
+pub(super) async fn adopt(
+    session: &Session,
+    queue: &str,
+    id: String,
+    Grant { owner, nonce, fence }: Grant,
+) -> Result<(), Failure> {
+    let worker = Worker { nonce, ..Worker::new(&session.link, queue, session.ttl) };
+    let fence = fence.unwrap_or_default();
+    let mut act = TaskAct::new(TaskVerb::Renew, fence);
+    act.ttl_ms = Some(millis(session.ttl));
+    let renewed = session.link.call_retrying(worker.request(&id, act)).await;
+    let mut lease = worker.hold(&id, fence);
+    if !still_holds(renewed.map(|()| true))? {
+        lease.abandon();
+    }
+    let name = format!("{queue}/{id}");
+    lock(&session.tasks.0).insert(name, Attempt { owner, id, worker, fence, lease });
+    Ok(())
+}
+
 impl Tasks {
-    fn names(&self, is_lost: bool) -> Vec<String> {
+    fn names(&self, wanted: impl Fn(&Attempt) -> bool) -> Vec<String> {
         let all = lock(&self.0);
-        all.iter()
-            .filter(|(_, held)| held.lease.is_lost() == is_lost)
-            .map(|entry| entry.0.clone())
-            .collect()
+        all.iter().filter(|(_, held)| wanted(held)).map(|(name, _)| name.clone()).collect()
     }
 
-    pub(super) fn held(&self) -> Vec<String> {
-        self.names(false)
+    pub(super) fn held(&self, of: impl Fn(&Owner) -> bool) -> Vec<String> {
+        self.names(|held| of(&held.owner) && !held.lease.is_lost())
+    }
+
+    pub(super) fn kept(&self) -> Vec<Holding> {
+        let holding = |Attempt { owner, id, worker, fence, .. }: &Attempt| {
+            let grant = Grant { owner: owner.clone(), nonce: worker.nonce, fence: Some(*fence) };
+            Holding::Task { queue: worker.queue.clone(), id: id.clone(), grant }
+        };
+        lock(&self.0).values().filter(|held| !held.lease.is_lost()).map(holding).collect()
+    }
+
+    pub(super) fn forget(&self, nonce: u64) {
+        lock(&self.0).retain(|_, held| held.worker.nonce != nonce);
+    }
+
+    pub(super) fn pass_to_parent(&self, subagent: &Owner) {
+        for held in lock(&self.0).values_mut().filter(|held| held.owner == *subagent) {
+            held.owner = Owner::default();
+        }
     }
 
     /// Reports a lost task until the agent has tried to finish it, or has lost many more.
-    pub(super) fn add_notices(&self, answer: &mut Json) {
-        let lost = self.names(true);
-        if lost.len() > MAX_HELD {
+    pub(super) fn add_notices(&self, owner: &Owner, answer: &mut Json) {
+        let lost = self.names(|held| held.owner == *owner && held.lease.is_lost());
+        if self.names(|held| held.lease.is_lost()).len() > MAX_HELD {
             lock(&self.0).retain(|_, held| !held.lease.is_lost());
         }
         if !lost.is_empty() {

@@ -15,17 +15,21 @@ use tokio::time::Instant;
 
 use super::access::Needs;
 use super::answer::Answer;
+use super::caller::Owner;
 use super::session::Session;
 use crate::process::BoxFuture;
 
 /// Clients give up on a call after a minute, and some do so without telling the server.
-pub(super) const MAX_WAIT_SECONDS: f64 = 50.0;
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(50);
 
 /// One call of a tool.
 pub(super) struct Call {
     pub(super) session: Arc<Session>,
     /// The id by which the client may cancel the call.
     pub(super) id: RequestId,
+    pub(super) owner: Owner,
+    /// Whether the client has subagents, but no hook has said who calls.
+    pub(super) may_be_subagent: bool,
 }
 
 /// A handler with its arguments, which is ready to be called.
@@ -107,6 +111,18 @@ impl Tool {
         Tool { needs, ..self }
     }
 
+    /// Shows `--max-wait` in the schema of a tool that waits.
+    pub(super) fn waiting_at_most(mut self, max: Duration) -> Tool {
+        let schema = Arc::make_mut(&mut self.declaration.input_schema);
+        let wait = schema.get_mut("properties").and_then(|all| all.get_mut("wait_seconds"));
+        if let Some(wait) = wait.filter(|_| max < MAX_WAIT) {
+            let max = max.as_secs_f64();
+            wait["description"] = format!("How long to wait. A call returns after {max} s.").into();
+            wait["default"] = wait["default"].as_f64().unwrap_or_default().min(max).into();
+        }
+        self
+    }
+
     /// Lets a call run to its end even if the client cancels it.
     pub(super) fn never_cancelled(self) -> Tool {
         Tool { may_be_cancelled: false, ..self }
@@ -125,6 +141,6 @@ pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Erro
 }
 
 /// When a call that may wait for `seconds` has to return.
-pub(super) fn wait_deadline(seconds: f64) -> Instant {
-    Instant::now() + Duration::from_secs_f64(seconds.clamp(0.0, MAX_WAIT_SECONDS))
+pub(super) fn wait_deadline(session: &Session, seconds: f64) -> Instant {
+    Instant::now() + Duration::from_secs_f64(seconds.clamp(0.0, session.max_wait.as_secs_f64()))
 }

@@ -1,20 +1,22 @@
 //! The tools `publish` and `read`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
 
 use knhk_mesh_gateway::operations::{self, Subscribe};
 use knhk_mesh_gateway::{Heard, Message};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
-use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::access::Needs;
 use super::answer::{Answer, Page};
+use super::kept::Holding;
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
+use super::undo::lock;
 use crate::control::retry::Retry;
 use crate::failure::Failure;
 use crate::flags::millis;
@@ -61,12 +63,17 @@ struct Read {
 pub(super) type Cursors = Mutex<BTreeMap<String, Cursor>>;
 
 /// How far a topic was read. It outlasts a restart of the node, which a subscription would not.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Cursor {
     /// When the reader last caught up.
-    current: Instant,
+    current: SystemTime,
     /// The last message of each node: its time, and its number among those with that time.
     last: BTreeMap<String, (u64, usize)>,
+}
+
+pub(super) fn kept(cursors: &Cursors) -> Vec<Holding> {
+    let all = lock(cursors).clone().into_iter();
+    all.map(|(topic, cursor)| Holding::Cursor { topic, cursor }).collect()
 }
 
 async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -> Answer {
@@ -74,14 +81,14 @@ async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -
     Ok(json!({ "published": true }))
 }
 
-async fn read(Call { session, id }: Call, Read { topic, wait_seconds }: Read) -> Answer {
-    let end = wait_deadline(wait_seconds);
-    let known = session.cursors.lock().await.get(&topic).cloned();
-    let new = Cursor { current: Instant::now(), last: BTreeMap::new() };
+async fn read(Call { session, id, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
+    let end = wait_deadline(&session, wait_seconds);
+    let known = lock(&session.cursors).get(&topic).cloned();
+    let new = Cursor { current: SystemTime::now(), last: BTreeMap::new() };
     let cursor = known.unwrap_or(new);
     let (unread, before) = (topic.clone(), cursor.clone());
     session.undo.on_cancel(id, |session| async move {
-        session.cursors.lock().await.entry(unread).and_modify(|cursor| *cursor = before);
+        lock(&session.cursors).entry(unread).and_modify(|cursor| *cursor = before);
     });
     let mut retry = Retry::until(end);
     let (answer, cursor) = loop {
@@ -90,7 +97,7 @@ async fn read(Call { session, id }: Call, Read { topic, wait_seconds }: Read) ->
             Err(why) => retry.after(why).await?,
         }
     };
-    let mut cursors = session.cursors.lock().await;
+    let mut cursors = lock(&session.cursors);
     cursors.insert(topic, cursor);
     if cursors.len() > MAX_TOPICS {
         let oldest = cursors.values().map(|cursor| cursor.current).min();
@@ -107,7 +114,8 @@ async fn read_after(
     end: Instant,
 ) -> Result<(Json, Cursor), Failure> {
     // A node that was away brings messages that are older than those already read.
-    let subscribe = Subscribe::new(topic).since_ms(millis(cursor.current.elapsed() + HISTORY));
+    let since = cursor.current.elapsed().unwrap_or_default() + HISTORY;
+    let subscribe = Subscribe::new(topic).since_ms(millis(since));
     let mut events = session.link.stream(subscribe).await?;
     let mut positions = BTreeMap::new();
     let mut page = Page::default();
@@ -118,7 +126,7 @@ async fn read_after(
             if page.is_empty() && has_client && Instant::now() < end {
                 continue;
             }
-            cursor.current = Instant::now();
+            cursor.current = SystemTime::now();
             break;
         };
         let Message { topic, message, sender, sender_name, sender_agent, at_ms } =

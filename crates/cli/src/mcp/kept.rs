@@ -1,0 +1,170 @@
+//! `--keep-holdings`: the processes of one agent share what it holds through a file (ADR 0105).
+//!
+//! Several may run at once, so each merges its changes into the file before and after a call. The
+//! file has only the nonces and fences. Whether a lease still holds, the leaders decide.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use knhk_mesh::storage::text_file;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::caller::Owner;
+use super::session::Session;
+use super::topics::{self, Cursor};
+use super::undo::lock;
+use super::{claims, paths, tasks};
+use crate::control::sessions;
+use crate::failure::{Failure, Local};
+
+const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What another process needs to take over a lease.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Grant {
+    pub(super) owner: Owner,
+    pub(super) nonce: u64,
+    pub(super) fence: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Holding {
+    Claim { name: String, grant: Grant },
+    Task { queue: String, id: String, grant: Grant },
+    Paths { project: String, paths: Vec<String>, grant: Grant },
+    Cursor { topic: String, cursor: Cursor },
+}
+
+/// Whether a renewal shows that a lease still holds. Fails if that is not known.
+pub(super) fn still_holds(renewed: Result<bool, Failure>) -> Result<bool, Failure> {
+    renewed.or_else(|why| if why.is_transient() { Err(why) } else { Ok(false) })
+}
+
+pub(super) struct Kept {
+    file: PathBuf,
+    /// What both this process and the file had after the last merge.
+    merged: Mutex<BTreeSet<Holding>>,
+}
+
+impl Kept {
+    pub(super) fn new(registry: &Path, agent: &str) -> Kept {
+        Kept { file: sessions::state_file(registry, agent, "holdings"), merged: Mutex::default() }
+    }
+
+    /// Waits until no other call of this agent changes its claims or paths. The turn lasts until
+    /// the file is dropped.
+    pub(super) async fn turn(&self, within: Duration) -> Result<File, Failure> {
+        self.lock_beside("turn", Instant::now() + within).await
+    }
+
+    async fn lock_beside(&self, extension: &str, end: Instant) -> Result<File, Failure> {
+        let file = File::create(self.file.with_extension(extension));
+        let file = file.map_err(|error| self.failure(&error))?;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::Error(error)) => return Err(self.failure(&error)),
+                Err(_) if Instant::now() < end => sleep(LOCK_INTERVAL).await,
+                Err(_) => {
+                    let message = "another call of this agent is still waiting for the node";
+                    return Err(Failure::new(Local::Timeout, &message, "repeat the call"));
+                }
+            }
+        }
+    }
+
+    /// Stores what `session` has taken and given up since the last merge, and does in `session`
+    /// what other processes have done. With `adopts`, it renews and takes over what they hold.
+    pub(super) async fn merge(
+        &self,
+        session: &Arc<Session>,
+        adopts: bool,
+        within: Duration,
+    ) -> Result<(), Failure> {
+        let end = Instant::now() + within;
+        let _lock = self.lock_beside("merge", end).await?;
+        let stored = self.read().map_err(|error| self.failure(&error))?;
+        let before = lock(&self.merged).clone();
+        for ended in before.difference(&stored) {
+            forget(session, ended);
+        }
+        let own = holdings(session);
+        let all = &(&stored - &before) | &own;
+        if all != stored {
+            self.write(&all).map_err(|error| self.failure(&error))?;
+        }
+        lock(&self.merged).clone_from(&own);
+        for holding in Vec::from_iter(all.difference(&own).filter(|_| adopts).cloned()) {
+            timeout_at(end, adopt(session, holding.clone())).await.unwrap_or_else(|_| {
+                let message = "the leaders have not confirmed what you hold";
+                let help = "repeat the call; `whoami` shows the problems of the node";
+                Err(Failure::new(Local::Timeout, &message, help))
+            })?;
+            // One that turned out to be lost leaves the file at the next merge.
+            lock(&self.merged).insert(holding);
+        }
+        Ok(())
+    }
+
+    fn read(&self) -> io::Result<BTreeSet<Holding>> {
+        match text_file::read(&self.file) {
+            // A power failure can leave half a file. Its leases then expire.
+            Ok(text) => Ok(serde_json::from_str(&text).unwrap_or_default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn write(&self, all: &BTreeSet<Holding>) -> io::Result<()> {
+        let new = self.file.with_extension("new");
+        let mut file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(&serde_json::to_vec(all)?)?;
+        fs::rename(new, &self.file)
+    }
+
+    fn failure(&self, error: &io::Error) -> Failure {
+        let message = format!("{}: {error}", self.file.display());
+        Failure::new(Local::DataDir, &message, "check that the folder is writable and has room")
+    }
+}
+
+/// What `session` holds, without what it knows to be lost.
+fn holdings(session: &Session) -> BTreeSet<Holding> {
+    let Session { claims, tasks, paths, cursors, .. } = session;
+    let all = [claims.kept(), tasks.kept(), paths.kept(), topics::kept(cursors)];
+    all.into_iter().flatten().collect()
+}
+
+fn forget(session: &Session, holding: &Holding) {
+    match holding {
+        Holding::Claim { name, grant } => session.claims.forget(name, grant.nonce),
+        Holding::Task { grant, .. } => session.tasks.forget(grant.nonce),
+        Holding::Paths { paths, grant, .. } => session.paths.forget(paths, grant),
+        // The newer position is adopted.
+        Holding::Cursor { topic, cursor } => {
+            lock(&session.cursors).retain(|other, own| other != topic || own != cursor);
+        }
+    }
+}
+
+async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> {
+    match holding {
+        Holding::Claim { name, grant } => claims::adopt(session, name, grant).await,
+        Holding::Task { queue, id, grant } => tasks::adopt(session, &queue, id, grant).await,
+        Holding::Paths { project, paths, grant } => {
+            paths::adopt(session, project, paths, grant).await
+        }
+        Holding::Cursor { topic, cursor } => {
+            lock(&session.cursors).insert(topic, cursor);
+            Ok(())
+        }
+    }
+}
