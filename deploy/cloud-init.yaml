@@ -34,6 +34,8 @@ write_files:
       User=knhk-mesh
       Environment=KNHK_MESH_DATA_DIR=/var/lib/knhk-mesh
       ExecStart=/usr/local/bin/knhk-mesh work review -- /usr/local/bin/review-it
+      # SIGTERM goes only to `work`. A command that got it too would fail its attempt.
+      KillMode=mixed
       Restart=always
       RestartSec=2
       [Install]

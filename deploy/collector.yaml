@@ -1,5 +1,6 @@
-# An OpenTelemetry Collector (otelcol-contrib) for one machine or region. See docs/OBSERVABILITY.md.
-# It needs no cloud as it is. On AWS, add the exporters that the comments of the pipelines name.
+# An OpenTelemetry Collector (otelcol-contrib 0.120 or newer) for one machine or region. See
+# docs/OBSERVABILITY.md. It needs no cloud as it is. On AWS, add the exporters that the comments of
+# the pipelines name.
 receivers:
   otlp:
     protocols:
@@ -14,6 +15,11 @@ processors:
   memory_limiter:
     check_interval: 1s
     limit_mib: 512
+  # awsemf turns every cumulative sum into a delta, so a steady mesh.nodes would show as 0.
+  # Prometheus takes these sums as gauges anyway.
+  transform/gauges:
+    metric_statements:
+      - convert_sum_to_gauge() where metric.type == METRIC_DATA_TYPE_SUM and metric.is_monotonic == false
   batch: {}
 
 exporters:
@@ -66,7 +72,7 @@ service:
   pipelines:
     metrics:
       receivers: [otlp]
-      processors: [memory_limiter, batch]
+      processors: [memory_limiter, transform/gauges, batch]
       exporters: [prometheus] # on AWS: awsemf, awss3
     traces:
       receivers: [otlp]

@@ -1,6 +1,6 @@
 """An HTTP proxy that knows only CONNECT. It prints a line for each request.
 
-usage: python3 -m labs.networks.proxy PORT ALLOWED_PORT [USER:PASSWORD]
+usage: python3 -m labs.networks.proxy PORT [ALLOWED_HOST:]ALLOWED_PORT [USER:PASSWORD]
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None
             await sink.drain()
 
 
-async def main(port: str, allowed_port: str, credentials: str = "") -> None:
+async def main(port: str, allowed: str, credentials: str = "") -> None:
     password = f"Proxy-Authorization: Basic {base64.b64encode(credentials.encode()).decode()}"
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -33,7 +33,7 @@ async def main(port: str, allowed_port: str, credentials: str = "") -> None:
         with contextlib.closing(writer):
             if credentials and password not in headers:
                 return answer("407 Proxy Authentication Required")
-            if wanted_port != allowed_port:
+            if allowed not in (wanted_port, target):
                 return answer("403 Forbidden")
             try:
                 far_reader, far_writer = await asyncio.open_connection(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from labs.harness.wiring import hide_behind
 
+from .addresses import NAME
 from .checks import disturbances, everything, sharing, shows_path, value_arrives
 from .lab import PUBLIC, VM, Lab, case
 
@@ -13,13 +14,14 @@ def block(lab: Lab, what: str) -> None:
     lab.internet.filter("forward", *(f"{way} office {what} drop" for way in ("iifname", "oifname")))
 
 
-def behind_proxy(lab: Lab, allowed_port: int, credentials: str = "") -> None:
+def behind_proxy(lab: Lab, allowed: int | str, credentials: str = "") -> None:
     """The router of `office` forwards nothing, and runs a proxy at 10.20.0.1:3128."""
     lab.public(lab.vm)
     hide_behind(lab.router(lab.home, "192.168.1."))
     router = lab.router(lab.office, "10.20.0.")
     router.filter("forward", "drop")
-    lab.helper(router, "proxy", "3128", str(allowed_port), credentials)
+    router.know({NAME: VM})
+    lab.helper(router, "proxy", "3128", str(allowed), credentials)
     lab.office.variables["HTTPS_PROXY"] = "http://10.20.0.1:3128"
 
 
@@ -63,6 +65,20 @@ def strict_proxy(lab: Lab) -> None:
     lab.each("join", lambda machine: machine.join(lab.vm.invite()), lab.machines[1:])
     sharing(lab)
     disturbances(lab)
+
+
+@case
+def proxy_by_name(lab: Lab) -> None:
+    """The proxy allows only a name, which office cannot resolve."""
+    behind_proxy(lab, f"{NAME}:443")
+    for machine in (lab.vm, lab.home):
+        machine.know({NAME: VM})
+    lab.vm.options = ["--advertise", NAME, "--tcp-port", "443"]
+    lab.start()
+    sharing(lab)
+    lab.office.stop()
+    lab.need("restart", "office", lab.office.start("up"))
+    lab.note("restart", "office to vm", shows_path(lab.office, lab.vm, "over TCP"))
 
 
 @case

@@ -48,6 +48,12 @@ impl Host {
         self.name.parse().ok()
     }
 
+    /// The name without a final dot, or the IP address without brackets.
+    #[doc(hidden)]
+    pub fn name(&self) -> &str {
+        self.name.trim_end_matches('.')
+    }
+
     /// The port, if one was given.
     #[must_use]
     pub const fn port(&self) -> Option<u16> {

@@ -126,3 +126,26 @@ fn an_admin_keeps_the_operators_key_out_of_backups() {
         home.run(&format!("deny {ci} --data-dir ada")).status.success().then_some(())
     });
 }
+
+#[test]
+fn a_token_goes_into_a_private_file_and_replaces_those_of_its_agent() {
+    use std::os::unix::fs::PermissionsExt;
+    let folder = Folder::new();
+    let (ada, file) = (start(&folder, "ada", &["up"]), folder.at("token"));
+    let kept = ["other", "linter"].map(|name| ada.json(&["token", "create", name])["id"].clone());
+    let ids = || {
+        let all = ada.json(&["token", "list"]);
+        Vec::from_iter(all.as_array().unwrap().iter().map(|token| token["id"].clone()))
+    };
+    let create = |file| ["token", "create", "linter", "--replace", "--out", file];
+    let missing = folder.at("none/token");
+    assert!(text(&ada.ask(&create(&missing)).stderr).contains("cannot write the token"));
+    assert!(ids().len() == 2 && ids().contains(&kept[1]));
+    assert_eq!(ada.tell(&create(&file)), "");
+    let made = ada.json(&create(&file));
+    assert!(
+        made["token"].is_null() && std::fs::read_to_string(&file).unwrap().starts_with("knhka1")
+    );
+    assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(ids().len() == 2 && ids().contains(&kept[0]) && ids().contains(&made["id"]));
+}

@@ -6,6 +6,8 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use knhk_mesh::admission::{Grant, Invitation};
 use knhk_mesh::{Mesh, MeshBuilder, Path};
 use knhk_mesh_testkit::{MINUTE, on_loopback, within};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A founder that announces only `hole`, where UDP is lost, and that listens there for TCP.
@@ -62,6 +64,40 @@ async fn a_node_joins_and_works_over_tcp_and_the_port_is_free_after_the_end() {
     ada.close().await;
     assert!(std::net::TcpStream::connect(hole.local_addr().unwrap()).is_err());
     await_path(&bob, &ada, None).await;
+}
+
+/// Passes a connection on to `node` only if its TLS hello has the name `localhost`.
+async fn route_by_name(mut client: TcpStream, node: SocketAddr) -> std::io::Result<()> {
+    let mut hello = vec![0; 5];
+    client.read_exact(&mut hello).await?;
+    hello.resize(5 + usize::from(u16::from_be_bytes([hello[3], hello[4]])), 0);
+    client.read_exact(&mut hello[5..]).await?;
+    if hello.windows(9).any(|bytes| bytes == b"localhost") {
+        let mut node = TcpStream::connect(node).await?;
+        node.write_all(&hello).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut node).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_seed_and_a_via_host_get_through_a_router_that_goes_by_names() {
+    let (ada, hole) = without_udp().await;
+    let router = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (front, node) = (router.local_addr().unwrap(), hole.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = router.accept().await {
+            tokio::spawn(route_by_name(client, node));
+        }
+    });
+    let name = format!("localhost:{}", front.port());
+    for is_seed in [true, false] {
+        let mut invitation = ada.invite(Grant::default()).await.unwrap();
+        invitation.addresses = vec![front];
+        let bob = hidden(&hole, invitation);
+        let bob = if is_seed { bob.seed(&name) } else { bob.via([name.parse().unwrap()]) };
+        await_path(&bob.join().await.unwrap(), &ada, Some(Path::Tcp)).await;
+    }
 }
 
 #[tokio::test]

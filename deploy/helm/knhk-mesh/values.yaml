@@ -38,7 +38,8 @@ lasting:
   secret: ""
   # aggregator or coordinator, in a hierarchy.
   level: ""
-  # Kubernetes does not let an upgrade change these two.
+  # Kubernetes does not let an upgrade change these two. A backup needs a copy of all files on the
+  # volume, so files get 40 % of it, and at most 10 GiB, unless `config.storage.file_quota_mib` is set.
   storage: {size: 10Gi, className: ""}
   # Sections and variables for these nodes only, such as those of backups.
   config: {}
@@ -46,7 +47,8 @@ lasting:
   envFrom: []
   resources:
     requests: {cpu: 500m, memory: 512Mi}
-  # Containers beside each node; see `ephemeral.agents`.
+  # Containers beside each node; see `ephemeral.agents`. These nodes vote and invite, so give their
+  # agents a `token`.
   agents: []
   # DoNotSchedule keeps a pod pending rather than let the zones become uneven.
   whenZonesAreUneven: ScheduleAnyway
@@ -66,12 +68,25 @@ ephemeral:
   envFrom: []
   resources:
     requests: {cpu: 100m, memory: 128Mi}
-  # Containers beside each node. Each gets the socket of the node in KNHK_MESH_CONTROL_SOCKET, and
-  # runs as the same user. For example:
+  # Containers beside each node, which run as the same user. Each gets one of these:
+  # - The socket of the node, in KNHK_MESH_CONTROL_SOCKET. It gives ALL rights of the node: the
+  #   container can act as any agent, read their mail, make tokens and stop the node. Only the
+  #   invitation limits it. The command `knhk-mesh` and its MCP server need the socket.
+  # - With `token`, no socket, but an agent token with the container's name and only the rights of
+  #   `roles` and `allow`. It is in the file $MESH_TOKEN_FILE, for HTTP, Python and TypeScript at
+  #   $MESH_URL. `token: {}` can only read.
+  # For example:
   #   - name: worker
   #     image: registry.example.org/reviewer
   #     command: [knhk-mesh, work, review, --, ./review-it]
+  #     resources: {requests: {cpu: 500m, memory: 256Mi}}
+  #   - name: linter
+  #     image: registry.example.org/linter
+  #     token: {roles: ["worker:lint"], allow: ["pub:lint/*"]}
   agents: []
+  # The ephemeral pods have the ServiceAccount RELEASE-ephemeral, which their agents share.
+  serviceAccount:
+    annotations: {}
   autoscaling:
     enabled: false
     minReplicas: 1
@@ -83,9 +98,15 @@ ephemeral:
   tolerations: []
   podAnnotations: {}
 
+# The ServiceAccount RELEASE of the lasting pods. Their agents share it.
 serviceAccount:
   # For example, the role with which backups are written.
   annotations: {}
+
+# For agents without a CPU request or limit. The autoscaler needs one for every container.
+agentCpuRequest: 100m
+# The port on the pod's loopback for agents that have a `token`.
+agentPort: 7700
 
 # The agents stop first, and the node then needs up to 15 s.
 terminationGracePeriodSeconds: 60

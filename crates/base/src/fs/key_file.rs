@@ -1,6 +1,7 @@
 //! The file that holds a node's secret key: comments and one line of base32. It is created for its
-//! owner only, and refused if others may read it. The comments hold the format version and the node
-//! id, which serves as a checksum. A file with only the key line is accepted as well.
+//! owner only, and refused if others may read it, except with the mode of a mounted secret. The
+//! comments hold the format version and the node id, which serves as a checksum. A file with only
+//! the key line is accepted as well.
 //!
 //! A node that lost its data folder gets its records back from its peers before it writes. A new
 //! key has no records, and the first node of a mesh has no peers. A second file, `node.key.unused`,
@@ -19,6 +20,10 @@ use super::{StoreError, text_file};
 
 /// Name of the key file inside a data folder.
 pub const KEY_FILE: &str = "node.key";
+/// The mode of a Kubernetes Secret with `fsGroup`, and of a systemd credential with an ACL. Both are
+/// on read-only mounts, and the service reads them through the group bits.
+#[cfg(unix)]
+const MOUNTED_SECRET: u32 = 0o440;
 /// The read limit; no valid key file is this long.
 const MAX_BYTES: u64 = 4_096;
 const SECRET_BYTES: usize = 32;
@@ -54,7 +59,10 @@ impl Loaded {
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
     /// Others than the owner may read or write the file.
-    #[error("{path} is readable by others (mode {mode:o}): run `chmod 600 {path}`")]
+    #[error(
+        "{path} is readable by others (mode {mode:o}): run `chmod 600 {path}`, or mount it with \
+         mode 0440"
+    )]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -242,7 +250,7 @@ fn check_mode(path: &Path, file: &File) -> Result<(), KeyFileError> {
     let metadata =
         file.metadata().map_err(|source| KeyFileError::Io { path: path.into(), source })?;
     let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
-    if mode & 0o077 == 0 {
+    if mode & 0o077 == 0 || mode == MOUNTED_SECRET {
         return Ok(());
     }
     Err(KeyFileError::Exposed { path: path.into(), mode })
@@ -302,12 +310,20 @@ mod tests {
     fn a_key_that_others_can_read_is_refused_and_the_error_names_the_remedy() {
         let folder = TempDir::new().unwrap();
         load_or_create(&key(&folder)).unwrap();
-        for mode in [0o640, 0o604, 0o660, 0o644] {
+        for mode in [0o640, 0o604, 0o660, 0o644, 0o444, 0o460] {
             fs::set_permissions(key(&folder), fs::Permissions::from_mode(mode)).unwrap();
             let error = load_or_create(&key(&folder)).unwrap_err();
             assert!(matches!(error, KeyFileError::Exposed { .. }));
             assert!(error.to_string().contains("chmod 600"));
         }
+    }
+
+    #[test]
+    fn a_key_with_the_mode_of_a_mounted_secret_is_accepted() {
+        let folder = TempDir::new().unwrap();
+        let node = load_or_create(&key(&folder)).unwrap().into_keypair().node_id();
+        fs::set_permissions(key(&folder), fs::Permissions::from_mode(0o440)).unwrap();
+        assert_eq!(load(&key(&folder)).unwrap().node_id(), node);
     }
 
     #[test]

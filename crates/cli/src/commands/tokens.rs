@@ -1,5 +1,9 @@
 //! `token`: creates, lists and revokes the tokens of agents.
 
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,10 +14,11 @@ use knhk_mesh_gateway::tokens::{CreatedToken, NewToken, TokenInfo};
 use super::agents::table;
 use super::show;
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::{AgentRights, ConnectionFlags, millis};
-use crate::output::eprint;
 use crate::output::formatting::{age, seconds_until};
+use crate::output::terminal::escaped_json;
+use crate::output::{eprint, stdout};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -43,6 +48,12 @@ pub(crate) struct Create {
     /// End it after this time, such as 8h or 90d [default: never]
     #[arg(long, value_name = "D", value_parser = parse_duration)]
     ttl: Option<Duration>,
+    /// Revoke the other tokens of this agent
+    #[arg(long)]
+    replace: bool,
+    /// Write the token to this file instead of printing it; a new file gets mode 0600
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionFlags,
 }
@@ -58,12 +69,7 @@ pub(crate) struct Revoke {
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Create(Create { name, rights, ttl, connection }) => {
-            let mut wanted = NewToken::new(name);
-            (wanted.allow, wanted.roles) = (rights.allow, rights.roles);
-            wanted.ttl_ms = ttl.map(millis);
-            show(&Link::to(&connection)?, CreateToken::new(wanted), json, created).await
-        }
+        Command::Create(wanted) => create(wanted, json).await,
         Command::List(connection) => {
             show(&Link::to(&connection)?, ListTokens::new(), json, |all| listed(&all)).await
         }
@@ -73,6 +79,43 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             show(&Link::to(&connection)?, RevokeToken::new(name), json, text).await
         }
     }
+}
+
+async fn create(options: Create, json: bool) -> Result<(), Failure> {
+    let Create { name, rights, ttl, replace, out, connection } = options;
+    let (link, mut wanted) = (Link::to(&connection)?, NewToken::new(name));
+    (wanted.allow, wanted.roles) = (rights.allow, rights.roles);
+    wanted.ttl_ms = ttl.map(millis);
+    let made = link.call(CreateToken::new(wanted)).await?;
+    if let Some(file) = &out
+        && let Err(error) = write_secret(file, &made.token)
+    {
+        link.call(RevokeToken::new(made.info.id)).await?;
+        let message = format!("cannot write the token to {}: {error}", file.display());
+        return Err(Failure::new(Code::Usage, &message, "name a file that this user can write"));
+    }
+    if replace {
+        for other in link.call(ListTokens::new()).await? {
+            if other.agent == made.info.agent && other.id != made.info.id {
+                link.call(RevokeToken::new(other.id)).await?;
+            }
+        }
+    }
+    if !json {
+        let secret = created(made);
+        return stdout::print(if out.is_none() { &secret } else { "" });
+    }
+    let mut answer = serde_json::json!(made);
+    if out.is_some() {
+        answer["token"].take();
+    }
+    stdout::print_line(&escaped_json(&answer.to_string()))
+}
+
+fn write_secret(file: &Path, secret: &str) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(file)?.write_all(secret.as_bytes())
 }
 
 /// Only the secret goes to standard output, so that a script can capture it.

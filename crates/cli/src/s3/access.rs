@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knhk_mesh::config_file::sections::Backup;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::{ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, RetryConfig};
 
 use crate::failure::{Code, Failure, Local};
 
@@ -16,6 +16,7 @@ const KEY: &str = "aws_secret_access_key";
 const TOKEN: &str = "aws_session_token";
 /// The timeout of one request, which may carry a whole part of an upload.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
 const MAX_CREDENTIALS_BYTES: u64 = 1 << 20;
 
 /// Configures a client, without network access. `environment` has the variables of the process.
@@ -48,15 +49,21 @@ pub(super) fn client(
     let is_plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http:"));
     let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plain);
     let options = options.with_no_system_certificates(is_plain && has_key);
-    let retry_timeout = Duration::from_secs(30);
-    let retry = RetryConfig { max_retries: 5, retry_timeout, ..RetryConfig::default() };
-    let mut client = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+    // Objects are deleted one at a time anyway, and not every storage has `DeleteObjects`.
+    let mut client =
+        AmazonS3Builder::new().with_client_options(options).with_disable_bulk_delete(true);
     for (name, value) in all {
         if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
             client = client.with_config(key, value);
         }
     }
     Ok(endpoint.into_iter().fold(client.with_region(region), AmazonS3Builder::with_endpoint))
+}
+
+/// Retries a request for `retry_timeout`, after a failed connection or a status such as 503.
+pub(super) fn retrying_for(retry_timeout: Duration) -> RetryConfig {
+    let backoff = BackoffConfig { max_backoff: MAX_RETRY_DELAY, base: 3., ..Default::default() };
+    RetryConfig { backoff, max_retries: usize::MAX, retry_timeout }
 }
 
 /// Returns whether there is an access key. Without one, or a service account's token,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use knhk_mesh::config_file::sections::Backup;
+use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
 
@@ -22,11 +23,20 @@ const MAX_NAMED: usize = 20;
 /// The timeout for one page of a listing. Listing comes first, so this detects a server that does
 /// not answer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long the first request of a backup or a restore is retried. It also finds a wrong endpoint,
+/// and has to end within [`LIST_TIMEOUT`] to name the cause.
+const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long any other request is retried. A failure would lose all parts so far.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// S3 refuses a client whose clock is further off than this.
 const MAX_CLOCK_SKEW: jiff::SignedDuration = jiff::SignedDuration::from_mins(15);
 
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
+    /// The same store with fewer retries, for finding objects.
+    pub(super) probe: Arc<dyn ObjectStore>,
+    /// The configuration of `store`.
+    pub(super) client: AmazonS3Builder,
     pub(super) name: String,
     pub(super) prefix: Path,
     pub(super) secret: Secret,
@@ -63,12 +73,15 @@ impl Bucket {
         let client = access::client(keys, variables)?.with_bucket_name(name);
         // This fails harmlessly if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let store = client.build().map_err(|error| {
-            let message = format!("cannot make a client for {url}: {}", root_cause(&error));
-            let help = "check the AWS_* variables, and that the system has CA certificates";
-            Failure::new(Local::Backup, &message, help)
-        })?;
-        Ok(Bucket { store: Arc::new(store), name: name.into(), prefix, secret })
+        let probe = client.clone().with_retry(access::retrying_for(PROBE_RETRY_TIMEOUT));
+        let client = client.with_retry(access::retrying_for(RETRY_TIMEOUT));
+        let (store, probe) = (build(client.clone(), name)?, build(probe, name)?);
+        Ok(Bucket { store, probe, client, name: name.into(), prefix, secret })
+    }
+
+    /// The store, with a SHA-256 checksum on each upload.
+    pub(super) fn store_with_checksums(&self) -> Result<Arc<dyn ObjectStore>, Failure> {
+        build(self.client.clone().with_checksum_algorithm(Checksum::SHA256), &self.name)
     }
 
     pub(super) fn url(&self, path: &Path) -> String {
@@ -81,7 +94,7 @@ impl Bucket {
 
     /// The backups under `folder`, the newest first.
     async fn list(&self, folder: &Path) -> Result<Vec<Object>, Failure> {
-        let (mut objects, mut found) = (self.store.list(Some(folder)), Vec::new());
+        let (mut objects, mut found) = (self.probe.list(Some(folder)), Vec::new());
         for _ in 0..=MAX_OBJECTS {
             let next = tokio::time::timeout(LIST_TIMEOUT, objects.next()).await;
             let next = next.map_err(|_| self.unreachable("it does not answer in time"))?;
@@ -168,7 +181,7 @@ impl Bucket {
 
     async fn named(&self) -> Result<Object, Failure> {
         if !self.prefix.is_root() {
-            match self.store.head(&self.prefix).await {
+            match self.probe.head(&self.prefix).await {
                 Ok(object) if object.size > 0 => {
                     return Ok(Object { path: object.location, size: object.size, name: None });
                 }
@@ -195,6 +208,9 @@ impl Bucket {
             true => Ok(hyper::body::Bytes::new()),
             false => self.store.get_range(&one.path, 0..HEADER_LEN as u64).await,
         };
+        if head.as_ref().is_err_and(|error| error.to_string().contains("InvalidObjectState")) {
+            return Ok(Err(DecryptError::Archived));
+        }
         let head = head.map_err(|error| self.failed(&error))?;
         let name = one.name.as_ref().and(one.path.filename());
         Ok(Decryptor::new(&head, one.size, &self.secret, name))
@@ -202,7 +218,7 @@ impl Bucket {
 
     /// Deletes the scheduled backups of `owner` except the newest `keep` and the newest complete
     /// one, and returns their number. Objects are ignored unless their header is authentic, matches
-    /// their name, and matches their size.
+    /// their name, and matches their size. So archived ones are left to the bucket's lifecycle rule.
     ///
     /// Backups older than `since`, the creation of the node's store, are kept: they predate a lost
     /// disk, and may have data that no later backup has.
@@ -217,6 +233,7 @@ impl Bucket {
             one.name.as_ref().is_some_and(|name| name.is_scheduled && name.at >= since)
         });
         let (mut kept, mut has_complete, mut deleted) = (0, false, 0);
+        let mut refusal = None;
         for one in own.iter().filter(|_| own.len() > keep) {
             if self.decryptor(one).await?.is_err() {
                 continue;
@@ -226,11 +243,16 @@ impl Bucket {
                 kept += 1;
                 has_complete |= is_complete;
             } else {
-                self.store.delete(&one.path).await.map_err(|error| self.failed(&error))?;
-                deleted += 1;
+                match self.store.delete(&one.path).await {
+                    // A retry finds nothing if the first answer was lost.
+                    Ok(()) | Err(Error::NotFound { .. }) => deleted += 1,
+                    // A retention period may protect this one, and no longer the older ones.
+                    Err(error @ Error::PermissionDenied { .. }) => refusal = Some(error),
+                    Err(error) => return Err(self.failed(&error)),
+                }
             }
         }
-        Ok(deleted)
+        refusal.map_or(Ok(deleted), |error| Err(self.failed(&error)))
     }
 
     fn unreachable(&self, why: &str) -> Failure {
@@ -270,12 +292,24 @@ impl Bucket {
             let help = "check the access key, and that it may list the bucket, and get, put and \
                         delete objects under the prefix";
             Failure::new(Code::Denied, &refuses, help)
+        } else if ["429", "500", "502", "503", "504"].iter().any(|code| status.starts_with(code)) {
+            let help = "it is overloaded or down, and retries did not help: try again later";
+            Failure::new(Local::Backup, &refuses, help)
         } else if why.is_empty() {
             self.unreachable(&root_cause(error))
         } else {
             Failure::new(Local::Backup, &refuses, "check the endpoint and the storage")
         }
     }
+}
+
+fn build(client: AmazonS3Builder, bucket: &str) -> Result<Arc<dyn ObjectStore>, Failure> {
+    let store = client.build().map_err(|error| {
+        let message = format!("cannot make a client for s3://{bucket}: {}", root_cause(&error));
+        let help = "check the AWS_* variables, and that the system has CA certificates";
+        Failure::new(Local::Backup, &message, help)
+    })?;
+    Ok(Arc::new(store))
 }
 
 fn root_cause(error: &Error) -> String {

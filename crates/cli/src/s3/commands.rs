@@ -133,7 +133,8 @@ pub(super) async fn download(bucket: &Bucket, staged: &mut Staged) -> Result<Val
             }
             Err(mut why) => {
                 if !why.is(Code::Unreachable)
-                    && matches!(bucket.decryptor(one).await, Ok(Err(_)))
+                    && let Ok(Err(cause)) = bucket.decryptor(one).await
+                    && !matches!(cause, DecryptError::Archived)
                     && let Some(url) = bucket.first_authentic(older).await
                 {
                     why.help += &format!(". If no node wrote it, restore this older one: {url}");

@@ -132,6 +132,8 @@ pub(super) enum DecryptError {
     Damaged(&'static str),
     WrongSecret,
     Newer(u32),
+    /// The storage has moved the object to an archive class, such as Glacier.
+    Archived,
     Io(io::Error),
 }
 
@@ -150,6 +152,12 @@ impl DecryptError {
             DecryptError::Newer(format) => {
                 let message = format!("{object} has the format {format} of a newer release");
                 Failure::new(Local::Backup, &message, "restore it with that release")
+            }
+            DecryptError::Archived => {
+                let message = format!("{object} is in an archive storage class, such as Glacier");
+                let help = "have the storage restore it (`aws s3api restore-object`), and try \
+                            again when that is done; nothing was changed";
+                Failure::new(Local::Backup, &message, help)
             }
             DecryptError::Io(error) => {
                 let message = format!("cannot copy {object} into the data folder: {error}");

@@ -81,7 +81,8 @@ fn every_change_is_damage_and_a_wrong_secret_is_not() {
 
 fn bucket() -> Bucket {
     let store = Arc::new(InMemory::new());
-    Bucket { store, name: "b".into(), prefix: "p".into(), secret: secret(b's') }
+    let (probe, client) = (store.clone(), Default::default());
+    Bucket { store, probe, client, name: "b".into(), prefix: "p".into(), secret: secret(b's') }
 }
 
 fn owner(name: &str, id: &str) -> Owner {

@@ -2,13 +2,13 @@
 //! part has arrived, and each backup has a new name, so no upload can harm an earlier one.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
 use jiff::Timestamp;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStoreExt};
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::bucket::{Bucket, Object, Owner};
@@ -46,6 +46,12 @@ pub(super) async fn blocking<T: Send + 'static>(
 pub(super) fn unreadable(error: &io::Error) -> Failure {
     let message = format!("cannot read the copy that the node has written: {error}");
     Failure::new(Local::Backup, &message, "check the disk, and run this as the user of the node")
+}
+
+/// Storages differ in the error code, but all name a header in their message.
+fn demands_checksum(failure: &Failure) -> bool {
+    let message = failure.message.to_ascii_lowercase();
+    ["md5", "checksum"].iter().any(|word| message.contains(word))
 }
 
 /// A backup that the node has written to its data folder.
@@ -86,8 +92,32 @@ impl Bucket {
     }
 
     /// Encrypts `file` into the object at `path`, and returns the size of that.
+    ///
+    /// A bucket with Object Lock demands checksums, while some storages refuse them. So they are
+    /// sent only on demand. The signature of a request covers its body in any case.
     pub(super) async fn upload(
         &self,
+        (mut file, length): (File, u64),
+        path: &Path,
+        pending: &mut PendingUpload,
+        bar: &ProgressBar,
+    ) -> Result<u64, Failure> {
+        let copy = file.try_clone().map_err(|error| unreadable(&error))?;
+        match self.upload_to(&*self.store, (copy, length), path, pending, bar).await {
+            Err(why) if demands_checksum(&why) => {
+                pending.abort().await;
+                file.rewind().map_err(|error| unreadable(&error))?;
+                bar.set_position(0);
+                let store = self.store_with_checksums()?;
+                self.upload_to(&*store, (file, length), path, pending, bar).await
+            }
+            result => result,
+        }
+    }
+
+    async fn upload_to(
+        &self,
+        store: &dyn ObjectStore,
         (file, length): (File, u64),
         path: &Path,
         pending: &mut PendingUpload,
@@ -105,7 +135,7 @@ impl Bucket {
         let failed = |error| self.failed(&error);
         bar.set_length(size);
         if size > part_size {
-            pending.0 = Some(self.store.put_multipart(path).await.map_err(failed)?);
+            pending.0 = Some(store.put_multipart(path).await.map_err(failed)?);
         }
         for _ in 0..size.div_ceil(part_size) {
             let part;
@@ -115,7 +145,7 @@ impl Bucket {
             let sent = part.len() as u64;
             match &mut pending.0 {
                 Some(upload) => upload.put_part(part.into()).await.map_err(failed)?,
-                None => drop(self.store.put(path, part.into()).await.map_err(failed)?),
+                None => drop(store.put(path, part.into()).await.map_err(failed)?),
             }
             bar.inc(sent);
         }

@@ -6,24 +6,36 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 type Objects = BTreeMap<String, Vec<u8>>;
+/// Gets the request line and the headers, and returns the status and the code of a refusal.
+type Rule = Box<dyn FnMut(&str) -> Option<(u16, &'static str)> + Send>;
 
 pub(super) struct Storage {
     pub(super) address: SocketAddr,
     objects: Arc<Mutex<Objects>>,
+    rule: Arc<Mutex<Rule>>,
 }
 
 impl Storage {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let storage = Storage { address: listener.local_addr().unwrap(), objects: Arc::default() };
-        let objects = Arc::clone(&storage.objects);
+        let address = listener.local_addr().unwrap();
+        let rule: Rule = Box::new(|_| None);
+        let storage = Storage { address, objects: Arc::default(), rule: Arc::new(rule.into()) };
+        let (objects, rule) = (Arc::clone(&storage.objects), Arc::clone(&storage.rule));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // A node that stops breaks its request off.
-                let _ = serve(&stream, &objects);
+                let _ = serve(&stream, &objects, &rule);
             }
         });
         storage
+    }
+
+    pub(super) fn refuse(
+        &self,
+        rule: impl FnMut(&str) -> Option<(u16, &'static str)> + Send + 'static,
+    ) {
+        *self.rule.lock().unwrap() = Box::new(rule);
     }
 
     pub(super) fn objects(&self) -> MutexGuard<'_, Objects> {
@@ -31,7 +43,7 @@ impl Storage {
     }
 }
 
-fn serve(mut stream: &TcpStream, objects: &Mutex<Objects>) -> io::Result<()> {
+fn serve(mut stream: &TcpStream, objects: &Mutex<Objects>, rule: &Mutex<Rule>) -> io::Result<()> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
@@ -41,12 +53,15 @@ fn serve(mut stream: &TcpStream, objects: &Mutex<Objects>) -> io::Result<()> {
     let words = Vec::from_iter(head.iter().take(1).flat_map(|line| line.split(' ')));
     let [method, target, _] = words[..] else { return Ok(()) };
     let error = |status, code| (status, format!("<Error><Code>{code}</Code></Error>").into_bytes());
+    let refusal = (*rule.lock().unwrap())(&head.join("\n"));
     let mut objects = objects.lock().unwrap();
     let (key, mut more) = (target.trim_start_matches("/safe/"), String::new());
     let (status, body) = match (method, objects.get(key)) {
         _ if !header("authorization: ").is_some_and(|it| it.contains("Credential=known/")) => {
             error(403, "InvalidAccessKeyId")
         }
+        _ if refusal.is_some() => refusal.map(|(status, code)| error(status, code)).unwrap(),
+        ("POST", _) => error(400, "NotImplemented"),
         _ if !target.starts_with("/safe") => error(404, "NoSuchBucket"),
         ("GET", _) if target.contains("list-type=2") => (200, list(&objects, target).into_bytes()),
         ("PUT", _) => {

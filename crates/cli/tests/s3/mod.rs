@@ -28,7 +28,7 @@ impl Site {
     fn confine(&self, mut command: Command) -> Command {
         command.env("AWS_ENDPOINT_URL", format!("http://{}", self.storage.address));
         command.env("AWS_ACCESS_KEY_ID", "known").env("AWS_SECRET_ACCESS_KEY", "fixed");
-        command.env("AWS_DISABLE_BULK_DELETE", "true").env("HOME", self.home.folder.root());
+        command.env("HOME", self.home.folder.root());
         command
     }
 
@@ -139,6 +139,58 @@ fn a_schedule_shows_its_failure_goes_on_by_itself_and_keeps_the_newest() {
     site.home.tell("down --data-dir ada");
     let log = site.home.read("ada/log");
     assert!(log.contains("a scheduled backup failed") && log.contains("backed up"), "{log}");
+}
+
+#[test]
+fn checksums_are_sent_only_on_demand_and_a_busy_storage_is_retried() {
+    let site = Site::new();
+    site.home.tell(UP);
+    site.home.folder.write("secret", SECRET);
+    let back_up = || {
+        let made = site.run("backup s3://safe --secret-file secret --data-dir ada");
+        assert!(made["file"].is_string(), "{made}");
+    };
+    let has_checksum = |request: &str| request.contains("x-amz-checksum-sha256: ");
+    site.storage.refuse(move |request| has_checksum(request).then_some((400, "InvalidArgument")));
+    back_up();
+    let mut busy = 6_u32;
+    site.storage.refuse(move |request| match request.starts_with("PUT") {
+        true if !has_checksum(request) => Some((400, "MissingContentMD5")),
+        true => busy.checked_sub(1).map(|left| busy = left).map(|()| (503, "SlowDown")),
+        false => None,
+    });
+    back_up();
+    assert_eq!(site.storage.objects().len(), 2);
+    let restored = site.run("restore s3://safe --secret-file secret --data-dir new");
+    assert_eq!(restored["skipped"], serde_json::json!([]), "{restored}");
+}
+
+#[test]
+fn an_archived_backup_stays_without_a_problem_and_a_protected_one_blocks_no_other() {
+    let site = Site::new();
+    site.home.folder.write("secret", SECRET);
+    let secret = site.home.folder.at("secret");
+    let keys = format!("to: 's3://safe/mesh', secret_file: '{secret}', interval_sec: 1s, keep: 1");
+    site.home.folder.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
+    site.storage.refuse(|request| request.starts_with("DELETE").then_some((403, "AccessDenied")));
+    assert!(site.run(&format!("{UP} -c mesh.yaml"))["code"].is_null());
+    let keys = || Vec::from_iter(site.storage.objects().keys().cloned());
+    let old = until("three backups", || Some(keys()).filter(|keys| keys.len() >= 3));
+    let rule = |protected: &str| {
+        let [archived, protected] = [format!("GET /safe/{}", old[0]), protected.into()];
+        move |request: &str| match () {
+            () if request.starts_with(&archived) => Some((403, "InvalidObjectState")),
+            () => request.starts_with(&protected).then_some((403, "AccessDenied")),
+        }
+    };
+    site.storage.refuse(rule(&format!("DELETE /safe/{}", old[2])));
+    until("a deletion", || (!keys().contains(&old[1])).then_some(()));
+    site.storage.refuse(rule("nothing"));
+    until("no problem", || (!keys().contains(&old[2]) && site.problem().is_none()).then_some(()));
+    site.home.tell("down --data-dir ada");
+    let restore = format!("restore s3://safe/{} --secret-file secret --data-dir new", old[0]);
+    let error = site.run(&restore).to_string();
+    assert!(error.contains("restore-object") && !error.contains("access key"), "{error}");
 }
 
 #[test]

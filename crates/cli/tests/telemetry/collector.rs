@@ -29,6 +29,8 @@ pub(super) enum Mode {
 #[derive(Default)]
 pub(super) struct Received {
     pub(super) mode: Mode,
+    /// The paths at which OTLP/HTTP answers 404.
+    pub(super) missing_paths: Vec<&'static str>,
     /// What the header `authorization` has to be.
     pub(super) token: Option<String>,
     pub(super) resources: Vec<Resource>,

@@ -108,6 +108,21 @@ fn a_busy_collector_gets_a_request_again_and_a_refused_token_is_not_logged() {
 }
 
 #[test]
+fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
+    let secured = Secured::new("http/protobuf");
+    let (_listening, collector) = (secured.listen(), &secured.collector);
+    collector.lock().missing_paths = vec!["/v1/metrics", "/v1/logs", "/v1/traces"];
+    let mut run = secured.command();
+    run.env("OTEL_METRIC_EXPORT_INTERVAL", "200").env("OTEL_LOGS_EXPORTER", "none");
+    let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
+    assert!(node.logged("collector not reached")["why"].as_str().unwrap().contains("404"));
+    collector.lock().missing_paths.pop();
+    let warning = node.logged("the collector does not take a signal");
+    assert!(warning["help"].as_str().unwrap().contains("OTEL_METRICS_EXPORTER=none"));
+    node.logged("collector reached again");
+}
+
+#[test]
 fn a_collector_with_a_certificate_of_another_authority_gets_nothing() {
     by_both_protocols(|secured| {
         let (_listening, other) = (secured.listen(), Secured::new("grpc"));

@@ -151,6 +151,9 @@ async fn answer_all(collector: Collector, stream: TcpStream, tls: TlsAcceptor) -
         stream.read_exact(&mut compressed).await.ok()?;
         flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut body).unwrap();
         let result = match head.split(' ').nth(1).unwrap() {
+            path if collector.lock().missing_paths.contains(&path) => {
+                Err(tonic::Status::not_found(""))
+            }
             "/v1/metrics" => {
                 MetricsService::export(&collector, read(headers, &body)).await.map(drop)
             }
@@ -160,6 +163,7 @@ async fn answer_all(collector: Collector, stream: TcpStream, tls: TlsAcceptor) -
         };
         let (status, body) = match result {
             Ok(()) => ("200 OK", Vec::new()),
+            Err(why) if why.code() == Code::NotFound => ("404 Not Found", Vec::new()),
             Err(why) => {
                 let is_passing = why.code() == Code::Unavailable;
                 let status = [&[0x12][..], &why.message().as_bytes().to_vec().encode_to_vec()[1..]];

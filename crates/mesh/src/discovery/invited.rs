@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 use crate::dropped::Dropped;
 use crate::host::Host;
 use crate::node_task::NodeHandle;
+use crate::transport::Names;
 
 /// The most hosts. The newest stay.
 const MAX_HOSTS: usize = 32;
@@ -38,7 +39,7 @@ impl Invited {
     }
 
     /// Dials each host until there is a link at its address. Ends when the node stops.
-    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) -> Option<()> {
         loop {
             let hosts = self.hosts().clone();
             if hosts.is_empty() {
@@ -47,7 +48,7 @@ impl Invited {
             }
             for entry in hosts {
                 let (host, added) = &entry;
-                let found = host.look_up().await.or_debug("a host is not found");
+                let found = names.look_up(host).await.or_debug("a host is not found");
                 let found = found.unwrap_or_default();
                 let links = handle.links().await?;
                 let is_linked = links.iter().any(|link| found.contains(&link.address));

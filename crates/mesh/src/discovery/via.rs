@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use crate::dropped::Dropped;
 use crate::host::Host;
 use crate::node_task::{Connectivity, NodeHandle};
+use crate::transport::Names;
 
 /// The most hosts besides the configured ones. The newest stay.
 const MAX_HINTS: usize = 16;
@@ -43,7 +44,7 @@ impl Via {
     }
 
     /// Dials the hosts whenever that is due. Ends when the node stops.
-    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) -> Option<()> {
         let mut dialled: Option<Instant> = None;
         loop {
             let hosts = [self.given.clone(), self.hints().clone()].concat();
@@ -61,7 +62,7 @@ impl Via {
             };
             if is_due {
                 dialled = Some(Instant::now());
-                dial(&handle, hosts).await?;
+                dial(&handle, &names, hosts).await?;
             }
             if timeout(PAUSE_WHILE_CUT_OFF, self.added.notified()).await.is_ok() {
                 dialled = None;
@@ -74,13 +75,13 @@ impl Via {
     }
 }
 
-async fn dial(handle: &NodeHandle, mut hosts: Vec<Host>) -> Option<()> {
+async fn dial(handle: &NodeHandle, names: &Names, mut hosts: Vec<Host>) -> Option<()> {
     // Addresses do not wait for a slow resolver.
     hosts.sort_by_key(|host| host.ip().is_none());
     for host in hosts {
         let found = match host.address() {
             Some(address) => vec![address],
-            None => host.look_up().await.or_debug("a host is not found").unwrap_or_default(),
+            None => names.look_up(&host).await.or_debug("a host is not found").unwrap_or_default(),
         };
         handle.dial(found).await?;
     }

@@ -20,7 +20,8 @@ use crate::leaders::LeaderSettings;
 use crate::node_task::seeds;
 use crate::storage::blob_store::FILE_QUOTA;
 use crate::transport::{
-    self, Profile, Proxy, RelaySettings, Settings, TcpSettings, TransportKind, check_exposure,
+    self, Names, Profile, Proxy, RelaySettings, Settings, TcpSettings, TransportKind,
+    check_exposure,
 };
 
 /// The node reads at most this many times `rate_limit_per_peer` messages a second from a peer.
@@ -113,7 +114,13 @@ impl MeshBuilder {
             seeds: Vec::new(),
             advertised: Vec::new(),
             via: Vec::new(),
-            tcp: TcpSettings { is_on: true, listens: false, port: None, proxy: None },
+            tcp: TcpSettings {
+                is_on: true,
+                listens: false,
+                port: None,
+                proxy: None,
+                names: Names::default(),
+            },
             hints: Vec::new(),
             data_dir: None,
             file_quota: FILE_QUOTA,

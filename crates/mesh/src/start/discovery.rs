@@ -14,13 +14,15 @@ use crate::discovery::via::Via;
 use crate::host::Host;
 use crate::node_task::NodeHandle;
 use crate::node_task::addresses::{Learned, OwnAddresses};
-use crate::transport::{Profile, Transport, TransportKind};
+use crate::transport::{Names, Profile, Transport, TransportKind};
 
 /// The addresses of a node, its fallback hosts, and the tasks that keep both up to date.
 pub(crate) struct Discovery {
     /// The names that it advertises, each with its port.
     pub(crate) names: Vec<Host>,
     pub(crate) learned: Learned,
+    /// The names that it has looked up.
+    pub(crate) resolved: Names,
     pub(crate) via: Arc<Via>,
     pub(crate) invited: Arc<Invited>,
     _tasks: JoinSet<Option<()>>,
@@ -59,7 +61,9 @@ impl Discovery {
         let asks = is_on_a_network.then_some(bound.port());
         let via = Via::new(options.via.clone(), options.hints.clone());
         let invited = Arc::default();
-        let discovery = Discovery { names, learned, via, invited, _tasks: JoinSet::new() };
+        let resolved = options.tcp.names.clone();
+        let discovery =
+            Discovery { names, learned, resolved, via, invited, _tasks: JoinSet::new() };
         (Prepared { discovery, advertised, asks }, addresses)
     }
 }
@@ -69,8 +73,9 @@ impl Prepared {
         let Prepared { discovery, advertised, asks } = self;
         let mut tasks = JoinSet::new();
         tasks.spawn(boxed(advertised.follow()));
-        tasks.spawn(boxed(Arc::clone(&discovery.via).follow(handle.clone())));
-        tasks.spawn(boxed(Arc::clone(&discovery.invited).follow(handle.clone())));
+        let names = &discovery.resolved;
+        tasks.spawn(boxed(Arc::clone(&discovery.via).follow(handle.clone(), names.clone())));
+        tasks.spawn(boxed(Arc::clone(&discovery.invited).follow(handle.clone(), names.clone())));
         if let Some(port) = asks {
             tasks.spawn(boxed(seen::follow(handle.clone(), discovery.learned.clone(), port)));
         }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use knhk_mesh_core::identity::{Keypair, Signer};
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 
 use super::{JoinError, MeshBuilder};
@@ -29,7 +28,7 @@ pub(super) async fn unless_ended(
     let peers = PeerCache::open(options.data_dir.clone(), 0, 0).draw().into_iter();
     let mut addresses: Vec<_> = peers.flat_map(|(_, addresses)| addresses).collect();
     for seed in &options.seeds {
-        addresses.extend(lookup_host(seed).await.into_iter().flatten());
+        addresses.extend(options.tcp.names.look_up_seed(seed).await.into_iter().flatten());
     }
     let mut settings = Settings {
         credentials: Credentials::Membership(stored.clone()),

@@ -17,7 +17,6 @@ use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, Signer};
 use knhk_mesh_core::node::Phase;
-use tokio::net::lookup_host;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -158,7 +157,7 @@ async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
     let via = options.via.iter().map(|host| host.or_port(USUAL_PORT).to_string());
     let hosts: Vec<String> = via.chain(options.seeds.iter().cloned()).collect();
     for host in hosts {
-        match lookup_host(&host).await {
+        match options.tcp.names.look_up_seed(&host).await {
             Ok(found) => addresses.extend(found),
             Err(why) => unknown.push(format!("{host} ({})", DialError::NotFound(why.to_string()))),
         }

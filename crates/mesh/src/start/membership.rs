@@ -19,7 +19,6 @@ use knhk_mesh_core::admission::{Invitation, Pass};
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -267,11 +266,11 @@ async fn dial_inviter(
     let has_ended = settings.clock.now() >= invitation.until;
     let mut addresses = invitation.addresses.clone();
     for seed in &options.seeds {
-        addresses.extend(lookup_host(seed).await.into_iter().flatten());
+        addresses.extend(options.tcp.names.look_up_seed(seed).await.into_iter().flatten());
     }
     let mut unknown = String::new();
     for host in &options.via {
-        match host.look_up().await {
+        match options.tcp.names.look_up(host).await {
             Ok(found) => drop(addresses.splice(..0, found)),
             Err(why) => unknown.push_str(&format!(", {host} ({})", DialError::NotFound(why))),
         }

@@ -49,7 +49,7 @@ pub use link::{Link, LinkId, SendError};
 pub use path::{MIN_RELAY_BUDGET, Path, RELAY_BUDGET, RelaySettings, Relaying};
 pub use quic::HelloDigest;
 pub use quic::websocket::proxy::{NotAProxy, Proxy};
-pub use quic::websocket::{TcpSettings, TcpStatus};
+pub use quic::websocket::{Names, TcpSettings, TcpStatus};
 
 /// The recommended capacity of a transport's event channel. It is small, so that senders notice
 /// soon if the owner falls behind.

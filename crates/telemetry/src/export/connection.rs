@@ -6,7 +6,7 @@ use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
 use logs::v1::logs_service_client::LogsServiceClient;
 use logs::v1::{ExportLogsServiceRequest, ExportLogsServiceResponse};
 use metrics::v1::metrics_service_client::MetricsServiceClient;
@@ -14,7 +14,7 @@ use metrics::v1::{ExportMetricsServiceRequest, ExportMetricsServiceResponse};
 use opentelemetry_proto::tonic::collector::{logs, metrics, trace};
 use prost::Message;
 use reqwest::redirect::Policy;
-use reqwest::{Client, Url};
+use reqwest::{Client, StatusCode, Url};
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -29,6 +29,11 @@ use crate::settings::{Protocol, Target};
 const USER_AGENT: &str = concat!("knhk-mesh/", env!("CARGO_PKG_VERSION"));
 /// Limit on the size of a response body.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// What OTLP/HTTP appends to the URL of a collector, for each signal.
+const SIGNAL_PATHS: [&str; 3] = ["/v1/traces", "/v1/metrics", "/v1/logs"];
+/// The statuses with which a server refuses a path that it does not serve.
+const UNKNOWN_PATH: [StatusCode; 3] =
+    [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED];
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -92,7 +97,19 @@ impl Connection {
                 Err(status) if status.code() == tonic::Code::Unimplemented => Ok(UNKNOWN_SIGNAL),
                 response => response.map_err(|status| Failure::of_grpc(&status)),
             },
-            Connection::Http(client, url) => post(client.post(url.clone()), request, target).await,
+            Connection::Http(client, url) => {
+                let (status, headers, body) =
+                    post(client, url.as_str(), encode(request), target).await?;
+                if status.is_success() {
+                    Ok(rejected(request, &body).unwrap_or(0))
+                } else if UNKNOWN_PATH.contains(&status)
+                    && takes_another_signal(client, url, target).await
+                {
+                    Ok(UNKNOWN_SIGNAL)
+                } else {
+                    Err(Failure::of_http(status, &headers, &body))
+                }
+            }
         }
     }
 }
@@ -155,16 +172,40 @@ async fn call(channel: Channel, request: &Request, target: &Target) -> tonic::Re
     })
 }
 
-async fn post(
-    post: reqwest::RequestBuilder,
-    request: &Request,
-    target: &Target,
-) -> Result<i64, Failure> {
-    let mut body = match request {
+/// Tells a collector that lacks the signal of `url` from a wrong URL, with empty exports of the
+/// other signals.
+async fn takes_another_signal(client: &Client, url: &Url, target: &Target) -> bool {
+    let url = url.as_str();
+    let Some(base) = SIGNAL_PATHS.iter().find_map(|path| url.strip_suffix(path)) else {
+        return false;
+    };
+    for path in SIGNAL_PATHS {
+        if url.ends_with(path) {
+            continue;
+        }
+        let answer = post(client, &format!("{base}{path}"), Vec::new(), target).await;
+        if answer.is_ok_and(|(status, ..)| status.is_success()) {
+            return true;
+        }
+    }
+    false
+}
+
+fn encode(request: &Request) -> Vec<u8> {
+    match request {
         Request::Metrics(all) => all.encode_to_vec(),
         Request::Spans(all) => all.encode_to_vec(),
         Request::Events(all) => all.encode_to_vec(),
-    };
+    }
+}
+
+/// Returns the status, the headers and the body of the response.
+async fn post(
+    client: &Client,
+    url: &str,
+    mut body: Vec<u8>,
+    target: &Target,
+) -> Result<(StatusCode, HeaderMap, Vec<u8>), Failure> {
     let mut headers = target.headers.clone();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
     if target.gzip {
@@ -173,7 +214,7 @@ async fn post(
         body = compressed.map_err(|error| Failure::caused_by(&error))?;
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    let response = post.headers(headers).body(body).send().await;
+    let response = client.post(url).headers(headers).body(body).send().await;
     let mut response = response.map_err(|error| Failure::caused_by(&error))?;
     let mut body = Vec::new();
     // The status code decides the result, so an error while reading the body is ignored.
@@ -182,10 +223,7 @@ async fn post(
     {
         body.extend(piece);
     }
-    if !response.status().is_success() {
-        return Err(Failure::of_http(response.status(), response.headers(), &body));
-    }
-    Ok(rejected(request, &body).unwrap_or(0))
+    Ok((response.status(), std::mem::take(response.headers_mut()), body))
 }
 
 fn rejected(request: &Request, response: &[u8]) -> Option<i64> {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use crate::otlp;
 use crate::region::{Notice, Region, lock, unix_nanos};
 use crate::registry::TelemetrySignal;
-use crate::settings::Target;
+use crate::settings::{Protocol, Target};
 use connection::{Connection, Request, UNKNOWN_SIGNAL};
 use failure::Failure;
 
@@ -191,7 +191,13 @@ impl Exporter {
     fn warn_of_unknown_signal(&mut self) {
         if !std::mem::replace(&mut self.has_warned, true) {
             let signal = ["metrics", "spans", "events"][self.signal as usize];
-            let help = "if it speaks only HTTP, set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf";
+            let variable = ["METRICS", "TRACES", "LOGS"][self.signal as usize];
+            let help = &match self.target.protocol {
+                Protocol::Grpc => {
+                    "if it speaks only HTTP, set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf".into()
+                }
+                Protocol::Http => format!("OTEL_{variable}_EXPORTER=none turns this signal off"),
+            }[..];
             let collector = &self.url[..];
             tracing::warn!(collector, signal, help, "the collector does not take a signal");
         }

@@ -7,7 +7,23 @@ app.kubernetes.io/component: {{ .kind }}
 {{- end }}
 
 {{- define "knhk-mesh.config" -}}
-{{ mergeOverwrite (deepCopy .root.Values.config) (deepCopy (get .root.Values .kind).config) | toYaml }}
+{{- $config := mergeOverwrite (deepCopy .root.Values.config) (deepCopy (get .root.Values .kind).config) }}
+{{- $storage := $config.storage | default dict }}
+{{- if and (eq .kind "lasting") (not (hasKey $storage "file_quota_mib")) }}
+{{- $size := toString .root.Values.lasting.storage.size }}
+{{- $units := dict "Mi" 1.0 "Gi" 1024.0 "Ti" 1048576.0 "M" 0.953 "G" 953.0 "T" 953674.0 }}
+{{- with get $units (regexFind "[A-Za-z]+$" $size) }}
+{{- $quota := mulf (regexFind "^[0-9.]+" $size) . 0.4 | int | min 10240 }}
+{{- $_ := set $config "storage" (set $storage "file_quota_mib" $quota) }}
+{{- end }}
+{{- end }}
+{{- toYaml $config }}
+{{- end }}
+
+{{- define "knhk-mesh.image" -}}
+{{- $image := .root.Values.image -}}
+image: "{{ required "set image.repository to your build of deploy/Containerfile" $image.repository }}:{{ $image.tag | default .root.Chart.AppVersion }}"
+imagePullPolicy: {{ $image.pullPolicy }}
 {{- end }}
 
 {{- define "knhk-mesh.node" -}}
@@ -16,8 +32,7 @@ app.kubernetes.io/component: {{ .kind }}
 {{- $release := .root.Release }}
 {{- $seed := printf "%s.%s.svc.%s:9000" $release.Name $release.Namespace $all.clusterDomain -}}
 name: node
-image: "{{ required "set image.repository to your build of deploy/Containerfile" $all.image.repository }}:{{ $all.image.tag | default .root.Chart.AppVersion }}"
-imagePullPolicy: {{ $all.image.pullPolicy }}
+{{ include "knhk-mesh.image" . }}
 command: [knhk-mesh, run]
 args:
   - --config=/etc/knhk-mesh/config/{{ .kind }}.yaml
@@ -26,6 +41,9 @@ args:
   - --seeds={{ prepend $all.seeds $seed | join "," }}
   - --probes={{ ternary "[::]" "0.0.0.0" $all.ipv6 }}:9464
   - --log=json
+  {{- if .hasTokens }}
+  - --http-port={{ $all.agentPort | default 7700 }}
+  {{- end }}
   {{- with $all.region }}
   - --region={{ . }}
   {{- end }}
@@ -93,6 +111,12 @@ volumeMounts:
 {{- $all := .root.Values }}
 {{- $own := get $all .kind }}
 {{- $name := .root.Release.Name }}
+{{- $limited := list }}
+{{- range $own.agents }}
+{{- if hasKey . "token" }}
+{{- $limited = append $limited . }}
+{{- end }}
+{{- end }}
 {{- $isLasting := eq .kind "lasting" -}}
 metadata:
   labels: {{- include "knhk-mesh.selector" . | nindent 4 }}
@@ -105,7 +129,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  serviceAccountName: {{ $name }}
+  serviceAccountName: {{ $name }}{{ ternary "" "-ephemeral" $isLasting }}
   automountServiceAccountToken: false
   # A Service called knhk-mesh would otherwise set variables that begin with KNHK_MESH_.
   enableServiceLinks: false
@@ -128,21 +152,13 @@ spec:
   {{- if $own.agents }}
   initContainers:
     - restartPolicy: Always
-      {{- include "knhk-mesh.node" . | nindent 6 }}
+      {{- include "knhk-mesh.node" (dict "root" .root "kind" .kind "hasTokens" $limited) | nindent 6 }}
+    {{- range $limited }}
+    - {{- include "knhk-mesh.token" (dict "root" $.root "kind" $.kind "agent" .) | nindent 6 }}
+    {{- end }}
   containers:
     {{- range $own.agents }}
-    {{- $agent := deepCopy . }}
-    {{- $variable := dict "name" "KNHK_MESH_CONTROL_SOCKET" "value" "/run/knhk-mesh/control.sock" }}
-    {{- $mount := dict "name" "socket" "mountPath" "/run/knhk-mesh" }}
-    {{- $_ := set $agent "env" (prepend (.env | default list) $variable) }}
-    {{- $mounts := prepend (.volumeMounts | default list) $mount }}
-    {{- if not (contains "\"mountPath\":\"/tmp\"" (toJson $mounts)) }}
-    {{- $mounts = append $mounts (dict "name" "tmp" "mountPath" "/tmp") }}
-    {{- end }}
-    {{- $_ := set $agent "volumeMounts" $mounts }}
-    {{- $security := mergeOverwrite (deepCopy $all.securityContext) (.securityContext | default dict) }}
-    {{- $_ := set $agent "securityContext" $security }}
-    {{- list $agent | toYaml | nindent 4 }}
+    - {{- include "knhk-mesh.agent" (dict "root" $.root "agent" .) | nindent 6 }}
     {{- end }}
   {{- else }}
   containers:
@@ -151,6 +167,10 @@ spec:
   volumes:
     - {name: tmp, emptyDir: {}}
     - {name: socket, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
+    {{- range $limited }}
+    - {name: token-{{ .name }}, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
+    - {name: tmp-{{ .name }}, emptyDir: {}}
+    {{- end }}
     - name: config
       configMap:
         name: {{ $name }}

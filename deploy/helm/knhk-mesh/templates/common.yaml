@@ -13,3 +13,9 @@ kind: ServiceAccount
 metadata:
   name: {{ .Release.Name }}
   annotations: {{- toYaml .Values.serviceAccount.annotations | nindent 4 }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ .Release.Name }}-ephemeral
+  annotations: {{- dig "serviceAccount" "annotations" dict .Values.ephemeral | toYaml | nindent 4 }}

@@ -114,7 +114,8 @@ fn owner(path: &Path, metadata: &Metadata) -> Option<Check> {
             format!("the owner of {name} cannot read it (mode {:03o})", metadata.mode() & 0o777);
         return Some(Check::fail(KEY, detail, format!("chmod 600 {name}")));
     }
-    if owner == me {
+    // A mounted secret belongs to root, and is read through its group.
+    if owner == me || (owner == 0 && metadata.mode() & 0o777 == 0o440) {
         return None;
     }
     let detail = format!("{name} belongs to user {owner}, not to this user ({me})");

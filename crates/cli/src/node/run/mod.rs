@@ -76,6 +76,9 @@ pub(crate) struct Run {
     /// Format of the log on standard error [default: $KNHK_MESH_LOG, else that of -o]
     #[arg(long, value_enum, value_name = "FORM")]
     pub(crate) log: Option<LogFormat>,
+    /// Fail where the defaults would start an open mesh on 127.0.0.1; for the image's command
+    #[arg(long, hide = true)]
+    pub(crate) in_container: bool,
     #[command(flatten)]
     pub(crate) telemetry: TelemetryFlags,
     #[command(flatten)]
@@ -96,6 +99,9 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
             Some(given) if config.secret_file.is_none() => Entry::by(given, &mut run, &config),
             _ => Entry::of_files(&mut run, &config)?.unwrap_or(Entry::Member),
         };
+        if run.in_container {
+            start::refuse_default_loopback(&config, &entry)?;
+        }
         let needs_folder = start::needs_pass(&config) || matches!(entry, Entry::Secret(_));
         if config.node.data_dir.is_none() && needs_folder {
             // `join` without a flag has put the membership there.

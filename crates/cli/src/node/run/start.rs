@@ -34,6 +34,20 @@ pub(super) fn needs_pass(config: &NodeConfig) -> bool {
         && !config.is_from_5034089()
 }
 
+/// Nobody outside a container would reach the open mesh on loopback that the defaults start.
+pub(super) fn refuse_default_loopback(config: &NodeConfig, entry: &Entry) -> Result<(), Failure> {
+    let is_chosen = config.file.is_some()
+        || config.node.bind.is_some()
+        || config.origin("mesh.admission") != Origin::Default;
+    if is_chosen || !matches!(entry, Entry::Member) || config.membership().is_some() {
+        return Ok(());
+    }
+    let message = "this node is not a member of a mesh, and would listen only inside its container";
+    let help = "set KNHK_MESH_INVITATION to join a mesh, or give the container the command `up` to \
+                found one. A member listens on all interfaces";
+    Err(Failure::new(Local::NotAMember, &message, help))
+}
+
 /// The addresses of which the node takes the first free one. A member listens on all interfaces,
 /// any other node on loopback. `any_port` adds the ports from 9000.
 ///
@@ -167,7 +181,7 @@ pub(crate) fn is_taken(error: &JoinError) -> bool {
 }
 
 /// Fragments of the error messages that mean that the proxy itself does not work.
-const PROXY_FAULTS: [&str; 3] = ["(407)", "cannot be reached", "as an HTTP proxy"];
+const PROXY_FAULTS: [&str; 3] = ["user or password", "cannot be reached (", "as an HTTP proxy"];
 
 /// Says why an invitation did not make the node a member.
 fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
@@ -179,6 +193,13 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
     };
     let invitation = entry.invitation()?;
     Some(match Proxy::from_environment() {
+        _ if causes.contains("TCP connects, but ") => {
+            let message = format!("no answer over UDP, and no node behind TCP, at {causes}");
+            let help = "if that is a reverse proxy or a load balancer, configure it as in \
+                        docs/reference/networks.md, and add `--via NAME:PORT` here unless the \
+                        invitation ends in that name. Otherwise another program has the port";
+            Failure::new(Code::Unreachable, &message, help)
+        }
         // A proxy refuses a private address too, for which `--via` is the remedy.
         _ if causes.contains("the proxy ")
             && !PROXY_FAULTS.iter().any(|fault| causes.contains(fault)) =>

@@ -22,7 +22,7 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::{Close, Lane};
 use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::carrier::{Carriers, MappedAddr};
 use super::close::{code, dial_error, malformed};
@@ -46,6 +46,8 @@ const MAX_ANSWER: usize = 4_096;
 const MAX_ADDRESSES: usize = 4;
 /// The time to let the last packet of a relayed connection leave.
 const LINGER: Duration = Duration::from_millis(10);
+/// Dials over TCP end this long before the total timeout, which would hide their errors.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// A request before admission.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -231,8 +233,7 @@ impl Asker {
         };
         let mut over_tcp = pin!(async {
             tokio::time::sleep(HEAD_START).await;
-            let mapped = tcp.open(target.addr).await?;
-            self.handshake(Target { addr: mapped.addr(), ..target }, Some(mapped)).await
+            self.connect_over_tcp(tcp, target).await
         });
         tokio::select! {
             biased;
@@ -245,6 +246,28 @@ impl Asker {
                 Err(why) => over_udp.await.unwrap_or(Err(why)),
             },
         }
+    }
+
+    /// Tries the hosts of the address in order, and returns the first error if all fail.
+    async fn connect_over_tcp(
+        &self,
+        tcp: &Connector,
+        target: Target,
+    ) -> Result<Connected, DialError> {
+        let deadline = Instant::now() + self.total_timeout() - HEAD_START - TIMEOUT_MARGIN;
+        let mut first = None;
+        for host in tcp.hosts_of(target.addr) {
+            let connecting = async {
+                let mapped = tcp.open(target.addr, &host).await?;
+                self.handshake(Target { addr: mapped.addr(), ..target }, Some(mapped)).await
+            };
+            match timeout_at(deadline, connecting).await {
+                Ok(Ok(connected)) => return Ok(connected),
+                Ok(Err(DialError::TimedOut)) | Err(_) => break,
+                Ok(Err(why)) => first = first.or(Some(why)),
+            }
+        }
+        Err(first.unwrap_or(DialError::TimedOut))
     }
 
     async fn handshake(

@@ -11,17 +11,16 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use super::super::carrier::{Carriers, MappedAddr};
-use super::PATH;
 use super::proxy::{Proxy, Refusal};
-use super::pump::{self, Pump};
+use super::pump::Pump;
+use super::upgrade::{Socket, upgrade};
+use super::{Names, TcpSettings};
 use crate::dropped::Dropped;
-use crate::host::{canonical, is_one_host};
-use crate::transport::DialError;
+use crate::host::{Host, canonical, is_one_host};
 use crate::transport::state::TransportState;
+use crate::transport::{DialError, Target};
 
 /// The head start of the direct connection before the proxy is tried.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
@@ -36,17 +35,16 @@ pub(super) const MAX_PENDING_DIALS: usize = 512;
 /// account.
 const PASSWORD_BACKOFF: Duration = Duration::from_secs(600);
 
-type Socket = WebSocketStream<TlsStream<TcpStream>>;
-
 /// Dials over TCP for one endpoint.
 pub(crate) struct Connector {
     tls: TlsConnector,
     proxy: Option<Proxy>,
+    names: Names,
     /// A node that is bound to loopback dials only loopback.
     only_loopback: bool,
     carriers: Arc<Carriers>,
     local: Option<Arc<TransportState>>,
-    dialling: Mutex<HashSet<SocketAddr>>,
+    dialling: Mutex<HashSet<Target>>,
     permits: Semaphore,
     /// The proxy's last error, unless it has worked since.
     refusal: Mutex<Option<Refusal>>,
@@ -54,19 +52,20 @@ pub(crate) struct Connector {
 }
 
 /// A dial that is running or queued.
-pub(super) struct PendingDial<'a>(&'a Connector, SocketAddr);
+pub(super) struct PendingDial<'a>(&'a Connector, Target);
 
 impl Connector {
     pub(super) fn new(
         tls: TlsConnector,
-        proxy: Option<Proxy>,
+        settings: &TcpSettings,
         bound: SocketAddr,
         carriers: Arc<Carriers>,
         local: Option<Arc<TransportState>>,
     ) -> Self {
         Connector {
             tls,
-            proxy,
+            proxy: settings.proxy.clone(),
+            names: settings.names.clone(),
             only_loopback: bound.ip().is_loopback(),
             carriers,
             local,
@@ -88,22 +87,41 @@ impl Connector {
         is_one_host(addr) && !is_link_local && (addr.ip().is_loopback() || !self.only_loopback)
     }
 
-    /// Registers a dial of `addr`, unless one exists already or the queue is full.
-    pub(super) fn begin(&self, addr: SocketAddr) -> Option<PendingDial<'_>> {
+    /// Registers a dial of `target`, unless one exists already or the queue is full.
+    pub(super) fn begin(&self, target: Target) -> Option<PendingDial<'_>> {
         let mut dialling = lock(&self.dialling);
-        (dialling.len() < MAX_PENDING_DIALS && dialling.insert(addr))
-            .then(|| PendingDial(self, addr))
+        (dialling.len() < MAX_PENDING_DIALS && dialling.insert(target))
+            .then(|| PendingDial(self, target))
     }
 
-    /// Opens a WebSocket, which stays open while the result is held. Errors of the proxy are
-    /// reported as such; any other failure is a timeout.
-    pub(crate) async fn open(&self, addr: SocketAddr) -> Result<Arc<MappedAddr>, DialError> {
+    /// The hosts to try for `addr`, in order. There is at least one.
+    pub(crate) fn hosts_of(&self, addr: SocketAddr) -> Vec<Host> {
+        self.names.hosts_of(addr)
+    }
+
+    /// Opens a WebSocket to `addr` under the name `host`, which stays open while the result is
+    /// held. The error is a timeout if neither a server nor the proxy has answered.
+    pub(crate) async fn open(
+        &self,
+        addr: SocketAddr,
+        host: &Host,
+    ) -> Result<Arc<MappedAddr>, DialError> {
         let addr = canonical(addr);
-        let socket = self.race(addr).await?;
+        let socket = self.race(addr, host).await.inspect_err(|why| self.warn_once(host, why))?;
+        self.names.set_refusal(host, None);
         let pump = Pump::new(&self.carriers, addr, self.local.clone());
         let mapped = Arc::clone(&pump.mapped);
         tokio::spawn(boxed(pump.run(socket, None)));
         Ok(mapped)
+    }
+
+    /// A member reports only the result of its dial over UDP, which would hide this cause.
+    fn warn_once(&self, host: &Host, why: &DialError) {
+        if let (DialError::Handshake(cause), Some(_)) = (why, &self.local)
+            && self.names.set_refusal(host, Some(cause))
+        {
+            tracing::warn!(target: "knhk_mesh", "{cause}");
+        }
     }
 
     /// Describes the proxy's last error, unless it has worked since.
@@ -111,18 +129,18 @@ impl Connector {
         Some(format!("the proxy {} {}", self.proxy.as_ref()?, lock(&self.refusal).as_ref()?))
     }
 
-    async fn race(&self, addr: SocketAddr) -> Result<Socket, DialError> {
+    async fn race(&self, addr: SocketAddr, host: &Host) -> Result<Socket, DialError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut direct = pin!(async {
             let stream = timeout_at(deadline, TcpStream::connect(addr)).await.ok();
             let stream = stream.and_then(|stream| stream.or_debug("TCP cannot connect"));
-            self.upgrade(stream.ok_or(DialError::TimedOut)?, addr, deadline).await
+            self.upgrade(stream.ok_or(DialError::TimedOut)?, host, deadline).await
         });
-        let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.serves(addr.ip())) else {
+        let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.serves(addr.ip(), host)) else {
             return direct.await;
         };
         let mut proxied = pin!(async {
-            self.upgrade(self.connect_via_proxy(proxy, addr, deadline).await?, addr, deadline).await
+            self.upgrade(self.connect_via_proxy(proxy, host, deadline).await?, host, deadline).await
         });
         match timeout(PROXY_DELAY, &mut direct).await {
             Ok(Ok(socket)) => Ok(socket),
@@ -137,14 +155,14 @@ impl Connector {
     async fn connect_via_proxy(
         &self,
         proxy: &Proxy,
-        addr: SocketAddr,
+        host: &Host,
         deadline: Instant,
     ) -> Result<TcpStream, DialError> {
         let refused_at = *lock(&self.password_refused);
         let is_paused = refused_at.is_some_and(|at| at.elapsed() < PASSWORD_BACKOFF);
         let connected = match is_paused {
             true => Err(Refusal::Password),
-            false => proxy.connect(addr, deadline).await,
+            false => proxy.connect(host, deadline).await,
         };
         if !is_paused && matches!(connected, Err(Refusal::Password)) {
             *lock(&self.password_refused) = Some(Instant::now());
@@ -157,23 +175,19 @@ impl Connector {
         {
             tracing::warn!(target: "knhk_mesh", "{}", describe(&why));
         }
-        connected.map_err(|why| DialError::Unreachable(describe(&why)))
+        connected.map_err(|why| DialError::Unreachable(describe(&why) + &why.advice(host)))
     }
 
     async fn upgrade(
         &self,
         stream: TcpStream,
-        addr: SocketAddr,
+        host: &Host,
         deadline: Instant,
     ) -> Result<Socket, DialError> {
         stream.set_nodelay(true).or_debug("TCP delays packets");
-        let upgrading = async {
-            let stream = self.tls.connect(addr.ip().into(), stream).await.or_debug("TLS failed")?;
-            let url = format!("wss://{}{PATH}", SocketAddr::new(addr.ip(), addr.port()));
-            let upgraded = client_async_with_config(url, stream, Some(pump::limits())).await;
-            Some(upgraded.or_debug("a WebSocket was refused")?.0)
-        };
-        timeout_at(deadline, upgrading).await.ok().flatten().ok_or(DialError::TimedOut)
+        let upgraded = timeout_at(deadline, upgrade(&self.tls, stream, host)).await;
+        let upgraded = upgraded.map_err(|_| DialError::TimedOut)?;
+        upgraded.map_err(|why| DialError::Handshake(format!("TCP connects, but {host} {why}")))
     }
 }
 

@@ -12,11 +12,13 @@
 
 mod connect;
 mod listen;
+mod names;
 pub mod proxy;
 mod pump;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod upgrade;
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,18 +29,20 @@ use std::time::Duration;
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::carrier::Carriers;
 use super::{Quic, Shared, handshake};
 use crate::dropped::Dropped;
+use crate::host::Host;
 use crate::transport::limits::Handshakes;
 use crate::transport::state::TransportState;
-use crate::transport::{LinkId, Path, Profile, Settings, Target};
+use crate::transport::{DialError, LinkId, Path, Profile, Settings, Target};
 use listen::Acceptor;
 use proxy::Proxy;
 
 pub(super) use connect::{CONNECT_TIMEOUT, Connector};
+pub use names::Names;
 
 /// The path of the request that opens a WebSocket.
 const PATH: &str = "/knhk-mesh/1";
@@ -56,6 +60,8 @@ pub struct TcpSettings {
     pub port: Option<u16>,
     /// The HTTP proxy for outgoing connections.
     pub proxy: Option<Proxy>,
+    /// The names of the addresses that it dials.
+    pub names: Names,
 }
 
 /// What a node can do over TCP.
@@ -92,8 +98,8 @@ impl TcpSettings {
     ) -> Option<Arc<Connector>> {
         let is_on = self.is_on && settings.profile == Profile::Normal && settings.network.is_none();
         let tls = is_on.then(|| tls::connector(settings.aes_256_only))?;
-        let (tls, proxy) = (tls.or_warn("TCP cannot be used")?, self.proxy.clone());
-        Some(Arc::new(Connector::new(tls, proxy, settings.bind, carriers.clone(), local.cloned())))
+        let tls = tls.or_warn("TCP cannot be used")?;
+        Some(Arc::new(Connector::new(tls, self, settings.bind, carriers.clone(), local.cloned())))
     }
 }
 
@@ -207,15 +213,29 @@ impl Fallback {
         })
     }
 
-    /// Dials over TCP. Failures are not reported, because that of the dial over UDP is.
+    /// Dials over TCP, under one host of the address after the other: several nodes may be behind
+    /// it. Failures are not reported, because that of the dial over UDP is.
     async fn run(self, connector: Arc<Connector>) {
-        let Some(pending) = connector.begin(self.target.addr) else { return };
-        let Some(permit) = pending.permit().await.filter(|_| self.is_needed()) else { return };
-        let opened = connector.open(self.target.addr).await;
-        let Some(mapped) = opened.or_debug("TCP does not get through") else { return };
+        for host in connector.hosts_of(self.target.addr) {
+            if self.dial(&connector, &host).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Runs as long as the link, if it opens one. Returns `None` unless another host may help.
+    async fn dial(&self, connector: &Connector, host: &Host) -> Option<()> {
+        let pending = connector.begin(self.target)?;
+        let permit = pending.permit().await.filter(|_| self.is_needed())?;
+        let opened = connector.open(self.target.addr, host).await;
+        let is_silent = matches!(opened, Err(DialError::TimedOut));
+        let Some(mapped) = opened.or_debug("TCP does not get through") else {
+            return (!is_silent).then_some(());
+        };
         drop(permit);
         drop(pending);
-        let Some(shared) = self.shared.upgrade().filter(|_| self.is_needed()) else { return };
+        let shared = self.shared.upgrade().filter(|_| self.is_needed())?;
+        let fails_by = Instant::now() + shared.local.settings.handshake_timeout;
         let target = Target { addr: mapped.addr(), ..self.target };
         match target.node.and_then(|node| shared.local.links.get(&node)) {
             Some(link) => {
@@ -224,5 +244,6 @@ impl Fallback {
             }
             None => handshake::dial(shared, target, self.renews, false).await,
         }
+        (Instant::now() < fails_by).then_some(())
     }
 }

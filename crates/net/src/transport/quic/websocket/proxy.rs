@@ -1,7 +1,7 @@
 //! The client for an HTTP proxy, which opens a TCP tunnel on `CONNECT`.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use data_encoding::BASE64;
 use percent_encoding::percent_decode_str;
@@ -14,6 +14,7 @@ use crate::host::Host;
 /// The size limit of the response to `CONNECT`.
 const MAX_ANSWER: usize = 8 << 10;
 const HTTP_PORT: u16 = 80;
+pub(super) const HTTPS_PORT: u16 = 443;
 
 /// An HTTP proxy through which a node reaches members if neither UDP nor TCP does. Its password is
 /// shown neither by [`fmt::Display`] nor by [`fmt::Debug`].
@@ -31,6 +32,8 @@ pub struct Proxy {
     credentials: Option<String>,
     /// The networks for which it is not used, each with the length of its prefix.
     exceptions: Vec<(IpAddr, u32)>,
+    /// The domains for which it is not used, each with a leading dot.
+    excepted_domains: Vec<String>,
 }
 
 /// The text is not the URL of a [`Proxy`]. The error does not repeat it, because of its password.
@@ -47,14 +50,11 @@ pub enum Refusal {
     /// The connection to the proxy failed.
     #[error("cannot be reached ({0})")]
     Unreachable(String),
-    /// Status 407.
-    #[error("wants another user or password (407): write http://USER:PASSWORD@HOST:PORT")]
+    /// Status 407, or 401 as from Tinyproxy.
+    #[error("wants another user or password (401 or 407): write http://USER:PASSWORD@HOST:PORT")]
     Password,
-    #[error(
-        "forbids the connection (403). If it allows only port 443, start a member with \
-         `--tcp-port 443`"
-    )]
     /// Status 403.
+    #[error("forbids the connection (403)")]
     Forbidden,
     /// Another error status.
     #[error("did not get through ({0})")]
@@ -73,11 +73,26 @@ impl Refusal {
     pub(super) const fn affects_all_members(&self) -> bool {
         matches!(self, Refusal::Unreachable(_) | Refusal::Password)
     }
+
+    /// What to do if the proxy has refused a tunnel to `target`, as further sentences.
+    pub(super) fn advice(&self, target: &Host) -> String {
+        if *self != Refusal::Forbidden {
+            return String::new();
+        }
+        let mut advice = format!(". Have it allow {target}");
+        if target.port() != Some(HTTPS_PORT) {
+            advice += ". If it allows only port 443, start a member with `--tcp-port 443`";
+        }
+        if target.ip().is_some() {
+            advice += ". If it allows only names, give the name of a member with `--via`";
+        }
+        advice
+    }
 }
 
 impl Proxy {
-    /// The proxy at `url`. `no_proxy` lists, with commas, the addresses and networks for which it
-    /// is not used, or is `*`. Members are dialled by address, so names there have no effect.
+    /// The proxy at `url`. `no_proxy` lists, with commas, the domains, addresses and networks for
+    /// which it is not used, or is `*`.
     ///
     /// # Errors
     /// `url` is not `http://[USER:PASSWORD@]HOST[:PORT]`, in which the scheme may be left out.
@@ -95,7 +110,8 @@ impl Proxy {
             BASE64.encode(&plain)
         });
         let exceptions = no_proxy.split([',', ' ']).flat_map(networks).collect();
-        Ok(Proxy { host: host.or_port(HTTP_PORT), credentials, exceptions })
+        let excepted_domains = no_proxy.split([',', ' ']).filter_map(domain).collect();
+        Ok(Proxy { host: host.or_port(HTTP_PORT), credentials, exceptions, excepted_domains })
     }
 
     /// The proxy that `https_proxy` or `HTTPS_PROXY` names, with the exceptions in `no_proxy` or
@@ -111,9 +127,9 @@ impl Proxy {
         read(["https_proxy", "HTTPS_PROXY"]).map(|url| Proxy::new(&url, &no_proxy)).transpose()
     }
 
-    /// Whether connections to `ip` may use the proxy. Loopback never does, since it would mean the
-    /// proxy's own machine.
-    pub(super) fn serves(&self, ip: IpAddr) -> bool {
+    /// Whether connections to `host` at `ip` may use the proxy. Loopback never does, since it would
+    /// mean the proxy's own machine.
+    pub(super) fn serves(&self, ip: IpAddr, host: &Host) -> bool {
         let contains = |(network, length): &(IpAddr, u32)| match (network, ip) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
                 (a.to_bits() ^ b.to_bits()).leading_zeros() >= *length
@@ -123,13 +139,16 @@ impl Proxy {
             }
             _ => false,
         };
-        !ip.is_loopback() && !self.exceptions.iter().any(contains)
+        let name = format!(".{}", host.name());
+        !ip.is_loopback()
+            && !self.exceptions.iter().any(contains)
+            && !self.excepted_domains.iter().any(|domain| name.ends_with(domain))
     }
 
     /// Opens a tunnel to `target`.
     pub(super) async fn connect(
         &self,
-        target: SocketAddr,
+        target: &Host,
         deadline: Instant,
     ) -> Result<TcpStream, Refusal> {
         let unreachable = |error: std::io::Error| Refusal::Unreachable(error.to_string());
@@ -167,6 +186,12 @@ fn networks(item: &str) -> Vec<(IpAddr, u32)> {
     network.into_iter().collect()
 }
 
+/// The domain that one item of `NO_PROXY` stands for, with a leading dot.
+fn domain(item: &str) -> Option<String> {
+    let host: Host = item.trim_start_matches(['*', '.']).parse().ok()?;
+    host.ip().is_none().then(|| format!(".{}", host.name()))
+}
+
 /// Reads the response head. The target sends nothing before our TLS hello, so none of its bytes can
 /// be consumed here.
 async fn read_answer(stream: &mut (impl AsyncRead + Unpin)) -> Result<(), Refusal> {
@@ -190,7 +215,7 @@ pub fn verdict(head: &[u8]) -> Option<Result<(), Refusal>> {
     Some(match (answer.parse(head), answer.code) {
         (Ok(httparse::Status::Partial), _) if head.len() < MAX_ANSWER => return None,
         (Ok(httparse::Status::Complete(_)), Some(200..=299)) => Ok(()),
-        (_, Some(407)) => Err(Refusal::Password),
+        (_, Some(401 | 407)) => Err(Refusal::Password),
         (_, Some(403)) => Err(Refusal::Forbidden),
         (_, Some(code @ 300..)) => Err(Refusal::Status(code)),
         _ => Err(Refusal::NoHttp),
@@ -233,10 +258,17 @@ mod tests {
     fn loopback_and_the_exceptions_are_not_given_to_the_proxy() {
         let proxy =
             Proxy::new("proxy", "example.org, 10.0.0.0/8,192.0.2.1:9,fd00::/8,x/y").unwrap();
-        let serves = |ip: &&str| proxy.serves(ip.parse().unwrap());
+        let serves = |ip: &&str| proxy.serves(ip.parse().unwrap(), &ip.parse().unwrap());
         assert!(!["127.0.0.1", "::1", "10.9.8.7", "192.0.2.1", "fd12::1"].iter().any(serves));
         assert!(["11.0.0.1", "192.0.2.2", "2001:db8::1"].iter().all(serves));
-        assert!(!Proxy::new("proxy", "*").unwrap().serves([192, 0, 2, 2].into()));
+        let serves = |no_proxy, name: &str| {
+            let proxy = Proxy::new("proxy", no_proxy).unwrap();
+            proxy.serves([192, 0, 2, 2].into(), &name.parse().unwrap())
+        };
+        for no_proxy in ["*", "example.org", ".Example.org", "*.example.org", "vm.example.org"] {
+            assert!(!serves(no_proxy, "vm.example.org:443"), "{no_proxy}");
+        }
+        assert!(serves("ample.org,,vm", "vm.example.org:443"));
     }
 
     #[tokio::test]
@@ -247,6 +279,7 @@ mod tests {
         assert_eq!(read_answer(&mut endless).await, Err(Refusal::NoHttp));
         for (mut answer, why) in [
             (&b"HTTP/1.0 407 Who\r\n\r\n<html>"[..], Refusal::Password),
+            (b"HTTP/1.0 401 Unauthorized\r\n\r\n", Refusal::Password),
             (b"HTTP/1.1 403 No\r\n\r\n", Refusal::Forbidden),
             (b"HTTP/1.1 502 Bad\r\n\r\n", Refusal::Status(502)),
             (b"SSH-2.0\r\n", Refusal::NoHttp),
@@ -258,11 +291,28 @@ mod tests {
 
     #[tokio::test]
     async fn the_request_names_the_target_and_has_the_decoded_password() {
+        for target in ["[2001:db8::1]:443", "vm.example.org:443"] {
+            check_request(target).await;
+        }
+    }
+
+    #[test]
+    fn the_advice_after_403_fits_the_target() {
+        for (target, port, name) in [("vm:443", false, false), ("192.0.2.1:9000", true, true)] {
+            let advice = Refusal::Forbidden.advice(&target.parse().unwrap());
+            assert!(advice.contains(target));
+            assert_eq!((advice.contains("--tcp-port"), advice.contains("--via")), (port, name));
+        }
+    }
+
+    async fn check_request(target: &str) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://ada:p%40ss@{}", listener.local_addr().unwrap());
         let proxy = Proxy::new(&url, "").unwrap();
-        let wanted = "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\n\
-                      Proxy-Authorization: Basic YWRhOnBAc3M=\r\n\r\n";
+        let wanted = format!(
+            "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\
+             Proxy-Authorization: Basic YWRhOnBAc3M=\r\n\r\n"
+        );
         let answering = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = vec![0; wanted.len()];
@@ -271,9 +321,10 @@ mod tests {
             String::from_utf8(request).unwrap()
         };
         let deadline = Instant::now() + std::time::Duration::from_secs(60);
-        let connecting = proxy.connect("[2001:db8::1]:443".parse().unwrap(), deadline);
+        let target = target.parse().unwrap();
+        let connecting = proxy.connect(&target, deadline);
         let (request, connected) = tokio::join!(timeout_at(deadline, answering), connecting);
         let request = request.unwrap();
-        assert_eq!((&*request, connected.is_ok()), (wanted, true));
+        assert_eq!((request, connected.is_ok()), (wanted, true));
     }
 }

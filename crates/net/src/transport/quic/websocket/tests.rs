@@ -4,7 +4,7 @@
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_core::identity::{Keypair, MeshId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -14,9 +14,11 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 use super::*;
 use crate::transport::{Event, HandshakeLimits};
 
-const ON: TcpSettings = TcpSettings { is_on: true, listens: true, port: None, proxy: None };
-
 const LIMIT: Duration = Duration::from_secs(60);
+
+fn on() -> TcpSettings {
+    TcpSettings { is_on: true, listens: true, port: None, proxy: None, names: Names::default() }
+}
 
 fn settings() -> Settings {
     Settings::new(Arc::new(Keypair::from_secret(&[1; 32])), MeshId([7; 32]), Profile::Normal)
@@ -27,7 +29,7 @@ fn node(settings: &Settings) -> (Quic, mpsc::Receiver<Event>) {
     let nodes = std::iter::repeat_with(|| {
         let (sender, events) = mpsc::channel(8);
         let quic = Quic::bind(settings.clone(), sender).unwrap();
-        quic.open_tcp(&ON);
+        quic.open_tcp(&on());
         (quic, events)
     });
     nodes.take(100).find(|(quic, _)| quic.tcp_status().failures.is_empty()).unwrap()
@@ -92,15 +94,71 @@ async fn strangers_are_limited_in_number_and_time() {
 #[tokio::test]
 async fn only_addresses_at_which_a_member_can_be_are_dialled_and_each_once_at_a_time() {
     let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-    let connector = |bind| ON.connector(&Settings { bind, ..settings() }, &Arc::default(), None);
+    let connector = |bind| on().connector(&Settings { bind, ..settings() }, &Arc::default(), None);
     let (wide, local) = (connector(at("[::]:0")).unwrap(), connector(at("127.0.0.1:0")).unwrap());
     assert!(wide.may_dial(at("192.0.2.1:9")) && !local.may_dial(at("192.0.2.1:9")));
     for addr in ["169.254.0.7:9", "[::ffff:169.254.0.7]:9", "[fe80::7]:9", "239.0.0.1:9"] {
         assert!(!wide.may_dial(at(addr)), "{addr}");
     }
-    let begin = |port| wide.begin(SocketAddr::from(([192, 0, 2, 1], port)));
+    let begin = |port| wide.begin(Target { node: None, addr: ([192, 0, 2, 1], port).into() });
     let pending: Vec<_> = [1].into_iter().chain(1..1_000).filter_map(begin).collect();
     assert_eq!(pending.len(), connect::MAX_PENDING_DIALS);
     drop(pending);
     assert!(begin(1).is_some());
+}
+
+/// Dials a server under the name `host`. It sends `answer`, inside TLS or instead of it. Returns the
+/// error, and the SNI and the request that the server has got.
+async fn refusal(host: &str, has_tls: bool, answer: &[u8]) -> (String, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let serving = async {
+        let (mut stream, mut request) = (listener.accept().await.unwrap().0, [0; 4_096]);
+        if !has_tls {
+            assert_ne!(stream.read(&mut request).await.unwrap(), 0);
+            stream.write_all(answer).await.unwrap();
+            return String::new();
+        }
+        let mut stream = tls::acceptor(false).unwrap().accept(stream).await.unwrap();
+        let length = stream.read(&mut request).await.unwrap();
+        stream.write_all(answer).await.unwrap();
+        stream.flush().await.unwrap();
+        let name = stream.get_ref().1.server_name().unwrap_or("none");
+        format!("{name} {}", String::from_utf8_lossy(&request[..length]))
+    };
+    let dialling = async {
+        let (tls, stream) = (tls::connector(false).unwrap(), TcpStream::connect(addr).await);
+        upgrade::upgrade(&tls, stream.unwrap(), &host.parse().unwrap()).await.err().unwrap()
+    };
+    timeout(LIMIT, async { tokio::join!(dialling, serving) }).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_name_is_sent_in_sni_and_host() {
+    for (host, sni, header) in [
+        ("vm.example.org.:443", "vm.example.org", "vm.example.org"),
+        ("vm:8443", "vm", "vm:8443"),
+        ("[2001:db8::1]:443", "none", "[2001:db8::1]:443"),
+    ] {
+        let (_, seen) = refusal(host, true, b"HTTP/1.1 404 -\r\n\r\n").await;
+        assert!(seen.starts_with(&format!("{sni} GET {PATH} ")), "{seen}");
+        assert!(seen.contains(&format!("Host: {header}\r\n")), "{seen}");
+    }
+}
+
+#[tokio::test]
+async fn the_refusal_of_a_reverse_proxy_names_its_cause() {
+    for (has_tls, answer, cause) in [
+        (true, &b"HTTP/1.1 404 -\r\n\r\n"[..], "404: it does not route this name"),
+        (true, b"HTTP/1.1 502 -\r\n\r\n", "502: it does not reach the node"),
+        (true, b"HTTP/1.1 401 -\r\n\r\n", "401: it wants a login"),
+        (false, b"HTTP/1.1 400 -\r\n\r\n", "does not speak TLS"),
+        // The alerts protocol_version and unrecognized_name.
+        (false, b"\x15\x03\x03\x00\x02\x02\x46", "does not offer TLS 1.3"),
+        (false, b"\x15\x03\x03\x00\x02\x02\x70", "no site of this name"),
+        (false, b"", "closes the connection"),
+    ] {
+        let (error, _) = refusal("vm:443", has_tls, answer).await;
+        assert!(error.contains(cause), "{error}");
+    }
 }
