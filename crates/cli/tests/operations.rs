@@ -1,5 +1,7 @@
 //! The guides for operators work, and the dashboards and rules in deploy/ fit the metrics.
 
+mod chart;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::{Mutex, PoisonError};
@@ -201,6 +203,31 @@ fn the_pipelines_of_the_collector_use_what_it_defines() {
             }
         }
     }
+}
+
+#[test]
+fn cloudwatch_gets_gauges_for_the_sums_that_can_fall() {
+    let collector = yaml("deploy/collector.yaml");
+    let processors = &collector["service"]["pipelines"]["metrics"]["processors"];
+    assert!(items(processors).any(|name| name == "transform/gauges"));
+    // The exporter for Prometheus would rename a gauge of this unit to NAME_ratio.
+    let registry = read("deploy/registry/mesh-networking-schema.yaml");
+    let units = registry.split("instrument: updowncounter").skip(1).map(|it| it.lines().nth(1));
+    for unit in units.map(|line| line.unwrap().trim()) {
+        assert!(unit.starts_with("unit: ") && unit != "unit: \"1\"", "{unit}");
+    }
+}
+
+#[test]
+fn the_command_of_the_image_asks_for_an_invitation_rather_than_listen_on_loopback() {
+    let image = read("deploy/Containerfile");
+    let line = image.lines().find_map(|line| line.strip_prefix("CMD ")).unwrap();
+    let words: Vec<String> = serde_json::from_str(line).unwrap();
+    let home = crate::common::home::Home::new();
+    let mut command = home.command(&format!("{} --data-dir node", words.join(" ")));
+    let refused = command.finish();
+    let said = text(&refused.stderr);
+    assert!(!refused.status.success() && said.contains("KNHK_MESH_INVITATION"), "{said}");
 }
 
 #[test]

@@ -1,0 +1,68 @@
+//! What the Helm chart renders. `make cluster` runs it on a real control plane.
+
+use knhk_mesh_testkit::{Folder, Run, program, text};
+use serde_json::{Value, json};
+
+use crate::common::repository;
+
+/// Lints the chart with these values, and returns its objects.
+fn render(values: &Value) -> Vec<Value> {
+    let folder = Folder::new();
+    folder.write("values.json", &values.to_string());
+    let helm = |words: &[&str]| {
+        let mut helm = program("helm");
+        helm.args(words).arg(repository().join("deploy/helm/knhk-mesh"));
+        let output =
+            helm.arg("--set=image.repository=r").args(["-f", &folder.at("values.json")]).finish();
+        assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+        text(&output.stdout).to_owned()
+    };
+    helm(&["lint", "--strict"]);
+    let objects = helm(&["template", "mesh"]);
+    objects.split("---\n").skip(1).map(|object| serde_saphyr::from_str(object).unwrap()).collect()
+}
+
+fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name).unwrap()
+}
+
+#[test]
+#[ignore = "needs helm: make chart-test"]
+fn ephemeral_pods_lack_the_role_for_backups_and_an_agent_with_a_token_lacks_the_socket() {
+    let agents = json!([
+        { "name": "worker", "image": "w" },
+        { "name": "linter", "image": "l", "token": { "roles": ["worker:lint"] },
+          "resources": { "limits": { "cpu": "50m" } } },
+    ]);
+    let account = json!({ "annotations": { "role": "backups" } });
+    let objects = render(&json!({ "serviceAccount": account, "ephemeral": { "agents": agents } }));
+    let pod = |kind, name| &find(&objects, kind, name)["spec"]["template"]["spec"];
+    let (lasting, ephemeral) = (pod("StatefulSet", "mesh"), pod("Deployment", "mesh-ephemeral"));
+    let roles = [lasting, ephemeral].map(|pod| {
+        let name = pod["serviceAccountName"].as_str().unwrap();
+        find(&objects, "ServiceAccount", name)["metadata"]["annotations"]["role"].as_str()
+    });
+    assert_eq!(roles, [Some("backups"), None]);
+    let [worker, linter] = [0, 1].map(|at| &ephemeral["containers"][at]);
+    assert_eq!(worker["resources"], json!({ "requests": { "cpu": "100m" } }));
+    assert_eq!(linter["resources"], agents[1]["resources"]);
+    let has_socket = |agent: &Value| agent["volumeMounts"].to_string().contains("socket");
+    assert!(has_socket(worker) && !has_socket(linter) && linter["token"].is_null());
+    assert!(ephemeral["initContainers"][1]["args"].to_string().contains("--role=worker:lint"));
+}
+
+#[test]
+#[ignore = "needs helm: make chart-test"]
+fn the_quota_of_files_leaves_room_for_a_backup_unless_it_is_given() {
+    for (values, quota) in [
+        (json!({}), 4_096),
+        (json!({ "lasting": { "storage": { "size": "1.5Gi" } } }), 614),
+        (json!({ "lasting": { "storage": { "size": "1Ti" } } }), 10_240),
+        (json!({ "config": { "storage": { "file_quota_mib": 0 } } }), 0),
+    ] {
+        let objects = render(&values);
+        let config = find(&objects, "ConfigMap", "mesh")["data"]["lasting.yaml"].as_str().unwrap();
+        let config: Value = serde_saphyr::from_str(config).unwrap();
+        assert_eq!(config["storage"]["file_quota_mib"], quota, "{values}");
+    }
+}
