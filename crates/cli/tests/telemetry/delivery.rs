@@ -117,9 +117,12 @@ fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
     let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
     assert!(node.logged("collector not reached")["why"].as_str().unwrap().contains("404"));
     collector.lock().missing_paths.pop();
-    let warning = node.logged("the collector does not take a signal");
-    assert!(warning["help"].as_str().unwrap().contains("OTEL_METRICS_EXPORTER=none"));
-    node.logged("collector reached again");
+    // These two lines come in either order.
+    let mut missing = vec!["OTEL_METRICS_EXPORTER=none", "collector reached again"];
+    while !missing.is_empty() {
+        let line = node.log.line();
+        missing.retain(|words| !line.contains(words));
+    }
 }
 
 #[test]
