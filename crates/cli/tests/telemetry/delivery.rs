@@ -112,17 +112,19 @@ fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
     let secured = Secured::new("http/protobuf");
     let (_listening, collector) = (secured.listen(), &secured.collector);
     collector.lock().missing_paths = vec!["/v1/metrics", "/v1/logs", "/v1/traces"];
-    let mut run = secured.command();
-    run.env("OTEL_METRIC_EXPORT_INTERVAL", "200").env("OTEL_LOGS_EXPORTER", "none");
-    let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
+    let command = || {
+        let mut run = secured.command();
+        run.env("OTEL_METRIC_EXPORT_INTERVAL", "200").env("OTEL_LOGS_EXPORTER", "none");
+        run
+    };
+    let node = Node::start_with(&secured.folder.path("node"), &[], &mut command());
     assert!(node.logged("collector not reached")["why"].as_str().unwrap().contains("404"));
     collector.lock().missing_paths.pop();
-    // These two lines come in either order.
-    let mut missing = vec!["OTEL_METRICS_EXPORTER=none", "collector reached again"];
-    while !missing.is_empty() {
-        let line = node.log.line();
-        missing.retain(|words| !line.contains(words));
-    }
+    node.logged("collector reached again");
+    // The first node may have logged its warning before that line.
+    let other = Node::start_with(&secured.folder.path("other"), &[], &mut command());
+    let warning = other.logged("the collector does not take a signal");
+    assert!(warning["help"].as_str().unwrap().contains("OTEL_METRICS_EXPORTER=none"));
 }
 
 #[test]
