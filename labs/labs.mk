@@ -51,6 +51,21 @@ agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scri
 agents-lab: $(LAB_BUILD) clients-python ## Lets three MCP clients behind routers do 200 tasks, and takes a screenshot of the page; BINARY.
 	target/clients/bin/python -B -m labs.networks $(LAB_BINARY) agents
 
+.PHONY: a2a
+A2A_TOOLS ?= target/a2a
+$(A2A_TOOLS)/installed: labs/a2a/requirements.txt labs/a2a/package.json
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r labs/a2a/requirements.txt
+	cp labs/a2a/package.json $(@D)
+	npm install --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefix $(@D)
+	touch $@
+
+# Node.js looks for packages beside a script, so the scripts are copied to them.
+a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and through the mesh, and times a call; BINARY, CASES, TIMED=1.
+	cp labs/a2a/*.mjs $(A2A_TOOLS)
+	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
+		$(or $(CASES),a2a a2a_relayed a2a_time) --jobs 1 $(NETWORKS_ARGS)
+
 s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
 	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3
 

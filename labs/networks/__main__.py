@@ -16,13 +16,13 @@ from pathlib import Path
 from labs.harness.namespaces import UNSHARE, obstacle
 
 # These add their cases.
-from . import addresses, agents, ordinary, relays, s3, unit, without_udp  # noqa: F401
+from . import a2a, addresses, agents, ordinary, relays, reverse_proxies, s3, unit, without_udp  # noqa: F401
 from .lab import CASES, Finding, Lab, Stop
 
 CASE_TIMEOUT = 600
 FINDINGS = "findings.json"
 # The cases that need further programs, and run only if they are named.
-ON_REQUEST = ["agents", "s3", "unit"]
+ON_REQUEST = ["a2a", "a2a_relayed", "a2a_time", "agents", "nginx", "s3", "traefik", "unit"]
 
 
 def parse() -> argparse.Namespace:

@@ -65,7 +65,7 @@ impl ConnectionFlags {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AgentRights {
     /// A right of the agent, such as 'write:notes/*'; can be repeated. The verbs are write, pub,
-    /// send, claim, report, add, work and manage
+    /// send, claim, report, add, work, manage and call
     #[arg(long, value_name = "VERB:NAME")]
     pub(crate) allow: Vec<String>,
     /// The rights of a role: reader or worker:QUEUE; can be repeated
@@ -77,7 +77,7 @@ pub(crate) struct AgentRights {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct MemberRights {
     /// Give only this right, such as 'write:ci/*'; can be repeated. The verbs are write, pub, send,
-    /// claim, report, add, work and manage [default: all rights]
+    /// claim, report, add, work, manage and call [default: all rights]
     #[arg(long, value_name = "VERB:NAME")]
     pub(crate) allow: Vec<String>,
     /// Give only the rights of a role: reader or worker:QUEUE; can be repeated

@@ -21,6 +21,7 @@ mod disk;
 mod docs;
 mod doctor;
 mod explain;
+mod expose;
 mod files;
 mod fixed_access;
 mod fleet;

@@ -157,6 +157,8 @@ const ROWS: &[Row] = &[
     row("task-logs", "", "", "task logs q x --data-dir A", 5, "not_found"),
     row("task-workers", "", "", "task workers --data-dir DIR/none", 3, "unreachable"),
     row("work", "", "", "work q --data-dir A", 2, "usage"),
+    row("expose", "", "", "expose web ftp://127.0.0.1 --data-dir A", 2, "usage"),
+    row("reach", "", "", "reach web --data-dir DIR/none", 3, "unreachable"),
     row("reserve", "", "", "reserve /dev/null --data-dir A", 2, "usage"),
     row("setup", "", "", "setup vim", 2, "usage"),
     row("hook", "", "", "hook vim", 2, "usage"),

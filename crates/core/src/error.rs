@@ -273,6 +273,8 @@ pub enum Verb {
     Work,
     /// Cancels, retries and clears the tasks of others in the queue.
     Manage,
+    /// Sends HTTP requests to the server that the agent with this name exposes.
+    Call,
 }
 
 impl Verb {
@@ -286,6 +288,7 @@ impl Verb {
         Verb::Add,
         Verb::Work,
         Verb::Manage,
+        Verb::Call,
     ];
 
     /// Its name in the text of a right.
@@ -300,6 +303,7 @@ impl Verb {
             Verb::Add => "add",
             Verb::Work => "work",
             Verb::Manage => "manage",
+            Verb::Call => "call",
         }
     }
 }

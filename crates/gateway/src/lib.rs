@@ -24,7 +24,9 @@
 //!
 //! ```text
 //! server                 listeners; dispatch from HTTP and the long connection to operations
-//! operations  client     all operations, each with its handler | a connection to a node
+//! operations             all operations, each with its handler
+//! proxy                  HTTP to the servers that agents expose
+//! client                 a connection to a node
 //! operation              the `Operation` trait, independent of the transport
 //! state                  the nodes that are served, and the state kept for their clients
 //! types                  JSON that the state or several operations need
@@ -36,6 +38,7 @@ mod client;
 mod error;
 mod operation;
 pub mod operations;
+mod proxy;
 mod server;
 mod state;
 mod types;
@@ -57,8 +60,9 @@ pub use operations::status::{Digest, Status, WholeStatus};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
-pub use operations::{agents, changes, claims, files, health, life, peers, topology};
+pub use operations::{agents, changes, claims, exposed, files, health, life, peers, topology};
 pub use operations::{logs, queues, reservations, tasks, tokens, workers};
+pub use proxy::Forwarder;
 pub use server::{Loopback, Token, serve};
 pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};
 pub use types::{Access, Content, Copies, Data, Problem, Recovery, faults};

@@ -3,6 +3,7 @@
 
 mod agents;
 mod claims;
+mod exposed;
 mod headers;
 mod limits;
 mod long;

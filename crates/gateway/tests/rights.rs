@@ -10,10 +10,11 @@ use crate::{Node, ask};
 
 /// The operations of the socket that need nothing of the node's pass: they concern only the node
 /// itself, or carry the operator's signature.
-const LOCAL: [&str; 8] = [
+const LOCAL: [&str; 9] = [
     "add_contacts",
     "back_up",
     "deny",
+    "expose",
     "get_page",
     "get_page_as",
     "leave",

@@ -53,6 +53,7 @@ mod agents;
 mod blobs;
 pub mod leaders;
 mod life;
+mod multiplexer;
 #[doc(hidden)]
 pub mod survey;
 mod task_storage;
@@ -95,6 +96,8 @@ pub use api::options::Options;
 pub use api::peer_registry::Peer;
 pub use api::questions::AskError;
 pub use api::retire::RetireError;
+#[doc(hidden)]
+pub use api::streams;
 pub use api::tasks;
 pub use api::update::{Update, UpdateError};
 pub use api::usage::Usage;

@@ -40,6 +40,7 @@ mod shares;
 mod signatures;
 mod slow_lines;
 mod space;
+mod streams;
 mod tcp;
 mod topics;
 mod traces;

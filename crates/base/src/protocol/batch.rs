@@ -29,6 +29,9 @@ pub const MAX_MESSAGES: usize = 128;
 /// The maximum compression ratio, which guards against decompression bombs.
 pub const MAX_RATIO: usize = 64;
 
+/// The first byte of the messages of byte streams.
+pub const STREAM_TAG: u8 = 0xf2;
+
 const VERSION: u8 = 1;
 const VERSION_BITS: u8 = 0x0f;
 const ZSTD_BIT: u8 = 0x80;
@@ -97,6 +100,12 @@ impl Header {
     }
 }
 
+/// Whether `message` has the bytes of a file or a stream, which go last and are not compressed.
+#[must_use]
+pub fn is_transfer(message: &[u8]) -> bool {
+    super::files::is_reply(message) || message.first() == Some(&STREAM_TAG)
+}
+
 /// The size of an uncompressed body with these messages.
 #[must_use]
 #[inline]
@@ -113,7 +122,7 @@ pub fn body_bytes(messages: &[Bytes]) -> usize {
 pub fn encode(lane: Lane, messages: &[Bytes], compress: bool) -> Bytes {
     let body_bytes = body_bytes(messages);
     assert!(messages.len() <= MAX_MESSAGES && body_bytes <= MAX_BODY_BYTES, "batch too large");
-    let is_range = messages.first().is_some_and(|first| super::files::is_reply(first));
+    let is_range = messages.first().is_some_and(|first| is_transfer(first));
     if !compress || is_range || body_bytes <= COMPRESS_ABOVE_BYTES {
         return encode_plain(lane, messages, body_bytes).into();
     }

@@ -9,6 +9,7 @@ pub(crate) mod agents;
 pub(crate) mod backup;
 pub(crate) mod changes;
 pub(crate) mod claims;
+pub(crate) mod expose;
 pub(crate) mod files;
 pub(crate) mod fleet;
 pub(crate) mod keys;

@@ -10,7 +10,7 @@ use super::generated;
 use crate::commands::{
     agents, backup, claims, files, keys, mail, members, peers, status, topics, until_interrupted,
 };
-use crate::commands::{changes, fleet, setup, tasks, tokens};
+use crate::commands::{changes, expose, fleet, setup, tasks, tokens};
 use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
@@ -21,7 +21,7 @@ use crate::{mcp, output};
 /// The commands by their job, the everyday ones first.
 const GROUPS: [(&str, &str); 9] = [
     ("Start a mesh and look at it", "up join down invite status peers page fleet"),
-    ("Connect agents", "mcp setup hook token agents attach detach report aggregate"),
+    ("Connect agents", "mcp setup hook token agents attach detach expose reach report aggregate"),
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
     ("Divide work", "task work reserve claim claims reopen leaders"),
@@ -57,10 +57,10 @@ enum Command {
     Join(Box<up::Join>),
     /// Stop the node of this machine, which stays a member
     Down(down::Down),
-    /// Start the node of this machine at boot, with systemd
+    /// Start the node of this machine at boot, with systemd or launchd
     ///
     /// `service install` writes a unit for the node that `up`, `join` or `run` has started before,
-    /// and lets systemd run it from now on. `service uninstall` removes the unit.
+    /// and that runs it from now on. `service uninstall` removes the unit.
     Service(service::Service),
     /// Give a coding agent the tools of the mesh, over MCP
     ///
@@ -99,6 +99,8 @@ enum Command {
     Run(Box<run::Run>),
     #[command(flatten)]
     Agents(agents::Command),
+    #[command(flatten)]
+    Expose(expose::Command),
     #[command(flatten)]
     Mail(mail::Command),
     #[command(flatten)]
@@ -210,6 +212,7 @@ impl Cli {
             Command::Mcp(mcp) => mcp::run(mcp),
             Command::Token(command) => until_interrupted(tokens::run(command, json)),
             Command::Agents(command) => until_interrupted(agents::run(command, json)),
+            Command::Expose(command) => until_interrupted(expose::run(command, json)),
             Command::Mail(command) => until_interrupted(mail::run(command, json)),
             Command::Topics(command) => until_interrupted(topics::run(command, json)),
             Command::Keys(command) => until_interrupted(keys::run(command, json)),

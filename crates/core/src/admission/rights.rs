@@ -27,7 +27,7 @@ pub enum InvalidRight {
     /// The text does not begin with a verb and a colon.
     #[error(
         "{0:?} is not a right: write VERB:NAME or VERB:PREFIX*, with one of the verbs write, pub, \
-         send, claim, report, add, work and manage"
+         send, claim, report, add, work, manage and call"
     )]
     Verb(String),
     /// The name is empty or too long, or has a control character or a `*` before its end.
@@ -39,6 +39,9 @@ pub enum InvalidRight {
     /// The name of a right to send is an address, which no receiver would match.
     #[error("{0:?} is not a right: write `send:AGENT`, which holds at every node, or `send:NODE`")]
     Address(String),
+    /// The same for a right to call.
+    #[error("{0:?} is not a right: write `call:AGENT`, which holds at every node")]
+    CallAddress(String),
     /// The role is unknown.
     #[error("{0:?} is not a role: use `reader` or `worker:QUEUE`")]
     Role(String),
@@ -71,6 +74,9 @@ impl Right {
         }
         if verb == Verb::Send && name.contains('@') {
             return Err(InvalidRight::Address(format!("{verb}:{name}")));
+        }
+        if verb == Verb::Call && name.contains('@') {
+            return Err(InvalidRight::CallAddress(format!("{verb}:{name}")));
         }
         Ok(Right { verb, name: name.into() })
     }

@@ -55,7 +55,7 @@ async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
 
 /// Returns the header for an agent token. The socket would ignore any other text, and so grant all
 /// rights.
-fn authorization(token: &str) -> io::Result<HeaderValue> {
+pub(crate) fn authorization(token: &str) -> io::Result<HeaderValue> {
     let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
     let mut value = value
         .filter(|_| token.is_ascii() && token.starts_with(AGENT_TOKEN_PREFIX))
@@ -214,7 +214,7 @@ fn text_of(json: Bytes) -> Result<String, Error> {
 }
 
 /// Returns the error in the body of an answer, or else one that names its status.
-fn decode_error(body: &[u8], status: &dyn Display) -> Error {
+pub(crate) fn decode_error(body: &[u8], status: &dyn Display) -> Error {
     if status.to_string().starts_with("304") {
         let help = "use the value that you have";
         return Error::with_code(Code::PreconditionFailed, "the value has not changed", help);

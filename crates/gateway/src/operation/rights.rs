@@ -75,6 +75,10 @@ pub struct Authority {
 }
 
 impl Authority {
+    pub(crate) const fn new(origin: Origin, pass: Rights) -> Self {
+        Authority { origin, pass }
+    }
+
     pub(crate) fn token(&self) -> Option<&AgentToken> {
         self.origin.token.as_deref()
     }

@@ -9,6 +9,7 @@ pub mod backup;
 pub mod changes;
 pub mod claims;
 pub mod contacts;
+pub mod exposed;
 mod faults;
 pub mod files;
 pub mod freezes;
@@ -60,6 +61,7 @@ table! {
     inbox: BorrowLetters;
     questions: Ask, Answer;
     agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ReportNumber;
+    exposed: Expose;
     claims: ListClaims, ActOnClaim, ReopenClaim, ListLeaders, StartLeaders;
     reservations: ActOnPaths;
     queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;

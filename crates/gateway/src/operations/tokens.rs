@@ -14,7 +14,8 @@ use crate::types::NAME;
 /// The longest life of a token that ends: ten years.
 const MAX_TTL_MS: u64 = 3_650 * 86_400_000;
 /// The patterns of a right and of a role.
-const RIGHT: &str = r"^(write|pub|send|claim|report|add|work|manage):([^*\x00-\x1f\x7f]+\*?|\*)$";
+const RIGHT: &str =
+    r"^(write|pub|send|claim|report|add|work|manage|call):([^*\x00-\x1f\x7f]+\*?|\*)$";
 const ROLE: &str = r"^(reader|worker:([^*\x00-\x1f\x7f]+\*?|\*))$";
 
 /// The token to make. Without rights and roles, it can only look.

@@ -24,7 +24,7 @@ use crate::operation::{
     Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, StreamItem,
 };
 use crate::state::Served;
-use crate::{operations, wire};
+use crate::{operations, proxy, wire};
 
 /// Adds all operations to `router`.
 pub(super) fn router(mut router: Router, served: &Served) -> Router {
@@ -41,6 +41,11 @@ pub(super) fn router(mut router: Router, served: &Served) -> Router {
         }
         router = router.route(path, route);
     }
+    let callee = served.clone();
+    let call = move |Extension(connection), request| async move {
+        call(&connection, &callee, request).await.unwrap_or_else(proxy::failure)
+    };
+    router = router.route(&format!("{}{{*target}}", proxy::CALL_PATH), routing::any(call));
     let served = served.clone();
     let upgrade =
         move |Extension(connection), request| async move { upgrade(&connection, &served, request) };
@@ -86,6 +91,17 @@ async fn answer(
         }
     };
     Ok((head.status, AppendHeaders(head.headers), body).into_response())
+}
+
+/// Forwards a request to an exposed server.
+async fn call(
+    connection: &Connection,
+    served: &Served,
+    request: Request,
+) -> Result<Response, Error> {
+    let origin = connection.authenticate(served, request.headers())?;
+    connection.make_persistent(served)?;
+    proxy::caller::call(served, origin, request).await
 }
 
 /// Answers the handshake of a WebSocket (RFC 6455, 4.2), and marks the connection as persistent.

@@ -25,6 +25,7 @@ use super::http;
 use crate::error::{Code, Error, MAX_BODY};
 use crate::operation::Operation;
 use crate::operations::{Ask, PutFile};
+use crate::proxy::CALL_PATH;
 use crate::state::Served;
 use crate::types::Access;
 
@@ -163,8 +164,10 @@ async fn guard(State(state): State<Arc<(Gate, Served)>>, request: Request, next:
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
         let _ = timeout(RESPONSE_TIMEOUT, discard).await;
         Err(refusal)
-    } else if PutFile::ROUTE.matches(parts.uri.path()) && parts.method != Method::DELETE {
-        // File transfers have no size or time limit.
+    } else if parts.uri.path().starts_with(CALL_PATH)
+        || (PutFile::ROUTE.matches(parts.uri.path()) && parts.method != Method::DELETE)
+    {
+        // Calls and file transfers have no size or time limit.
         Ok(next.run(Request::from_parts(parts, body)).await)
     } else {
         let answer = timeout(limit, async {

@@ -32,6 +32,7 @@ pub mod peer_registry;
 pub(crate) mod questions;
 pub(crate) mod retire;
 mod rights;
+pub mod streams;
 pub mod tasks;
 mod topics;
 mod traces;

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::agents::read_index;
 use crate::leaders::log::{Meta, Owner};
 use crate::leaders::table::Table;
+use crate::protocol::streams::Header;
 use crate::protocol::{Agent, Announcement, Answer, Batch, Name, Request, Types, VoterId, encode};
 
 pub use crate::storage::fuzzing::write_ahead_log;
@@ -32,8 +33,18 @@ pub fn rights_of_query(query: &str) -> Option<knhk_mesh_core::admission::Rights>
 }
 
 /// The kinds of input, as `vectors.txt` calls them.
-pub const KINDS: [&str; 9] =
-    ["request", "answer", "announcement", "index", "entry", "table", "snapshot", "owner", "vote"];
+pub const KINDS: [&str; 10] = [
+    "request",
+    "answer",
+    "announcement",
+    "index",
+    "entry",
+    "table",
+    "snapshot",
+    "owner",
+    "vote",
+    "stream",
+];
 
 /// Decodes `bytes` as one of the [`KINDS`], uses the value as a node would, and returns its
 /// encoding; `None` if the bytes are not valid.
@@ -75,6 +86,7 @@ pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         "snapshot" => stable::<(Meta, Vec<u8>)>(bytes, drop),
         "owner" => stable::<Owner>(bytes, drop),
         "vote" => stable::<Vote<VoterId>>(bytes, drop),
+        "stream" => Header::decode(bytes).map(|(header, segment)| header.encode(segment).into()),
         _ => None,
     }
 }

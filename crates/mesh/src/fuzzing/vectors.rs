@@ -17,6 +17,7 @@ use crate::agents::index_of;
 use crate::leaders::log::{Meta, Owner};
 use crate::leaders::table::Table;
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
+use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};
 use crate::protocol::{
     Action, Agent, AgentState, Announcement, Answer, Batch, Command, Filter, GroupId, Holder,
@@ -270,6 +271,19 @@ fn of_copies() -> [(&'static str, Samples); 3] {
     [("request", requests), ("answer", answers), ("announcement", announcements)]
 }
 
+fn stream_messages() -> Samples {
+    let message = |is_from_opener, kind, segment: &[u8]| {
+        Header { id: 300, is_from_opener, kind }.encode(segment).to_vec()
+    };
+    let open = Kind::Open { from_agent: "ada".into(), to_agent: "web".into() };
+    vec![
+        ("open", message(true, open, b"")),
+        ("data", message(false, Kind::Data(5), b"hi")),
+        ("ack", message(true, Kind::Ack(8), b"")),
+        ("reset", message(false, Kind::Reset(StreamError::NotAllowed), b"")),
+    ]
+}
+
 fn samples() -> BTreeSet<String> {
     let created = Some(UNIX_EPOCH + Duration::new(1_800_000_000, 5));
     let many = (0..65).map(|number| Agent::new(number.to_string(), &["rust"])).collect();
@@ -283,6 +297,7 @@ fn samples() -> BTreeSet<String> {
         ("snapshot", vec![("row", encode(&(meta(), &encode(&Table::default())[..])))]),
         ("owner", vec![("row", encode(&Owner { group: group(), id: 7, created }))]),
         ("vote", vec![("row", encode(&vote()))]),
+        ("stream", stream_messages()),
     ];
     let mut lines = BTreeSet::new();
     for (kind, samples) in kinds

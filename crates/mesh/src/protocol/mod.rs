@@ -15,6 +15,7 @@ mod inbox;
 pub(crate) mod inspection;
 mod raft_runtime;
 pub(crate) mod signatures;
+pub(crate) mod streams;
 pub(crate) mod survey;
 pub(crate) mod tasks;
 mod trace;

@@ -45,6 +45,7 @@ use crate::fs::blocking;
 use crate::leaders::{Context, FoundError, Leaders};
 use crate::life::forwarder;
 use crate::monitor::Monitor;
+use crate::multiplexer::Streams;
 use crate::node_task::addresses::OwnAddresses;
 use crate::node_task::budget::LinkBudgets;
 use crate::node_task::inboxes::Inboxes;
@@ -76,6 +77,7 @@ pub(crate) struct Running {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) agents: Arc<Agents>,
     pub(crate) blobs: Arc<Blobs>,
+    pub(crate) streams: Arc<Streams>,
     pub(crate) live_logs: Arc<LiveLogs>,
     pub(crate) inboxes: Arc<Inboxes>,
     pub(crate) spans: Arc<Spans>,
@@ -184,6 +186,7 @@ async fn launch(
     let blob_settings = (folder.clone(), options.file_quota);
     let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, blob_settings).await;
     let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
+    let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
     let Shared { inboxes, spans, .. } = shared.clone();
     let parts = Parts {
         node,
@@ -216,6 +219,7 @@ async fn launch(
         next_seed: AtomicU64::new(mix(random ^ 3)),
         monitor,
         blobs,
+        streams,
         live_logs,
         handle,
         agents,

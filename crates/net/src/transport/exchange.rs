@@ -183,7 +183,16 @@ impl Exchange {
     }
 }
 
+/// Takes a message of a byte stream, and must not block.
+pub type StreamHandler = Box<dyn Fn(&Link, &[u8]) + Send + Sync>;
+
 impl Transport {
+    /// Takes the messages of byte streams out of each batch too, and passes them to `handler`.
+    #[doc(hidden)]
+    pub fn on_stream_message(&self, handler: StreamHandler) {
+        self.local().streams.get_or_init(|| handler);
+    }
+
     /// Enables file transfer. Also returns the receiver of inbound requests.
     #[doc(hidden)]
     pub fn exchange(&self) -> (Arc<Exchange>, mpsc::UnboundedReceiver<Asked>) {

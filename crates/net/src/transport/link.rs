@@ -206,11 +206,8 @@ impl Link {
     }
 
     /// Like [`Link::send`], but waits while the lane is full.
-    pub(crate) async fn send_when_ready(
-        &self,
-        lane: Lane,
-        message: Bytes,
-    ) -> Result<(), SendError> {
+    #[doc(hidden)]
+    pub async fn send_when_ready(&self, lane: Lane, message: Bytes) -> Result<(), SendError> {
         loop {
             let changed = self.0.outbox.wake_senders.notified();
             match self.send(lane, message.clone()) {
@@ -221,7 +218,8 @@ impl Link {
     }
 
     /// Waits until the link has ended.
-    pub(crate) async fn closed(&self) {
+    #[doc(hidden)]
+    pub async fn closed(&self) {
         loop {
             let changed = self.0.outbox.wake_senders.notified();
             if self.0.outbox.is_closed() {

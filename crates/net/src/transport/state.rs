@@ -30,14 +30,14 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 use super::counters::{Counters, Refusal};
-use super::exchange::Exchange;
+use super::exchange::{Exchange, StreamHandler};
 use super::limits::{HalfOpen, HandshakeRefused, Handshakes, Relayed};
 use super::{DialError, Down, Event, HelloDigest, Link, LinkId, Path, Profile, Settings, Target};
 use crate::admission::Trust;
-use crate::protocol::batch::BatchError;
+use crate::protocol::batch::{BatchError, STREAM_TAG};
 
-/// So many requests and answers count as one message of the read rate, because they have no
-/// signature to verify (ADR 0101).
+/// So many requests, answers and messages of streams count as one message of the read rate, because
+/// they have no signature to verify (ADR 0101).
 const CALLS_PER_MESSAGE: u32 = 32;
 /// Extra links that a full node may still dial; it then closes another one for each. Otherwise
 /// peers that take all of its links could isolate it (an eclipse attack).
@@ -67,6 +67,8 @@ pub(crate) struct TransportState {
     pub(crate) hello_digest: Arc<HelloDigest>,
     /// Handles file transfer messages, once the owner has enabled that.
     pub(super) exchange: OnceLock<Arc<Exchange>>,
+    /// The same for the messages of byte streams.
+    pub(super) streams: OnceLock<StreamHandler>,
     handshakes: Arc<Handshakes>,
 }
 
@@ -83,6 +85,7 @@ impl TransportState {
             trust,
             hello_digest: Arc::default(),
             exchange: OnceLock::new(),
+            streams: OnceLock::new(),
         }
     }
 
@@ -144,11 +147,17 @@ impl TransportState {
             return true;
         }
         let count = messages.len();
+        if let Some(handler) = self.streams.get() {
+            let of_streams = messages.extract_if(.., |it| it.first() == Some(&STREAM_TAG));
+            of_streams.for_each(|message| handler(link, &message));
+        }
+        let of_streams = count - messages.len();
         let about_files = self.exchange.get().map_or(0, |files| files.take(link, &mut messages));
         if let Some(rate) = self.settings.read_rate {
             let calls = messages.iter().filter(|message| is_call(message)).count();
             let weight =
                 (messages.len() - calls + about_files) * CALLS_PER_MESSAGE as usize + calls;
+            let weight = weight + of_streams;
             link.read_rate().wait(weight, rate.saturating_mul(CALLS_PER_MESSAGE)).await;
         }
         if lane == Lane::Delta {

@@ -4,7 +4,7 @@
 //! ```text
 //!   urgent     control 64 KiB │ digest: newest
 //!   requests   long requests and answers 3 MiB
-//!   data       broadcast, delta 1 MiB │ repair and mail 3 MiB │ files 1 MiB
+//!   data       broadcast, delta 1 MiB │ repair and mail 3 MiB │ files and streams 1 MiB
 //! ```
 //!
 //! The writer never waits for more messages. Those queued while it is busy form the next batch, so
@@ -21,8 +21,7 @@ use knhk_mesh_core::messages::{Lane, is_call, subject};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES};
-use crate::protocol::files::is_reply;
+use crate::protocol::batch::{MAX_MESSAGE_BYTES, MAX_MESSAGES, is_transfer};
 
 /// The target size of a batch. Only a single larger message exceeds it.
 const BATCH_BYTES: usize = 64 * 1_024;
@@ -85,7 +84,7 @@ impl Priority {
             Lane::Broadcast => Priority::Broadcast,
             Lane::Delta => Priority::Delta,
             Lane::Bulk if is_call(message) => Priority::Requests,
-            Lane::Bulk if is_reply(message) => Priority::Files,
+            Lane::Bulk if is_transfer(message) => Priority::Files,
             Lane::Bulk => Priority::Bulk,
         }
     }

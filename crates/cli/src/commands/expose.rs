@@ -1,0 +1,160 @@
+//! `expose` and `reach`: HTTP servers, such as those of A2A, through the mesh.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use knhk_mesh_gateway::exposed::Exposed;
+use knhk_mesh_gateway::{Forwarder, Json, operations};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{print_json, without_controls};
+use crate::control::link::Link;
+use crate::control::retry::Retry;
+use crate::failure::{Code, Failure, Local};
+use crate::flags::ConnectionFlags;
+use crate::output::terminal::{escaped, escaped_json};
+use crate::output::{eprint, stdout};
+use crate::process::allow_open_files;
+
+/// Each call of `reach` takes two files.
+const OPEN_FILES: u64 = 4_096;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Let other members call an HTTP server, such as an A2A agent
+    ///
+    /// For example: `knhk-mesh expose planner http://127.0.0.1:9999`
+    ///
+    /// Attaches an agent for the server, with the skills of its A2A card, and prints its address.
+    /// It runs until Ctrl-C, also while the server or the node restarts.
+    ///
+    /// Members with the right call:NAME reach the paths below URL, and nothing else. The header
+    /// Knhk-Mesh-Caller tells the server who calls. docs/A2A.md is a guide.
+    Expose(Expose),
+    /// Print a local URL at which clients reach an exposed server
+    ///
+    /// For example: `knhk-mesh reach planner`
+    ///
+    /// The URL is the first line. It works until Ctrl-C, also across restarts of the nodes. Its
+    /// path has a secret: whoever knows it on this machine can call the server.
+    Reach(Reach),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Expose {
+    /// Name of the agent
+    name: String,
+    /// URL of the server, which begins with http://
+    url: String,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Reach {
+    /// The agent of the server: NAME, or NAME@NODE
+    name: String,
+    /// The agent in whose name the calls are made [default: the node itself]
+    #[arg(long = "as", value_name = "AGENT")]
+    as_agent: Option<String>,
+    /// Call with the name and the rights of the agent token in this file
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
+    match command {
+        Command::Expose(options) => expose(options, json).await,
+        Command::Reach(options) => reach(options, json).await,
+    }
+}
+
+async fn expose(Expose { name, url, connection }: Expose, json: bool) -> Result<(), Failure> {
+    let (link, operation) = (Link::to(&connection)?, operations::Expose::new(name, url));
+    let mut states = link.stream(operation.clone()).await?;
+    let mut is_first = true;
+    loop {
+        while let Ok(state) = states.next().await {
+            show_state(&state, std::mem::take(&mut is_first), json)?;
+        }
+        eprint("waiting: the node has stopped\n");
+        let mut retry = Retry::forever();
+        states = loop {
+            retry.wait().await;
+            match link.stream(operation.clone()).await {
+                Err(why) if why.is_transient() => {}
+                states => break states?,
+            }
+        };
+    }
+}
+
+fn show_state(state: &Json<Exposed>, is_first: bool, json: bool) -> Result<(), Failure> {
+    if json {
+        return print_json(state);
+    }
+    let Exposed { address, url, skills, problem, .. } = without_controls(state)?;
+    if is_first {
+        stdout::print_line(&address)?;
+    }
+    let skills = if skills.is_empty() { "none".into() } else { skills.join(", ") };
+    let warning = problem.map(|why| format!("warning: {why}\n")).unwrap_or_default();
+    eprint(&format!("exposing {url} until Ctrl-C; skills: {skills}\n{warning}"));
+    Ok(())
+}
+
+async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
+    let Reach { name, as_agent, token_file, connection } = options;
+    let link = Link::to(&connection)?;
+    // A node that does not run is an error only at the start.
+    link.client().await?;
+    let mut reach = Forwarder::default();
+    (reach.socket, reach.node, reach.address) = (link.socket, connection.number, name.clone());
+    (reach.agent, reach.token) = (as_agent, token_file.as_deref().map(read_token).transpose()?);
+    let warning = probe(&reach, &connection).await?;
+    // With a lower limit, further connections wait.
+    let _ = allow_open_files(OPEN_FILES);
+    let help = "raise the limit of open files (ulimit -n)";
+    let (url, serving) = reach.bind().await.map_err(|why| Failure::new(Local::Bind, &why, help))?;
+    if json {
+        stdout::print_line(&escaped_json(&json!({ "url": url, "address": name }).to_string()))?;
+    } else {
+        stdout::print_line(&url)?;
+    }
+    if let Some(why) = warning {
+        eprint(&format!("warning: {}; calls get the status 502 meanwhile\n", escaped(&why)));
+    }
+    serving.await;
+    Ok(())
+}
+
+/// Fails if calls cannot work, and returns a warning if they may work later. An agent that is
+/// unknown has until `--timeout` to appear, because both commands may have been started together.
+async fn probe(reach: &Forwarder, connection: &ConnectionFlags) -> Result<Option<String>, Failure> {
+    let (mut retry, mut last) = (Retry::forever(), None);
+    let probing = timeout(connection.request_timeout(), async {
+        loop {
+            match reach.probe().await.map_err(Failure::from) {
+                Err(why) if why.is(Code::NotFound) => last = Some(why),
+                result => return result,
+            }
+            retry.wait().await;
+        }
+    });
+    match probing.await {
+        Ok(Err(why)) if why.is_transient() => Ok(Some(why.message)),
+        Ok(result) => result.map(|()| None),
+        Err(_) => last.map_or(Ok(Some("the server's node does not answer".into())), Err),
+    }
+}
+
+fn read_token(file: &Path) -> Result<String, Failure> {
+    let token = std::fs::read_to_string(file).map_err(|why| {
+        let message = format!("{}: {why}", file.display());
+        Failure::new(Local::Input, &message, "write the token of `knhk-mesh token create` into it")
+    });
+    Ok(token?.trim().into())
+}

@@ -1,0 +1,97 @@
+//! `expose` and `reach` with real processes. The tests of the gateway check what is forwarded.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Command, Stdio};
+
+use knhk_mesh_testkit::{Folder, Node, Process, Run, command, isolated, json, text, until};
+
+/// Starts a server that answers each request with a card, which has the request's head too.
+fn server() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let card = serde_json::json!({ "skills": [{ "id": "plan" }], "head": head });
+            let _ = write!(socket, "HTTP/1.0 200 OK\r\n\r\n{card}");
+        }
+    });
+    url
+}
+
+fn get(url: &str) -> String {
+    let (host, path) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
+    let (mut socket, mut response) = (TcpStream::connect(host).unwrap(), String::new());
+    write!(socket, "GET /{path} HTTP/1.0\r\nhost: {host}\r\n\r\n").unwrap();
+    socket.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// Starts a command that goes on, and returns its first line.
+fn start(node: &Node, args: &[&str]) -> (Process, String) {
+    let mut process = node.command(args).stdout(Stdio::piped()).stderr(Stdio::null()).start();
+    let line = process.stdout().line().unwrap();
+    (process, line.trim().into())
+}
+
+#[track_caller]
+fn fails(node: &Node, args: &[&str], exit: i32, words: &str) {
+    let output = node.ask(args);
+    let said = text(&output.stderr);
+    assert!(output.status.code() == Some(exit) && said.contains(words), "{args:?}: {said}");
+}
+
+#[test]
+fn the_url_outlasts_a_restart_of_either_node() {
+    let folder = Folder::new();
+    let up = |name, args: &[&str]| Node::named(&folder.path(name), name, args, &mut command()).0;
+    let ada = up("ada", &["up"]);
+    let bob = up("bob", &["join", ada.tell(&["invite", "--allow", "call:web*"]).trim()]);
+    let (mut expose, address) = start(&ada, &["expose", "web", &server()]);
+    assert_eq!(address, "web@ada");
+    let (_reach, line) = start(&bob, &["reach", "web", "--as", "coder", "-o", "json"]);
+    let url = json(line.as_bytes())["url"].as_str().unwrap().to_owned();
+    let works = |bob: &Node| {
+        until("a call", || get(&url).contains("knhk-mesh-caller: coder@bob").then_some(()));
+        until("the skill", || {
+            bob.tell(&["agents", "--skill", "plan"]).contains("web@ada").then_some(())
+        });
+    };
+    works(&bob);
+    fails(&bob, &["reach", "other"], 8, "`call:other`");
+    fails(&bob, &["reach", "web2", "--timeout", "2s"], 5, "no agent is called");
+
+    bob.kill();
+    assert!(get(&url).contains(" 502 "));
+    let bob = up("bob", &["up"]);
+    works(&bob);
+    ada.stop();
+    assert!(get(&url).contains(" 502 "));
+    let _ada = up("ada", &["up"]);
+    works(&bob);
+    expose.kill();
+    until("the end", || get(&url).contains("not_found").then_some(()));
+}
+
+/// `make compat` selects its tests by this name.
+mod compat {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs the binary of the last release; `make compat` runs it"]
+    fn beside_the_last_release_both_commands_name_the_cause() {
+        let folder = Folder::new();
+        let mut released: Command = isolated(std::env::var_os("RELEASED_BIN").unwrap());
+        let (old, _) = Node::named(&folder.path("old"), "old", &["up"], &mut released);
+        let join = ["join", &old.tell(&["invite"]).trim().to_owned()];
+        let (new, _) = Node::named(&folder.path("new"), "new", &join, &mut command());
+        new.await_members(2);
+        fails(&old, &["expose", "web", &server()], 1, "older release");
+        fails(&old, &["reach", "web"], 1, "older release");
+        fails(&new, &["reach", "web@old"], 6, "runs a release of knhk-mesh that cannot");
+        let (_expose, _) = start(&new, &["expose", "web", &server()]);
+        assert!(get(&start(&new, &["reach", "web"]).1).contains("knhk-mesh-caller: new"));
+    }
+}

@@ -1,0 +1,163 @@
+//! `/v1/exposed/{name}` makes an HTTP server callable in the mesh, as an agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream;
+use knhk_mesh::config::is_name;
+use knhk_mesh::streams::Listener;
+use knhk_mesh::{Agent, Attached};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::error::Error;
+use crate::operation::{Call, JsonBody, Needs, Streamed, operation};
+use crate::proxy::{ServerUrl, upstream};
+use crate::state::Host;
+use crate::types::NAME;
+
+/// What the index takes of an agent.
+const MAX_SKILLS: usize = 16;
+const MAX_SKILL_BYTES: usize = 64;
+const MAX_NOTE_BYTES: usize = 256;
+const CARD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the card is read, and how often while that fails.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The server to expose.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Server {
+    /// Its URL, which begins with `http://`. Callers reach only the paths below it.
+    pub url: String,
+}
+
+impl From<String> for Server {
+    fn from(url: String) -> Self {
+        Server { url }
+    }
+}
+
+impl JsonBody for Server {}
+
+/// The state of an exposed server.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Exposed {
+    /// The address of its agent: `name@node`.
+    pub address: String,
+    /// Its URL.
+    pub url: String,
+    /// The skills of its A2A card that are in the index.
+    pub skills: Vec<String>,
+    /// Why the card cannot be read, or why skills are missing; null if all is well.
+    pub problem: Option<String>,
+}
+
+operation! {
+    /// Attaches an agent for an HTTP server, until the client ends this stream of its states.
+    Expose {
+        route: post("/v1/exposed/{name}").waits(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        body: { server: Server },
+        answer: Streamed<Exposed>,
+        errors: [Busy, Conflict, QuotaExceeded],
+        needs: Needs::Socket,
+        handler: expose,
+    }
+}
+
+async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> {
+    let server = Arc::new(ServerUrl::parse(&wanted.server.url)?);
+    let permit = call.served.stream_permit()?;
+    let agent = Agent::new(wanted.name, &[]);
+    let attached = call.host.node.attach(agent.clone())?;
+    let (states, events) = watch::channel(Exposed::default());
+    let serving = accept(attached.listen(), Arc::clone(&call.host), Arc::clone(&server));
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        tokio::select! {
+            biased;
+            () = serving => {}
+            _ = follow_card(&call.host, &server, (agent, attached), &states) => {}
+        }
+    });
+    let events = stream::unfold((events, task), |(mut events, task)| async move {
+        events.changed().await.ok()?;
+        let state = events.borrow_and_update().clone();
+        Some((state, (events, task)))
+    });
+    Ok(Streamed::new(events, permit))
+}
+
+/// Serves calls until the node stops. Dropping the future ends those that are open.
+async fn accept(mut listener: Listener, host: Arc<Host>, server: Arc<ServerUrl>) {
+    let mut calls = JoinSet::new();
+    while let Some(accepted) = listener.accept().await {
+        while calls.try_join_next().is_some() {}
+        calls.spawn(upstream::serve(Arc::clone(&host), Arc::clone(&server), accepted));
+    }
+}
+
+/// Keeps the skills and the note of the agent equal to the card. Returns if it loses its name.
+async fn follow_card(
+    host: &Host,
+    server: &ServerUrl,
+    (mut agent, mut attached): (Agent, Attached),
+    states: &watch::Sender<Exposed>,
+) -> Option<()> {
+    loop {
+        let card = match timeout(CARD_TIMEOUT, upstream::fetch_card(server)).await {
+            Ok(card) => card.map_err(|error| error.message),
+            Err(_) => Err(format!("{server} has not sent its card within {CARD_TIMEOUT:?}")),
+        };
+        let pause = if card.is_ok() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+        let (wanted, mut problem) = match card {
+            Ok(card) => described_by(&agent.name, &card.unwrap_or_default()),
+            Err(why) => (agent.clone(), Some(why)),
+        };
+        if wanted != agent {
+            // The skills of an attached agent cannot change.
+            drop(attached);
+            (attached, agent) = match host.node.attach(wanted.clone()) {
+                Ok(attached) => (attached, wanted),
+                Err(why) => {
+                    problem = Some(format!("the skills of the card are not in the index: {why}"));
+                    (host.node.attach(agent.clone()).ok()?, agent)
+                }
+            };
+        }
+        let (address, url, skills) = (attached.address(), server.to_string(), agent.skills.clone());
+        let state = Exposed { address, url, skills, problem };
+        states.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
+        sleep(pause).await;
+    }
+}
+
+/// The agent that `card` describes, and a remark if it has too many skills.
+fn described_by(name: &str, card: &Value) -> (Agent, Option<String>) {
+    let mut agent = Agent::new(name, &[]);
+    let ids = card["skills"].as_array().into_iter().flatten().filter_map(|it| it["id"].as_str());
+    let mut problem = None;
+    for id in ids {
+        let id = id.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
+        let plain = |c: char| if c.is_ascii_alphanumeric() || "_.".contains(c) { c } else { '-' };
+        let skill: String = id.chars().map(plain).take(MAX_SKILL_BYTES).collect();
+        if !is_name(&skill) || agent.skills.len() == MAX_SKILLS {
+            let only = "skills whose ids have ASCII letters or digits";
+            problem = Some(format!("the index has only the first {MAX_SKILLS} {only}"));
+        } else if !agent.skills.contains(&skill) {
+            agent.skills.push(skill);
+        }
+    }
+    let description = card["description"].as_str().unwrap_or_default();
+    let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= MAX_NOTE_BYTES;
+    agent.note = description.char_indices().take_while(fits).map(|(_, c)| c).collect();
+    (agent, problem)
+}

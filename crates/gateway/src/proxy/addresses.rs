@@ -1,0 +1,266 @@
+//! Maps the paths of a caller to those of a server, and the server's addresses back: in redirects,
+//! and in A2A cards of the versions 0.3 and 1.0.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use hyper::Uri;
+use percent_encoding::percent_decode_str;
+use serde_json::{Map, Value};
+
+use crate::error::{Code, Error};
+
+/// How often a path may be percent-encoded.
+const MAX_ENCODINGS: usize = 3;
+
+/// The URL of an exposed server.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerUrl {
+    /// The value of `Host`.
+    pub(super) authority: String,
+    /// Without the brackets of IPv6.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// Empty, or a path without a final slash.
+    prefix: String,
+}
+
+impl fmt::Display for ServerUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "http://{}{}", self.authority, self.prefix)
+    }
+}
+
+/// Splits an absolute URL of HTTP into its host, its port, and the rest.
+fn split(url: &str) -> Option<(String, u16, &str)> {
+    let (scheme, rest) = url.split_once("://")?;
+    let default_port = match scheme.to_ascii_lowercase().as_str() {
+        "http" => 80,
+        "https" => 443,
+        _ => return None,
+    };
+    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => (authority, default_port),
+    };
+    Some((host.trim_matches(['[', ']']).to_ascii_lowercase(), port, rest))
+}
+
+/// Whether `host` means another machine to a caller than to the server.
+fn is_local(host: &str) -> bool {
+    host == "localhost"
+        || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+}
+
+/// Whether no server can read a segment of `path` as `.` or `..`. Some decode twice, take `\` for
+/// `/`, or ignore blanks and what follows a `;`.
+fn stays_below(path: &str) -> bool {
+    let mut path = path.to_owned();
+    for _ in 0..=MAX_ENCODINGS {
+        let Ok(decoded) = percent_decode_str(&path).decode_utf8() else { return false };
+        if decoded == path {
+            let is_dots = |segment: &str| {
+                let name = segment.split([';', '?', '#']).next().unwrap_or_default();
+                name.contains('.') && name.chars().all(|c| c == '.' || c == ' ')
+            };
+            return !path.contains(char::is_control) && !path.split(['/', '\\']).any(is_dots);
+        }
+        path = decoded.into_owned();
+    }
+    false
+}
+
+impl ServerUrl {
+    pub(crate) fn parse(url: &str) -> Result<Self, Error> {
+        let wrong = |why: &str| {
+            let help = "name the server as in http://127.0.0.1:9999, or with a path below which \
+                        callers stay";
+            Error::with_code(Code::Usage, format!("{url:?} cannot be exposed: {why}"), help)
+        };
+        let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("http"));
+        let authority = uri.as_ref().and_then(Uri::authority).map(ToString::to_string);
+        let authority =
+            authority.ok_or_else(|| wrong("it is not a URL that begins with http://"))?;
+        if url.contains(['?', '#']) || authority.contains('@') {
+            return Err(wrong("it has a user, a query or a fragment"));
+        }
+        let (host, port, path) = split(url).ok_or_else(|| wrong("its port is not valid"))?;
+        if host.is_empty() || !stays_below(path) {
+            return Err(wrong("it has no host, or a dot segment"));
+        }
+        Ok(ServerUrl { authority, host, port, prefix: path.trim_end_matches('/').into() })
+    }
+
+    /// The path at the server for `rest`, which follows the caller's base URL.
+    pub(super) fn path_for(&self, rest: &str) -> Result<String, Error> {
+        if !(rest.is_empty() || rest.starts_with('/')) || !stays_below(rest) {
+            let message = "the path could lead out of the URL that is exposed";
+            let help = "use a path in UTF-8, without control characters and without `.` or `..`";
+            return Err(Error::with_code(Code::Usage, message, help));
+        }
+        // Clients add a slash to a base that has one, and servers may read `//name` as a host.
+        let has_slash = !rest.is_empty() || self.prefix.is_empty();
+        let slash = if has_slash { "/" } else { "" };
+        Ok(format!("{}{slash}{}", self.prefix, rest.trim_start_matches('/')))
+    }
+
+    /// Replaces the exposed path by `base` at the start of `path`.
+    fn rebase(&self, path: &str, base: &str) -> Option<String> {
+        let rest = path.strip_prefix(&self.prefix)?;
+        (rest.is_empty() || rest.starts_with(['/', '?', '#'])).then(|| format!("{base}{rest}"))
+    }
+
+    fn is_own(&self, host: &str, port: u16) -> bool {
+        port == self.port && (host == self.host || is_local(host))
+    }
+
+    /// What a link of the server, such as a `Location`, is for a client at `base`. Returns `None`
+    /// if it leads to a place on the server's machine that is not exposed.
+    pub(super) fn link_for(&self, link: &str, base: &str) -> Option<String> {
+        let absolute = if link.starts_with("//") { format!("http:{link}") } else { link.into() };
+        match split(&absolute) {
+            Some((host, port, path)) if self.is_own(&host, port) => self.rebase(path, base),
+            Some((host, ..)) if is_local(&host) => None,
+            None if link.starts_with('/') => self.rebase(link, base),
+            _ => Some(link.into()),
+        }
+    }
+
+    /// Points the interfaces of `card` at `base`, and removes those that are not reached there.
+    ///
+    /// A server often names itself by a public name or by the port of its container. So any host
+    /// counts as this server, unless some interface has the exposed port.
+    pub(super) fn rewrite_card(&self, card: &mut Value, base: &str) -> Result<(), Error> {
+        let Some(card) = card.as_object_mut() else { return Ok(()) };
+        let named = interface_urls(card);
+        let has_port = |url: &str| split(url).is_some_and(|(_, port, _)| port == self.port);
+        let needs_port = named.iter().any(|url| has_port(url));
+        let rewritten = |url: &Value, binding: &Value| {
+            let is_grpc = binding.as_str().is_some_and(|it| it.eq_ignore_ascii_case("grpc"));
+            let url = url.as_str().filter(|_| !is_grpc)?;
+            match split(url) {
+                Some((.., path)) if !needs_port || has_port(url) => self.rebase(path, base),
+                None if url.starts_with('/') => self.rebase(url, base),
+                _ => None,
+            }
+        };
+        let mut kept = Vec::new();
+        for (list, binding) in INTERFACES {
+            let Some(Value::Array(interfaces)) = card.get_mut(list) else { continue };
+            interfaces.retain_mut(|interface| {
+                let Some(url) = rewritten(&interface["url"], &interface[binding]) else {
+                    return false;
+                };
+                kept.push((url.clone(), interface[binding].clone()));
+                interface["url"] = url.into();
+                true
+            });
+        }
+        if let Some(url) = card.get("url") {
+            let binding = card.get("preferredTransport").unwrap_or(&Value::Null);
+            if let Some(url) = rewritten(url, binding) {
+                kept.push((url.clone(), Value::Null));
+                card.insert("url".into(), url.into());
+            } else if let Some((url, binding)) = kept.first().cloned() {
+                card.extend([("url".into(), url.into()), ("preferredTransport".into(), binding)]);
+            }
+        }
+        if let Some(first) = named.first().filter(|_| kept.is_empty()) {
+            let message = format!("the card names {first:?}, and no HTTP interface below {self}");
+            let help = "expose a URL that includes the card's interface; gRPC is not forwarded";
+            return Err(Error::with_code(Code::Unavailable, message, help));
+        }
+        for name in ["iconUrl", "documentationUrl"] {
+            if let Some(Value::String(link)) = card.get_mut(name)
+                && let Some(new) = self.link_for(link, base)
+            {
+                *link = new;
+            }
+        }
+        // They cover the addresses.
+        card.remove("signatures");
+        Ok(())
+    }
+}
+
+/// The lists of interfaces in the versions 1.0 and 0.3, and the field that names the protocol.
+const INTERFACES: [(&str, &str); 2] =
+    [("supportedInterfaces", "protocolBinding"), ("additionalInterfaces", "transport")];
+
+fn interface_urls(card: &Map<String, Value>) -> Vec<String> {
+    let lists = INTERFACES.iter().filter_map(|(list, _)| card.get(*list)?.as_array());
+    let urls = lists.flatten().map(|interface| &interface["url"]).chain(card.get("url"));
+    urls.filter_map(Value::as_str).map(String::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn server() -> ServerUrl {
+        ServerUrl::parse("http://127.0.0.1:9/a2a/").unwrap()
+    }
+
+    #[test]
+    fn only_plain_urls_of_http_can_be_exposed() {
+        for url in ["", "9", "h:9", "https://h", "http://u@h", "http://h/?q", "http://h/a/../b"] {
+            assert!(ServerUrl::parse(url).is_err(), "{url}");
+        }
+        assert!(ServerUrl::parse("http://h:99999").is_err());
+        let url = ServerUrl::parse("http://[::1]").unwrap();
+        assert_eq!((&*url.host, url.port, &*url.path_for("").unwrap()), ("::1", 80, "/"));
+    }
+
+    #[test]
+    fn no_path_leaves_the_exposed_one() {
+        let outside = "/.. /../x /a/./b /%2e%2E/x /.%2e /a%2f..%2fb /..\\x /%5c..%5c /..;a/x \
+                       /%252e%252e/x /%2525252e /..%20/x /..%00 /%c0%ae%c0%ae /..%3f -admin @h/";
+        for rest in outside.split(' ') {
+            assert!(server().path_for(rest).is_err(), "{rest}");
+        }
+        for rest in ["", "/", "/.well-known/a..b", "/tasks/a%2Fb:cancel", "/100%25", "/%C3%A4"] {
+            assert_eq!(server().path_for(rest).unwrap(), format!("/a2a{rest}"));
+        }
+        assert_eq!(server().path_for("//x").unwrap(), "/a2a/x");
+    }
+
+    #[test]
+    fn links_stay_below_the_base_or_lead_to_another_machine() {
+        for (link, expected) in [
+            ("/a2a/x?y", Some("B/x?y")),
+            ("http://localhost:9/a2a", Some("B")),
+            ("x/y", Some("x/y")),
+            ("https://example.org/login", Some("https://example.org/login")),
+            ("/a2a-admin", None),
+            ("http://127.0.0.1:9/", None),
+            ("//127.0.0.1:10/a2a", None),
+        ] {
+            assert_eq!(server().link_for(link, "B").as_deref(), expected, "{link}");
+        }
+    }
+
+    #[test]
+    fn cards_of_both_versions_keep_only_the_interfaces_that_are_reached() {
+        let rewritten = |mut card: Value| server().rewrite_card(&mut card, "B").map(|()| card);
+        let new = json!({ "signatures": [1], "provider": { "url": "http://p/a2a" },
+            "supportedInterfaces": [
+                { "url": "http://0.0.0.0:9/a2a/rpc", "protocolBinding": "JSONRPC" },
+                { "url": "http://0.0.0.0:9/a2a", "protocolBinding": "GRPC" },
+                { "url": "http://0.0.0.0:10/a2a" }, { "url": "http://0.0.0.0:9/other" }, 7] });
+        let interfaces = json!([{ "url": "B/rpc", "protocolBinding": "JSONRPC" }]);
+        let expected =
+            json!({ "provider": { "url": "http://p/a2a" }, "supportedInterfaces": interfaces });
+        assert_eq!(rewritten(new), Ok(expected));
+
+        let old = json!({ "url": "h:50051", "preferredTransport": "GRPC", "additionalInterfaces":
+            [{ "url": "https://example.org/a2a/", "transport": "JSONRPC" }] });
+        let expected = json!({ "url": "B/", "preferredTransport": "JSONRPC",
+            "additionalInterfaces": [{ "url": "B/", "transport": "JSONRPC" }] });
+        assert_eq!(rewritten(old), Ok(expected));
+
+        assert!(rewritten(json!({ "url": "http://127.0.0.1:9/other" })).is_err());
+    }
+}

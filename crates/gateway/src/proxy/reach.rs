@@ -1,0 +1,172 @@
+//! A port on loopback at which unchanged clients reach an exposed server. It belongs to the process
+//! of `knhk-mesh reach`, so its URL outlasts a restart of the node.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::Response;
+use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper::{Request, header};
+use hyper_util::rt::TokioIo;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use subtle::ConstantTimeEq;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::caller::read_card;
+use super::{
+    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, PROBE, exchange, failure,
+    remove_headers, retarget, server_builder, set, text,
+};
+use crate::client::{ShortPath, authorization, decode_error};
+use crate::error::{Code, Error};
+
+/// Further connections wait in the listen backlog.
+const MAX_CONNECTIONS: usize = 1_024;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long the rest of a request is discarded before its connection is closed. Otherwise TCP
+/// resets the connection, and an early response can get lost.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// The way to an exposed server, through a node of this machine.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Forwarder {
+    /// The socket of the node.
+    pub socket: PathBuf,
+    /// The agent to call: `name` or `name@node`.
+    pub address: String,
+    /// The number of the node in `knhk-mesh dev`.
+    pub node: usize,
+    /// The agent that calls; `None` for that of the token, or for the node itself.
+    pub agent: Option<String>,
+    /// The agent token that limits the calls.
+    pub token: Option<String>,
+}
+
+/// What a request to the port has to show.
+struct Gate {
+    reach: Forwarder,
+    port: u16,
+    secret: String,
+}
+
+impl Forwarder {
+    /// Checks that the server is exposed and may be called. The server itself gets no request.
+    ///
+    /// # Errors
+    /// Why a call would fail.
+    pub fn probe(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let response = self.call(Request::new(Body::empty()), "", (PROBE, "1")).await?;
+            let status = response.status();
+            if status.is_success() {
+                return Ok(());
+            }
+            Err(decode_error(&read_card(response.into_body()).await?, &status))
+        })
+    }
+
+    /// Listens on a free port of 127.0.0.1. Returns its URL, which has a new secret and ends in a
+    /// slash, and the future that serves it.
+    ///
+    /// # Errors
+    /// The system has no port or no random numbers.
+    pub async fn bind(self) -> io::Result<(String, BoxFuture<'static, ()>)> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let port = listener.local_addr()?.port();
+        let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
+        let secret = data_encoding::HEXLOWER.encode(&secret);
+        let url = format!("http://127.0.0.1:{port}/{secret}/");
+        Ok((url, serve(listener, Arc::new(Gate { reach: self, port, secret }))))
+    }
+
+    /// Sends `request` for the path `rest` to the node, with one further header.
+    async fn call(
+        &self,
+        mut request: Request<Body>,
+        rest: &str,
+        (name, value): (&'static str, &str),
+    ) -> Result<Response, Error> {
+        let address = utf8_percent_encode(&self.address, NON_ALPHANUMERIC);
+        retarget(&mut request, "node", &format!("{CALL_PATH}{address}{rest}"))?;
+        let headers = request.headers_mut();
+        // `Referer` would show the secret to the server.
+        remove_headers(headers, |name| name.starts_with(OWN_PREFIX) || name == "referer");
+        if let Some(credentials) = headers.remove(header::AUTHORIZATION) {
+            headers.insert(AUTHORIZATION, credentials);
+        }
+        if let Some(token) = &self.token {
+            let help = "use one of `knhk-mesh token create`";
+            let wrong = |why| Error::with_code(Code::Unauthorized, why, help);
+            headers.insert(header::AUTHORIZATION, authorization(token).map_err(wrong)?);
+        }
+        self.agent.iter().try_for_each(|agent| set(headers, AGENT, agent))?;
+        set(headers, NODE, &self.node.to_string())?;
+        set(headers, name, value)?;
+        let down = |why: &dyn std::fmt::Display| {
+            let message = format!("the node at {} does not answer: {why}", self.socket.display());
+            Error::with_code(Code::Unreachable, message, "start it again; this URL stays valid")
+        };
+        let path = ShortPath::to(&self.socket).map_err(|why| down(&why))?;
+        let socket = UnixStream::connect(&path).await.map_err(|why| down(&why))?;
+        exchange(Box::new(socket), request).await.map_err(|why| down(&why))
+    }
+}
+
+fn serve(listener: TcpListener, gate: Arc<Gate>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut connections = JoinSet::new();
+        loop {
+            while connections.try_join_next().is_some() {}
+            if connections.len() >= MAX_CONNECTIONS {
+                connections.join_next().await;
+            }
+            match listener.accept().await {
+                Ok((socket, _)) => drop(connections.spawn(Arc::clone(&gate).serve_client(socket))),
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+            }
+        }
+    })
+}
+
+impl Gate {
+    async fn serve_client(self: Arc<Self>, mut socket: TcpStream) {
+        // A failure only delays events.
+        let _ = socket.set_nodelay(true);
+        let service = service_fn(|request: Request<Incoming>| {
+            let response = self.forward(request.map(Body::new));
+            async { Ok::<_, Infallible>(response.await.unwrap_or_else(failure)) }
+        });
+        // After an error, the client has gone, or sees that its response is cut short.
+        let _ = server_builder().serve_connection(TokioIo::new(&mut socket), service).await;
+        let _ = socket.shutdown().await;
+        let _ = timeout(LINGER, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
+    }
+
+    async fn forward(&self, request: Request<Body>) -> Result<Response, Error> {
+        let help = "use the whole URL that `knhk-mesh reach` has printed";
+        let host = text(request.headers(), "host").unwrap_or_default().to_ascii_lowercase();
+        // Any other name may be that of a web site which resolves to 127.0.0.1.
+        let is_own = |name| host == format!("{name}:{}", self.port);
+        if !["127.0.0.1", "localhost"].into_iter().any(is_own) || request.uri().host().is_some() {
+            return Err(Error::with_code(Code::Denied, "the request is for another host", help));
+        }
+        let path = request.uri().path().strip_prefix('/').unwrap_or_default().to_owned();
+        let (secret, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
+        if !bool::from(secret.as_bytes().ct_eq(self.secret.as_bytes())) {
+            let message = "the path does not begin with the secret";
+            return Err(Error::with_code(Code::NoSuchPath, message, help));
+        }
+        self.reach.call(request, rest, (BASE, &format!("http://{host}/{secret}"))).await
+    }
+}
