@@ -27,12 +27,16 @@ impl Client {
         Client::of(mcp)
     }
 
-    pub(crate) fn of(mut mcp: Command) -> Client {
+    pub(crate) fn of(mcp: Command) -> Client {
+        Client::named("My Editor", mcp)
+    }
+
+    pub(crate) fn named(name: &str, mut mcp: Command) -> Client {
         bind_to_loopback(&mut mcp);
         let mut server = mcp.stdin(Stdio::piped()).stdout(Stdio::piped()).start();
         let lines = server.take_stdout().in_background();
         let mut client = Client { server, lines, id: 0 };
-        let info = json!({ "name": "My Editor", "version": "1" });
+        let info = json!({ "name": name, "version": "1" });
         let hello =
             json!({ "protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": info });
         client.request("initialize", &hello).result();

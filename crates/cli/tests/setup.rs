@@ -88,3 +88,101 @@ fn a_hook_tells_only_the_number_of_new_messages() {
     let line = until("codex", || std::fs::read_to_string(&told).ok().filter(|it| !it.is_empty()));
     assert_eq!(line, format!("queue --thread 7-a --message {alarm}"));
 }
+
+#[test]
+fn tools_are_approved_only_on_request_and_undoing_removes_the_approval() {
+    for (client, name, before, approval) in [
+        ("claude", ".claude/settings.json", "{\n  \"a\": 1\n}\n", "\"mcp__mesh__*\""),
+        ("codex", ".codex/config.toml", "a = [\n[1],\n]\n", "approval_mode = \"approve\""),
+    ] {
+        let home = Folder::new();
+        std::fs::create_dir(home.path(&format!(".{client}"))).unwrap();
+        let file = home.write(name, before);
+        let now = || std::fs::read_to_string(&file).unwrap();
+        assert!(setup(&home, &[client, "-o", "json"]).1.contains("--approve"));
+        assert!(!now().contains(approval));
+        assert!(setup(&home, &[client, "--approve"]).0 && now().contains(approval));
+        assert_eq!(setup(&home, &[client]), (true, "nothing has to change\n".into()));
+        if client == "codex" {
+            // Codex adds this when the user answers "Always allow".
+            let always = "\n[mcp_servers.mesh.tools.inbox]\napproval_mode = \"approve\"\n";
+            home.write(name, &(now() + always));
+        }
+        assert!(setup(&home, &[client, "--undo"]).0);
+        assert_eq!(now(), before);
+    }
+}
+
+#[test]
+fn setup_writes_through_links_whose_targets_do_not_exist_yet() {
+    let home = Folder::new();
+    let links =
+        [(".claude", "dotfiles/claude"), (".claude.json", "next"), ("next", "dotfiles/main.json")];
+    for (link, target) in links.into_iter().chain([(".codex", ".codex")]) {
+        std::os::unix::fs::symlink(target, home.path(link)).unwrap();
+    }
+    assert!(setup(&home, &["claude"]).0);
+    assert!(links.iter().all(|(link, _)| home.path(link).is_symlink()));
+    for file in ["dotfiles/claude/settings.json", "dotfiles/main.json"] {
+        assert!(std::fs::read_to_string(home.path(file)).unwrap().contains("knhk-mesh"));
+    }
+    assert!(!setup(&home, &["codex"]).0, "a loop of links is an error");
+}
+
+#[test]
+fn an_edit_is_refused_only_while_another_agent_has_the_path() {
+    let (folder, project) = (Folder::new(), Folder::new());
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let run = |mut hook: std::process::Command, arguments: &serde_json::Value| {
+        let event = json!({
+            "hook_event_name": "PreToolUse", "cwd": project.root(), "tool_input": arguments,
+        });
+        let event = std::fs::File::open(folder.write("event", &event.to_string())).unwrap();
+        let output = hook.env_remove("CLAUDE_PROJECT_DIR").stdin(event).finish();
+        assert!(output.status.success());
+        text(&output.stdout)
+    };
+    ada.tell(&["leaders", "init"]);
+    let mut mcp = ada.command(&["mcp", "--name", "eve"]);
+    mcp.current_dir(project.root());
+    let mut eve = Client::of(mcp);
+    assert_eq!(eve.call("reserve", json!({ "paths": ["src"] }))["reserved"], true);
+
+    // For Claude Code, the agent is that of this process. This window of Codex has none.
+    let hook = |client| ada.command(&["hook", client]);
+    let patch = |line| json!({ "command": format!("*** Begin Patch\n*** {line}\n*** End Patch") });
+    let edit = json!({ "file_path": project.path("src/a.rs") });
+    assert_eq!(run(hook("claude"), &edit), "");
+    for arguments in [&edit, &patch("Update File: SRC/a.rs"), &patch("Move to: x/../src/b.rs")] {
+        let said = run(hook("codex"), arguments);
+        assert!(said.contains("\"deny\"") && said.contains("reserved by eve@ada"), "{said}");
+    }
+    assert_eq!(run(hook("codex"), &patch("Add File: src2/a.rs")), "");
+    let mut in_task = hook("codex");
+    in_task.env("KNHK_TASK", "t");
+    assert_eq!(run(in_task, &edit), "");
+
+    let mut without_node = command();
+    without_node.args(["hook", "codex", "--data-dir"]).arg(folder.path("none"));
+    let said = run(without_node, &edit);
+    assert!(said.contains("could not check") && !said.contains("deny"), "{said}");
+}
+
+#[test]
+fn a_coding_agent_is_listed_as_wakeable_while_a_hook_waits() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let mut eve = Client::named("claude-code", ada.command(&["mcp", "--name", "eve"]));
+    eve.address();
+    let is_marked = || text(&ada.command(&["agents"]).finish().stdout).contains("cannot be woken");
+    assert!(is_marked());
+    for event in ["SessionStart", "UserPromptSubmit", "StopFailure"] {
+        let event = folder.write("event", &json!({ "hook_event_name": event }).to_string());
+        let mut hook = ada.command(&["hook", "claude"]);
+        hook.env_remove("CLAUDE_CODE_ENTRYPOINT").stdin(std::fs::File::open(event).unwrap());
+        let waiting = hook.start();
+        until("a waiter", || (!is_marked()).then_some(()));
+        drop(waiting);
+        until("no waiter", || is_marked().then_some(()));
+    }
+}

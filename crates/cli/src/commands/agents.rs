@@ -12,10 +12,11 @@ use knhk_mesh_gateway::operations::{
 
 use super::{show, show_nothing};
 use crate::control::link::Link;
+use crate::control::waking::CANNOT_BE_WOKEN;
 use crate::failure::Failure;
 use crate::flags::{ConnectionFlags, duration, millis};
-use crate::output::eprint;
 use crate::output::terminal::escaped;
+use crate::output::{eprint, stdout};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -205,6 +206,12 @@ impl Aggregate {
 
 fn list(Found { total, agents, unanswered, .. }: Found) -> String {
     let listed = agents.len() as u64;
+    if agents.iter().any(|agent| agent.note.starts_with(CANNOT_BE_WOKEN)) && stdout::is_terminal() {
+        eprint(
+            "(an agent that cannot be woken sees its mail only at its next tool call; `knhk-mesh \
+             setup` adds the hooks that wake Claude Code and Codex at their prompt)\n",
+        );
+    }
     let rows = agents.into_iter().map(|agent| {
         [agent.address, agent.state.name().into(), agent.region, agent.skills.join(","), agent.note]
     });

@@ -1,7 +1,6 @@
 //! The commands that begin and end a membership. `leave` and `retire` keep what the member wrote,
 //! `freeze` hides it, and `forget` and `deny` delete it.
 
-use std::io::{BufRead as _, IsTerminal as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,8 +22,8 @@ use crate::flags::{ConnectionFlags, MemberRights, duration, millis};
 use crate::node::up;
 use crate::operator;
 use crate::output::formatting::{counted, short};
-use crate::output::terminal::{escaped, escaped_lines};
-use crate::output::{eprint, stdout};
+use crate::output::terminal::escaped;
+use crate::output::{ask, eprint, stdout};
 use crate::process::block_on_current_thread;
 
 /// How long a node may take to hand everything over, or to look for a member.
@@ -218,14 +217,7 @@ fn with_default_timeout(connection: &ConnectionFlags) -> ConnectionFlags {
 
 /// Asks a person before something that cannot be undone. A program is not asked.
 fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
-    if yes || !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
-        return Ok(());
-    }
-    eprint(&format!("{} [y/N] ", escaped_lines(question)));
-    let mut answer = String::new();
-    // An answer that cannot be read is no consent.
-    let _ = std::io::stdin().lock().read_line(&mut answer);
-    if ["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
+    if yes || ask(question) != Some(false) {
         return Ok(());
     }
     Err(Failure::new(Local::Declined, &"nothing was changed", ""))

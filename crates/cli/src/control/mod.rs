@@ -15,11 +15,13 @@ pub(crate) mod project;
 pub(crate) mod replace;
 pub(crate) mod retry;
 pub(crate) mod running;
+pub(crate) mod sandbox;
 pub(crate) mod service_mark;
 pub(crate) mod sessions;
 pub(crate) mod socket;
 pub(crate) mod source;
 pub(crate) mod transfer;
+pub(crate) mod waking;
 pub(crate) mod work_options;
 pub(crate) mod worker;
 
@@ -50,6 +52,11 @@ async fn connect_long(path: &Path, token: Option<&str>) -> Result<Client, Failur
 }
 
 fn unreachable(path: &Path, error: &io::Error) -> Failure {
+    if error.kind() == io::ErrorKind::PermissionDenied
+        && let Err(in_sandbox) = sandbox::check(path)
+    {
+        return in_sandbox;
+    }
     let at = path.display();
     match error.kind() {
         io::ErrorKind::PermissionDenied => {

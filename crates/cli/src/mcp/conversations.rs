@@ -13,6 +13,7 @@ use super::session::Session;
 use super::undo::lock;
 use super::{Mcp, SHUTDOWN_TIMEOUT};
 use crate::control::sessions::{EVENT_INTERVAL, Event, Events};
+use crate::control::waking;
 use crate::failure::{Code, Failure};
 use crate::process::boxed;
 
@@ -82,6 +83,7 @@ impl Conversations {
                 if hooks.events.is_none() {
                     // If this fails, it is as if the client had no hooks.
                     hooks.events = Events::open(&session.registry).ok();
+                    waking::watch_codex(client, &session.link);
                 }
                 lock(&self.sessions).push(Arc::clone(&session));
                 session

@@ -28,6 +28,7 @@ use super::topics::Cursors;
 use super::undo::Undo;
 use crate::control::link::Link;
 use crate::control::sessions::{self, Started};
+use crate::control::waking;
 use crate::failure::{Code, Failure, Local};
 use crate::process::boxed;
 
@@ -70,6 +71,8 @@ pub(super) struct Session {
     pub(super) kept: Option<Kept>,
     /// Only without it.
     pub(super) restarts: Option<Restarts>,
+    /// The name of the client.
+    client: String,
     conversation: OnceLock<String>,
     is_closed: watch::Sender<bool>,
     background: Mutex<JoinSet<()>>,
@@ -122,6 +125,7 @@ impl Session {
             ttl: options.ttl.unwrap_or(if keeps { DEFAULT_KEPT_TTL } else { DEFAULT_TTL }),
             max_wait: options.max_wait,
             registry,
+            client: client.into(),
             conversation: OnceLock::new(),
             is_closed: watch::Sender::new(false),
             background: Mutex::default(),
@@ -232,7 +236,7 @@ impl Session {
         let held = [tasks, claims, paths].concat();
         let note: String = held.join(", ").chars().take(64).collect();
         let state = if note.is_empty() { AgentState::Idle } else { AgentState::Working };
-        self.set_state(state, note).await
+        self.set_state(state, waking::note(&self.registry, &self.name, &self.client, note)).await
     }
 
     async fn set_state(&self, state: AgentState, note: String) -> Result<Agent, Failure> {

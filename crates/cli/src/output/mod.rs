@@ -5,7 +5,7 @@ pub(crate) mod pipe;
 pub(crate) mod stdout;
 pub(crate) mod terminal;
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
@@ -18,6 +18,18 @@ use terminal::{continued, escaped_lines, safe};
 pub(crate) fn eprint(text: &str) {
     // If standard error is closed, nothing can be reported.
     let _ = io::stderr().lock().write_all(safe(text).as_bytes());
+}
+
+/// Asks a person for a yes or a no. Returns `None` without a terminal.
+pub(crate) fn ask(question: &str) -> Option<bool> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return None;
+    }
+    eprint(&format!("{} [y/N] ", escaped_lines(question)));
+    let mut answer = String::new();
+    // An answer that cannot be read is no consent.
+    let _ = io::stdin().read_line(&mut answer);
+    Some(["y", "yes"].contains(&&*answer.trim().to_lowercase()))
 }
 
 /// A progress bar on standard error, if that is a terminal. It is cleared when dropped.

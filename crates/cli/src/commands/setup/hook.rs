@@ -1,39 +1,38 @@
-//! `hook` runs when a coding agent has ended its turn, and waits until it has new mail.
+//! `hook` handles the events of a coding agent: it waits for mail, checks edits, and tells `mcp`
+//! which conversation calls or ends (ADR 0104).
 //!
-//! Claude Code runs it in the background, and wakes the agent if it ends with code 2. Codex waits
-//! for its hooks, so there a second process does the waiting, and then runs `codex queue`.
+//! Claude Code runs the waiting hooks in the background, and wakes the agent if one ends with code
+//! 2. Codex waits for its hooks, so there [`codex`] does the waiting in a second process.
 
 use std::fs;
 use std::io::{self, IsTerminal, Read};
-use std::os::unix::process::{CommandExt, parent_id};
+use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use knhk_mesh::storage::text_file;
-use knhk_mesh_gateway::WholeUnread;
 use serde::Deserialize;
-use tokio::time::sleep;
+use serde_json::Value as Json;
 
-use super::Client;
-use crate::control::claimant::random_nonce;
+use super::mailbox::{Mailbox, POLL_INTERVAL};
+use super::{Client, codex, reserved};
 use crate::control::link::Link;
-use crate::control::sessions;
+use crate::control::sessions::{self, Event};
+use crate::control::waking::{self, Waiter};
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
-use crate::output::formatting::counted;
 use crate::process::block_on_current_thread;
 
+/// How the clients name the tools of the mesh.
+pub(super) const TOOL_PREFIX: &str = "mcp__mesh__";
 /// The exit code with which Claude Code wakes its agent.
 const WAKE_EXIT_CODE: u8 = 2;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A message that the agent has just read leaves its inbox within this time.
-const SETTLE_TIME: Duration = Duration::from_millis(2_500);
-/// The shortest time between two wake-ups of an agent, each of which costs a turn of its model.
-const MIN_WAKE_INTERVAL: Duration = Duration::from_secs(10);
 /// A shell and a wrapper may stand between the client and its hook.
 const MAX_ANCESTORS: usize = 3;
+/// How long after the start of a session its `mcp` may appear.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_INPUT_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Hook {
@@ -43,6 +42,9 @@ pub(crate) struct Hook {
     /// Wait for the mail of this agent, and tell this thread of Codex
     #[arg(long, hide = true, num_args = 2, value_names = ["AGENT", "THREAD"])]
     waiter: Vec<String>,
+    /// Start a waiter for each window that this daemon of Codex has in the current folder
+    #[arg(long, hide = true, value_name = "PID")]
+    watch: Option<u32>,
     #[command(flatten)]
     connection: ConnectionFlags,
 }
@@ -50,54 +52,149 @@ pub(crate) struct Hook {
 /// The JSON that both clients pass to a hook on standard input.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Event {
+pub(super) struct Input {
+    hook_event_name: String,
     session_id: String,
-    cwd: PathBuf,
+    pub(super) cwd: PathBuf,
+    /// Why a session starts.
+    source: Json,
+    /// The subagent.
+    agent_id: Option<String>,
+    tool_name: String,
+    tool_use_id: String,
+    pub(super) tool_input: Json,
+}
+
+/// One run of the hook.
+struct Run<'a> {
+    hook: &'a Hook,
+    input: Input,
+    /// The processes that may be the client, the nearest first.
+    ancestors: Vec<u32>,
 }
 
 /// A hook must not disturb a session that has nothing to do with the mesh, so it has no errors.
 pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
-    let Ok(link) = Link::to(&hook.connection) else { return Ok(()) };
-    let folder = sessions::folder(&link.socket, hook.connection.number);
     if let [agent, thread] = &hook.waiter[..] {
-        if let Some(text) =
-            block_on_current_thread(async { Ok(until_mail(link, &folder, agent).await) })?
-        {
-            let queued = Command::new("codex")
-                .args(["queue", "--thread", thread, "--message", &text])
-                .status();
-            if !queued.is_ok_and(|status| status.success()) {
-                // After the next turn, the same messages are a reason to try again.
-                let _ = fs::remove_file(state_file(&folder, agent, "told"));
-            }
-        }
-        return Ok(());
+        let link = Link::to(&hook.connection)?;
+        return block_on_current_thread(async { Ok(codex::wait(link, agent, thread).await) })
+            .map(drop);
     }
+    if let Some(daemon) = hook.watch {
+        let link = Link::to(&hook.connection)?;
+        return block_on_current_thread(async { Ok(codex::watch(&link, daemon).await) }).map(drop);
+    }
+    let ancestors = std::iter::successors(Some(parent_id()), |pid| parent_of(*pid));
+    let ancestors = ancestors.take(MAX_ANCESTORS).collect();
     let mut input = Vec::new();
     if !io::stdin().is_terminal() {
         // Without the event, Claude Code can still be woken.
-        let _ = io::stdin().take(16 << 20).read_to_end(&mut input);
+        let _ = io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut input);
     }
-    let Event { session_id, cwd } = serde_json::from_slice(&input).unwrap_or_default();
-    let mut clients =
-        std::iter::successors(Some(parent_id()), |pid| parent_of(*pid)).take(MAX_ANCESTORS);
-    let Some(agent) = clients.find_map(|pid| sessions::of_client(&folder, pid, &cwd)) else {
-        return Ok(());
-    };
-    if hook.client == Client::Codex {
-        start_waiter(&link, &agent, &session_id);
-        return Ok(());
-    }
-    // A run of `claude -p` has no prompt, and must be able to end.
-    if std::env::var("CLAUDE_CODE_ENTRYPOINT").is_ok_and(|how| how.starts_with("sdk")) {
-        return Ok(());
-    }
-    match block_on_current_thread(async { Ok(until_mail(link, &folder, &agent).await) })? {
-        Some(text) => {
-            let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE_EXIT_CODE);
-            Err(alarm.with_text(format!("{text}\n")))
+    Run { hook, input: serde_json::from_slice(&input).unwrap_or_default(), ancestors }.handle()
+}
+
+impl Run<'_> {
+    fn handle(&self) -> Result<(), Failure> {
+        let Input { hook_event_name, session_id, agent_id, tool_name, tool_use_id, .. } =
+            &self.input;
+        match (hook_event_name.as_str(), self.hook.client) {
+            ("PreToolUse", _) if tool_name.starts_with(TOOL_PREFIX) => {
+                self.tell(&Event::Call { id: tool_use_id.clone(), subagent: agent_id.clone() });
+            }
+            ("PreToolUse", _) => {
+                let agent = |sessions: &Path| self.agent(sessions);
+                return reserved::check(&self.input, &self.hook.connection, agent);
+            }
+            ("SubagentStop", _) => {
+                if let Some(subagent) = agent_id.clone() {
+                    self.tell(&Event::SubagentEnded { subagent });
+                }
+            }
+            ("SessionEnd", _) => self.tell(&Event::Ended { conversation: session_id.clone() }),
+            ("Interrupt", Client::Codex) => {
+                // Without its daemon, Codex holds queued messages back until the user's next turn.
+                if let Some((_, sessions, agent)) = self.session()
+                    && !block_on_current_thread(async { Ok(codex::is_loaded(session_id).await) })?
+                {
+                    waking::dismiss(&sessions, &agent);
+                }
+            }
+            ("" | "Stop", Client::Codex) => _ = self.start_waiter(),
+            ("" | "Stop" | "StopFailure" | "UserPromptSubmit" | "SessionStart", Client::Claude) => {
+                if let Some(text) = self.until_mail() {
+                    let alarm = Failure::new(Local::Mcp, &text, "").with_exit_code(WAKE_EXIT_CODE);
+                    return Err(alarm.with_text(format!("{text}\n")));
+                }
+            }
+            _ => {}
         }
-        None => Ok(()),
+        Ok(())
+    }
+
+    /// The node, and the folder of its sessions.
+    fn node(&self) -> Option<(Link, PathBuf)> {
+        let link = Link::to(&self.hook.connection).ok()?;
+        let sessions = sessions::folder(&link.socket, link.connection.number);
+        Some((link, sessions))
+    }
+
+    /// The agent of the conversation that runs the hook.
+    fn agent(&self, sessions: &Path) -> Option<String> {
+        self.ancestors.iter().find_map(|pid| match self.hook.client {
+            Client::Claude => sessions::of_client(sessions, *pid, &self.input.cwd),
+            Client::Codex => sessions::of_conversation(sessions, *pid, &self.input.session_id),
+        })
+    }
+
+    fn session(&self) -> Option<(Link, PathBuf, String)> {
+        let (link, sessions) = self.node()?;
+        self.agent(&sessions).map(|agent| (link, sessions, agent))
+    }
+
+    fn tell(&self, event: &Event) {
+        if let Some((_, sessions)) = self.node() {
+            self.ancestors.iter().any(|pid| sessions::tell(&sessions, *pid, event));
+        }
+    }
+
+    fn start_waiter(&self) -> Option<()> {
+        let (Input { session_id, cwd, .. }, (link, sessions)) = (&self.input, self.node()?);
+        let begin = |pid: &u32| sessions::begin(&sessions, *pid, cwd, session_id);
+        let agent = self.ancestors.iter().find_map(begin)?;
+        Mailbox::new(link.clone(), &agent).turn_succeeded();
+        codex::start_waiter(&link, &agent, session_id).map(drop)
+    }
+
+    /// Waits for new mail to Claude Code, and returns what to tell it. Returns `None` when the
+    /// session has ended, or a later hook waits for it.
+    fn until_mail(&self) -> Option<String> {
+        // A run of `claude -p` has no prompt, and must be able to end.
+        if std::env::var("CLAUDE_CODE_ENTRYPOINT").is_ok_and(|how| how.starts_with("sdk")) {
+            return None;
+        }
+        let (event, began) = (self.input.hook_event_name.as_str(), Instant::now());
+        let (link, sessions, agent) = loop {
+            let is_starting = event == "SessionStart"
+                && began.elapsed() < STARTUP_TIMEOUT
+                && self.ancestors.first() == Some(&parent_id());
+            match self.session() {
+                None if is_starting => std::thread::sleep(POLL_INTERVAL),
+                session => break session?,
+            }
+        };
+        let (waiter, mailbox) = (Waiter::register(&sessions, &agent)?, Mailbox::new(link, &agent));
+        match event {
+            "SessionStart" if self.input.source != "compact" => mailbox.forget(),
+            "StopFailure" => mailbox.turn_failed(),
+            "Stop" => mailbox.turn_succeeded(),
+            _ => {}
+        }
+        let lock = sessions::lock_file(&sessions, &agent);
+        let is_wanted = || sessions::is_locked(&lock) && waiter.is_current();
+        let news = block_on_current_thread(async { Ok(mailbox.until_new(is_wanted).await) });
+        let news = news.ok()??;
+        mailbox.remember(&news).map(|()| news.text)
     }
 }
 
@@ -107,63 +204,4 @@ fn parent_of(pid: u32) -> Option<u32> {
     }
     let listed = Command::new("ps").args(["-o", "ppid=", "-p", &pid.to_string()]).output().ok()?;
     String::from_utf8(listed.stdout).ok()?.trim().parse().ok()
-}
-
-fn start_waiter(link: &Link, agent: &str, thread: &str) -> Option<()> {
-    if !knhk_mesh::config::is_name(thread) {
-        return None;
-    }
-    let mut waiter = Command::new(std::env::current_exe().ok()?);
-    waiter.args(["hook", "codex", "--waiter", agent, thread, "--control-socket"]).arg(&link.socket);
-    waiter.args(["--node", &link.connection.number.to_string()]).process_group(0);
-    waiter.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(drop)
-}
-
-/// A state file beside the session's lock file. The leading dot keeps it apart from agent names.
-fn state_file(folder: &Path, agent: &str, what: &str) -> PathBuf {
-    folder.join(format!(".{agent}.{what}"))
-}
-
-/// Waits for mail of which the agent has not been told, and returns what to tell it. Returns `None`
-/// when the session has ended, or a later hook waits for it.
-async fn until_mail(link: Link, folder: &Path, agent: &str) -> Option<String> {
-    let link = link.for_agent(Some(agent.into()));
-    let (waiter, told) = (state_file(folder, agent, "waiter"), state_file(folder, agent, "told"));
-    let own = random_nonce().to_string();
-    fs::write(&waiter, &own).ok()?;
-    let is_wanted = || {
-        sessions::is_locked(&folder.join(agent))
-            && text_file::read(&waiter).is_ok_and(|nonce| nonce == own)
-    };
-    let count = tokio::select! {
-        count = until_new(&link, &told) => count?,
-        () = async { while is_wanted() { sleep(POLL_INTERVAL).await } } => return None,
-    };
-    let messages = counted(count, "unread message");
-    Some(format!("Your mesh inbox has {messages}. The tool `inbox` of the server mesh reads it."))
-}
-
-/// Waits for new mail, and returns the number of unread messages. The file `told` records what the
-/// inbox held at the last wake-up.
-async fn until_new(link: &Link, told: &Path) -> Option<usize> {
-    let mark = |unread: WholeUnread| {
-        let count = unread.messages.len() + unread.left;
-        Some((count, format!("{} {}", unread.messages.last()?.letter.id, unread.left)))
-    };
-    let is_new =
-        |(_, mark): &(usize, String)| !text_file::read(told).is_ok_and(|last| last == *mark);
-    loop {
-        // An error means that the node restarts.
-        if link.until_unread().await.ok().and_then(mark).filter(is_new).is_none() {
-            sleep(POLL_INTERVAL).await;
-            continue;
-        }
-        let ago =
-            fs::metadata(told).ok().and_then(|metadata| metadata.modified().ok()?.elapsed().ok());
-        sleep(SETTLE_TIME.max(MIN_WAKE_INTERVAL.saturating_sub(ago.unwrap_or(MIN_WAKE_INTERVAL))))
-            .await;
-        if let Some((count, mark)) = link.unread().await.ok().and_then(mark).filter(is_new) {
-            return fs::write(told, mark).ok().map(|()| count);
-        }
-    }
 }

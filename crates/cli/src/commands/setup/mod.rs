@@ -1,40 +1,49 @@
-//! `setup` and `hook`: a coding agent gets the tools of the mesh, and hears of new mail while it
-//! waits at its prompt (ADR 0078).
+//! `setup` and `hook`: a coding agent gets the tools of the mesh, hears of new mail while it waits
+//! at its prompt, and cannot edit what others have reserved (ADR 0078, 0104).
 
+mod codex;
 mod edit;
+mod file;
 mod hook;
+mod json;
+mod mailbox;
+mod reserved;
+mod toml;
 
-use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
 
-use knhk_mesh::storage::text_file;
-
 use super::absolute_path;
 use crate::failure::{Code, Failure, Local};
-use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
+use crate::output::{ask, eprint, stdout};
 use edit::Edit;
 
-/// How long Claude Code lets the hook wait for mail: seven days.
+/// How long Claude Code lets a hook wait for mail: seven days.
 const WAIT_SECONDS: u64 = 7 * 86_400;
+const HOOK_SECONDS: u64 = 10;
+/// The most that Codex allows a hook while it interrupts a turn or ends a session.
+const SHORT_HOOK_SECONDS: u64 = 3;
+
+/// An event for which the hook runs, the pattern of the tools that cause it, and the timeout.
+type Trigger = (&'static str, Option<&'static str>, u64);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Connect Claude Code or Codex, so that it also hears of new mail
     ///
-    /// Adds the MCP server `mesh` and a hook to the settings of this user, for all projects. It
+    /// Adds the MCP server `mesh` and hooks to the settings of this user, for all projects. It
     /// prints what it changes, and keeps all other settings. An agent that waits at its prompt is
-    /// then told how many messages it has, and never what they say.
+    /// then told how many messages it has, and never what they say. Its tools for editing refuse a
+    /// path that another agent has reserved.
     Setup(Setup),
     /// Tell a coding agent of new mail; `setup` makes it run this
     ///
-    /// It reads the event from standard input, and waits for mail to the agent of the `mcp` that
-    /// the same client has started. Without such an agent, it ends at once.
+    /// It reads the event from standard input. Before an edit, it checks the reservations. Around
+    /// a turn, it waits for mail to the agent of the `mcp` that the same client has started.
     Hook(hook::Hook),
 }
 
@@ -55,24 +64,60 @@ impl Client {
     }
 
     /// The files with its servers and with its hooks.
-    fn files(self) -> Result<[PathBuf; 2], Failure> {
-        let variable =
-            |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let home = || {
-            let unknown = || Failure::new(Code::Usage, &"the home folder is not known", "set HOME");
-            variable("HOME").ok_or_else(unknown)
-        };
-        Ok(match (self, variable("CLAUDE_CONFIG_DIR"), variable("CODEX_HOME")) {
-            (Client::Claude, Some(own), _) => [own.join(".claude.json"), own.join("settings.json")],
-            (Client::Claude, ..) => {
-                [home()?.join(".claude.json"), home()?.join(".claude/settings.json")]
+    fn files(self) -> Option<[PathBuf; 2]> {
+        Some(match (self, variable("CLAUDE_CONFIG_DIR")) {
+            (Client::Claude, Some(own)) => [own.join(".claude.json"), own.join("settings.json")],
+            (Client::Claude, None) => {
+                let home = variable("HOME")?;
+                [home.join(".claude.json"), home.join(".claude/settings.json")]
             }
-            (Client::Codex, _, own) => {
-                let own = own.map_or_else(|| home().map(|home| home.join(".codex")), Ok)?;
+            (Client::Codex, _) => {
+                let own = codex_home()?;
                 [own.join("config.toml"), own.join("hooks.json")]
             }
         })
     }
+
+    const fn triggers(self) -> &'static [Trigger] {
+        match self {
+            // No hook runs after Esc, so one has to wait from the start of each turn.
+            Client::Claude => &[
+                ("SessionStart", None, WAIT_SECONDS),
+                ("UserPromptSubmit", None, WAIT_SECONDS),
+                ("Stop", None, WAIT_SECONDS),
+                ("StopFailure", None, WAIT_SECONDS),
+                (
+                    "PreToolUse",
+                    Some("^(Edit|MultiEdit|Write|NotebookEdit|mcp__mesh__.*)$"),
+                    HOOK_SECONDS,
+                ),
+                ("SubagentStop", None, HOOK_SECONDS),
+                ("SessionEnd", None, SHORT_HOOK_SECONDS),
+            ],
+            // A patch may also be the input of a shell command.
+            Client::Codex => &[
+                ("Stop", None, HOOK_SECONDS),
+                ("Interrupt", None, SHORT_HOOK_SECONDS),
+                ("PreToolUse", Some("^(apply_patch|Bash)$"), HOOK_SECONDS),
+                ("SubagentStop", None, HOOK_SECONDS),
+                ("SessionEnd", None, SHORT_HOOK_SECONDS),
+            ],
+        }
+    }
+
+    /// Whether `hook`, an entry of the settings, runs `knhk-mesh hook`.
+    fn owns_hook(self, hook: &Json) -> bool {
+        let line = hook["command"].as_str().unwrap_or_default();
+        line.contains("knhk-mesh") && line.contains(&format!(" hook {}", self.name()))
+    }
+}
+
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn codex_home() -> Option<PathBuf> {
+    variable("CODEX_HOME").or_else(|| Some(variable("HOME")?.join(".codex")))
 }
 
 #[derive(Debug, Args)]
@@ -80,7 +125,11 @@ pub(crate) struct Setup {
     /// The coding agent
     #[arg(value_enum)]
     client: Client,
-    /// Remove the server and the hook
+    /// Let the agent use the tools of the mesh without a question for permission [default: ask in
+    /// a terminal]
+    #[arg(long, conflicts_with = "undo")]
+    approve: bool,
+    /// Remove the server, the hooks and the approval
     #[arg(long)]
     undo: bool,
     /// Only print what would change
@@ -98,9 +147,39 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     }
 }
 
+/// A file of the client, and its change.
+struct Settings {
+    /// The path under which the client knows it.
+    path: PathBuf,
+    target: PathBuf,
+    edit: Edit,
+}
+
+impl Settings {
+    fn read(path: PathBuf) -> Result<Settings, Failure> {
+        let target = file::target_of(&path).map_err(|error| unusable(&path, &path, &error))?;
+        let text = file::read(&target).map_err(|error| unusable(&path, &target, &error))?;
+        Ok(Settings { path, target, edit: Edit { text, ..Edit::default() } })
+    }
+
+    fn change(&mut self, how: impl FnOnce(&mut Edit) -> Result<(), String>) -> Result<(), Failure> {
+        how(&mut self.edit).map_err(|why| self.unusable(&why))
+    }
+
+    fn unusable(&self, why: &dyn Display) -> Failure {
+        unusable(&self.path, &self.target, why)
+    }
+}
+
+fn unusable(path: &Path, target: &Path, why: &dyn Display) -> Failure {
+    let link = (path != target).then(|| format!(", which leads to {}", target.display()));
+    let message = format!("{}{}: {why}", path.display(), link.unwrap_or_default());
+    Failure::new(Local::File, &message, "the file is unchanged: mend it, and run the command again")
+}
+
 impl Setup {
-    /// The server and the hook as the settings have them.
-    fn entries(&self) -> Result<(Json, Json), Failure> {
+    /// The server as the settings have it, and the command line of the hooks.
+    fn entries(&self) -> Result<(Json, String), Failure> {
         let program = std::env::current_exe().map_err(|error| {
             Failure::new(Local::Process, &error, "run the command by its whole path")
         })?;
@@ -113,90 +192,114 @@ impl Setup {
         let line = line.map_err(|error| Failure::new(Code::Usage, &error, "use another folder"))?;
         let args = [&["mcp"][..], &node[..]].concat();
         let mut server = json!({ "command": program, "args": args });
-        let mut hook = json!({ "type": "command", "command": line, "timeout": 10 });
         if self.client == Client::Claude {
             server["type"] = "stdio".into();
-            (hook["asyncRewake"], hook["timeout"]) = (true.into(), WAIT_SECONDS.into());
         }
-        Ok((server, hook))
+        Ok((server, line))
+    }
+
+    /// Reads both files of the client, and edits their text. If `may_ask`, it offers the approval.
+    fn plan(&self, may_ask: bool) -> Result<[Settings; 2], Failure> {
+        let Setup { client, undo, .. } = *self;
+        let unknown = || Failure::new(Code::Usage, &"the home folder is not known", "set HOME");
+        let [servers, hooks] = client.files().ok_or_else(unknown)?;
+        let (mut servers, mut hooks) = (Settings::read(servers)?, Settings::read(hooks)?);
+        let (server, line) = self.entries()?;
+        let server = Some(&server).filter(|_| !undo);
+        servers.change(|edit| match client {
+            Client::Claude => json::server(edit, server),
+            Client::Codex => {
+                toml::server(edit, server)?;
+                toml::waking(edit, !undo, variable("CODEX_HOME").is_some())
+            }
+        })?;
+        for &(event, tools, seconds) in client.triggers() {
+            let hook = json!({ "type": "command", "command": line, "timeout": seconds });
+            let mut group = json!({ "hooks": [hook] });
+            if seconds == WAIT_SECONDS {
+                group["hooks"][0]["asyncRewake"] = true.into();
+            }
+            if let Some(tools) = tools {
+                group["matcher"] = tools.into();
+            }
+            hooks.change(|edit| json::hook(edit, client, event, Some(&group).filter(|_| !undo)))?;
+        }
+        let (is_approved, settings) = match client {
+            Client::Claude => (json::is_approved(&hooks.edit.text), &mut hooks),
+            Client::Codex => (toml::is_approved(&servers.edit.text), &mut servers),
+        };
+        let name = client.name();
+        let question = format!(
+            "An agent that mail wakes stops at each question for permission. With the tools of \
+             the mesh,\nit can send messages and files of its project to other members.\nLet \
+             {name} use these tools without asking?"
+        );
+        if undo || self.approve || is_approved || (may_ask && ask(&question) == Some(true)) {
+            settings.change(|edit| match client {
+                Client::Claude => json::approval(edit, !undo),
+                Client::Codex => toml::approval(edit, !undo),
+            })?;
+        } else {
+            settings.edit.notes.push(format!(
+                "the tools are not approved, so a woken agent stops at a question, and one \
+                 without a terminal is refused; `knhk-mesh setup {name} --approve` approves them"
+            ));
+        }
+        Ok([servers, hooks])
+    }
+
+    /// What the user has to do after a change.
+    const fn next_step(&self) -> &'static str {
+        match (self.client, self.undo) {
+            (Client::Claude, true) => "Start claude again.\n",
+            (Client::Claude, false) => {
+                "Start claude again. `knhk-mesh setup claude --undo` undoes this.\n"
+            }
+            (Client::Codex, true) => {
+                "Quit codex, run `codex app-server daemon stop`, and start codex again.\n"
+            }
+            (Client::Codex, false) => {
+                "Quit codex, run `codex app-server daemon stop`, start codex again, and trust the \
+                 hooks.\n`knhk-mesh setup codex --undo` undoes this.\n"
+            }
+        }
     }
 }
 
 fn setup(options: &Setup, json: bool) -> Result<(), Failure> {
-    let Setup { client, undo, dry_run, .. } = *options;
-    let [servers, hooks] = client.files()?;
-    let (server, hook) = options.entries()?;
-    let (server, hook) = (Some(&server).filter(|_| !undo), Some(&hook).filter(|_| !undo));
-    let in_servers = |text: &str| match client {
-        Client::Claude => edit::server_in_json(text, server),
-        Client::Codex => edit::server_in_toml(text, server),
-    };
-    // Neither file is written unless both can be edited.
-    let edits = [
-        (plan(&servers, in_servers)?, &servers),
-        (plan(&hooks, |text| edit::hook(text, client.name(), hook))?, &hooks),
-    ];
-    let (mut report, mut changes) = (String::new(), Vec::new());
-    for (edit, file) in edits {
-        let Some(Edit { text, removed, added }) = edit else { continue };
-        if !dry_run {
-            replace(file, &text).map_err(|error| unusable(file, &error))?;
+    let all = options.plan(!json && !options.dry_run)?;
+    let notes: Vec<_> = all.iter().flat_map(|settings| &settings.edit.notes).collect();
+    let changed: Vec<_> = all.iter().filter(|settings| settings.edit.has_changes()).collect();
+    if !options.dry_run {
+        // Neither file is replaced unless both can be written.
+        let stage = |it: &&Settings| {
+            file::stage(&it.target, &it.edit.text).map_err(|error| it.unusable(&error))
+        };
+        let staged = changed.iter().map(stage).collect::<Result<Vec<_>, _>>()?;
+        for (settings, staged) in changed.iter().zip(&staged) {
+            file::replace(&settings.target, staged).map_err(|error| settings.unusable(&error))?;
         }
-        report += &format!("{}:\n", file.display());
+    }
+    let (mut report, mut changes) = (String::new(), Vec::new());
+    for Settings { path, edit: Edit { removed, added, .. }, .. } in changed {
+        let file = path.display().to_string();
+        report += &format!("{file}:\n");
         report.extend(removed.iter().map(|entry| format!("  - {entry}\n")));
         report.extend(added.iter().map(|entry| format!("  + {entry}\n")));
-        changes.push(
-            json!({ "file": file.display().to_string(), "removed": removed, "added": added }),
-        );
+        changes.push(json!({ "file": file, "removed": removed, "added": added }));
     }
     if json {
-        return stdout::print_line(&json!({ "changes": changes, "written": !dry_run }));
+        let written = !options.dry_run;
+        return stdout::print_line(
+            &json!({ "changes": changes, "written": written, "notes": notes }),
+        );
     }
-    let name = client.name();
-    report += &match (client, undo) {
-        _ if changes.is_empty() => "nothing has to change\n".into(),
-        _ if dry_run => "nothing was written\n".into(),
-        (_, true) => format!("Start {name} again.\n"),
-        (Client::Claude, _) => {
-            "Start claude again. `knhk-mesh setup claude --undo` undoes this.\n".into()
-        }
-        (Client::Codex, _) => "Start codex again, and trust the hook with /hooks.\n\
-                               `knhk-mesh setup codex --undo` undoes this.\n"
-            .into(),
+    report += match options.dry_run {
+        _ if changes.is_empty() => "nothing has to change\n",
+        true => "nothing was written\n",
+        false => options.next_step(),
     };
-    stdout::print(&escaped_lines(&report))
-}
-
-fn unusable(file: &Path, why: &dyn std::fmt::Display) -> Failure {
-    let message = format!("{}: {why}", file.display());
-    Failure::new(Local::File, &message, "the file is unchanged: mend it, and run the command again")
-}
-
-/// The size limit of a coding agent's settings, which may hold its history.
-const MAX_SETTINGS_BYTES: u64 = 64 << 20;
-
-fn plan(
-    file: &Path,
-    edit: impl FnOnce(&str) -> Result<Option<Edit>, String>,
-) -> Result<Option<Edit>, Failure> {
-    let text = match text_file::read_up_to(file, MAX_SETTINGS_BYTES) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        text => text.map_err(|error| unusable(file, &error))?,
-    };
-    edit(&text).map_err(|why| unusable(file, &why))
-}
-
-/// Replaces the content at once. A link stays a link, and the file keeps its permissions.
-fn replace(file: &Path, text: &str) -> io::Result<()> {
-    let file = file.canonicalize().unwrap_or_else(|_| file.into());
-    file.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = file.with_extension(format!("knhk-mesh-{}", std::process::id()));
-    let write = || {
-        let mut open = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        open.write_all(text.as_bytes())?;
-        fs::metadata(&file).map_or(Ok(()), |old| open.set_permissions(old.permissions()))?;
-        open.sync_all()?;
-        fs::rename(&new, &file)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&new)))
+    stdout::print(&escaped_lines(&report))?;
+    notes.iter().for_each(|note| eprint(&format!("note: {note}\n")));
+    Ok(())
 }

@@ -26,7 +26,7 @@ use clap::Args;
 use knhk_mesh::config_file::NodeConfig;
 use serde::Serialize;
 
-use crate::control::socket;
+use crate::control::{sandbox, socket};
 use crate::failure::{Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::node_yaml;
@@ -129,6 +129,11 @@ fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
 }
 
 async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<Check> {
+    // In a sandbox, the other checks would blame the disk and the port.
+    let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
+    if let Some(Err(why)) = socket::named(None, folder.as_deref()).map(|it| sandbox::check(&it)) {
+        return vec![Check::fail("sandbox", why.message, why.help)];
+    }
     let key = files::key(config);
     let folder = files::data_folder(config, key.keypair.as_ref());
     let port = port::check(config);
