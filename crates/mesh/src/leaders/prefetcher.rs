@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::verifier::Cache;
@@ -30,12 +30,17 @@ const SHORT_FOR: Duration = Duration::from_secs(1);
 const MAX_WORKERS: usize = 2_048;
 /// The most prefetches that wait at leaders. They share their permits with idle workers.
 const MAX_LONG_POLLS: usize = 64;
+/// How long a take waits for the tasks that its agent is giving back.
+const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(2);
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 type Key = (Name, WorkerKey);
 
 #[derive(Default)]
-pub(super) struct Prefetcher(Mutex<State>);
+pub(super) struct Prefetcher(Mutex<State>, GiveBacks);
+
+/// The tasks that are being given back, by queue and holder.
+type GiveBacks = watch::Sender<Vec<(Name, Holder)>>;
 
 #[derive(Default)]
 struct State {
@@ -112,8 +117,13 @@ impl TaskLease {
 impl Drop for TaskLease {
     fn drop(&mut self) {
         if let Some((request, context)) = self.give_back.take().zip(self.context.upgrade()) {
-            // If this fails, the lease expires.
-            spawn(async move { drop(context.request(request).await) });
+            let entry = (request.name.clone(), request.holder.clone());
+            context.prefetcher.1.send_modify(|all| all.push(entry.clone()));
+            spawn(async move {
+                // If this fails, the lease expires.
+                drop(context.request(request).await);
+                context.prefetcher.1.send_modify(|all| all.retain(|other| *other != entry));
+            });
         }
     }
 }
@@ -227,6 +237,17 @@ impl Asking {
         let next = state.workers.get_mut(&self.key)?.prefetched.pop_front()?;
         // After a pause of this process, the timer may not have run yet.
         (Instant::now() < next.until + WINDOW).then_some((next.task, next.lease))
+    }
+
+    /// Waits for the tasks that the agent is giving back now, so that it gets the tasks in order.
+    pub(crate) async fn until_given_back(&self) {
+        let mut all = self.context.prefetcher.1.subscribe();
+        let mut own = all.borrow().clone();
+        own.retain(|(name, holder)| *name == self.key.0 && holder.agent == self.holder.agent);
+        if !own.is_empty() {
+            let given_back = all.wait_for(|all| own.iter().all(|entry| !all.contains(entry)));
+            drop(timeout(GIVE_BACK_TIMEOUT, given_back).await);
+        }
     }
 
     /// The worker gets a prefetched task.

@@ -179,22 +179,20 @@ async fn launch(
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
-    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
+    let ((owner, commands), quota) = (NodeOwner::new(Arc::clone(&budgets)), options.file_quota);
     let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
-    let blob_settings = (folder.clone(), options.file_quota);
-    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, blob_settings).await;
+    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, (folder.clone(), quota)).await;
     let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
     let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
-    let Shared { inboxes, spans, .. } = shared.clone();
     let parts = Parts {
         node,
         clock,
         transport,
         events,
         commands,
-        shared,
+        shared: shared.clone(),
         store,
         others,
         dialler: Dialler::new(mix(random ^ 2)).expecting(&options.seeds),
@@ -223,8 +221,8 @@ async fn launch(
         live_logs,
         handle,
         agents,
-        inboxes,
-        spans,
+        inboxes: shared.inboxes,
+        spans: shared.spans,
         leaders,
     })
 }

@@ -88,6 +88,19 @@ async fn a_worker_in_a_loop_needs_at_most_two_and_a_half_round_trips_a_task() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_worker_that_asks_while_its_prefetch_is_given_back_gets_the_tasks_in_order() {
+    let (_cluster, [mut worker, _]) = begin(140, RTT).await;
+    for (round, pause) in (45..80).enumerate() {
+        for number in 4 * round..4 * round + 4 {
+            let task = worker.take().await;
+            assert_eq!(task.id, number.to_string(), "before a pause of {pause} ms");
+            worker.finish(&task).await;
+        }
+        sleep(Duration::from_millis(pause)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_task_that_is_added_for_a_waiting_worker_needs_no_commit_of_its_own() {
     let (_cluster, [mut worker, adder]) = begin(2, RTT).await;
     worker.work(2).await;

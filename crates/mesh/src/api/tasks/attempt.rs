@@ -212,6 +212,9 @@ impl Queue {
         end: Instant,
         asking: Option<&Asking>,
     ) -> Result<Next, TaskError> {
+        if let Some(asking) = asking {
+            asking.until_given_back().await;
+        }
         let until_empty = options.until_empty;
         let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it

@@ -63,7 +63,7 @@ impl QueueMut<'_> {
                 return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
             };
             *last_fence = last_fence.saturating_add(1);
-            self.begin(number, holder.clone(), take, (*last_fence, true));
+            self.begin(number, holder, take, (*last_fence, true));
             return self.taken(number, Detail::NoHistory);
         }
         self.take(holder, take, Detail::NoHistory, last_fence)
