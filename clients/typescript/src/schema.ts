@@ -79,6 +79,17 @@ export interface components {
         };
         /** @description What a client may do: all that both its token and the node's pass allow. */
         ClientRights: {
+            /**
+             * @description Whether it may inject faults, which only `knhk-mesh dev` has.
+             * @default false
+             */
+            faults: boolean;
+            /**
+             * @description Whether it may ask the node to freeze a member. The node also has to be an admin, or have
+             *     the operator's key.
+             * @default false
+             */
+            freeze: boolean;
             /** @description The rights in the node's pass; null if it has all. */
             node: string[] | null;
             /** @description The agent token of the request; null if it has none. */

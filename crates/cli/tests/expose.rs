@@ -85,7 +85,8 @@ mod compat {
         let folder = Folder::new();
         let mut released: Command = isolated(std::env::var_os("RELEASED_BIN").unwrap());
         let (old, _) = Node::named(&folder.path("old"), "old", &["up"], &mut released);
-        let join = ["join", &old.tell(&["invite"]).trim().to_owned()];
+        let invitation = old.tell(&["invite"]);
+        let join = ["join", invitation.trim()];
         let (new, _) = Node::named(&folder.path("new"), "new", &join, &mut command());
         new.await_members(2);
         fails(&old, &["expose", "web", &server()], 1, "older release");

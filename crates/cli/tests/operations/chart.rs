@@ -15,7 +15,7 @@ fn render(values: &Value) -> Vec<Value> {
         let output =
             helm.arg("--set=image.repository=r").args(["-f", &folder.at("values.json")]).finish();
         assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
-        text(&output.stdout).to_owned()
+        text(&output.stdout)
     };
     helm(&["lint", "--strict"]);
     let objects = helm(&["template", "mesh"]);

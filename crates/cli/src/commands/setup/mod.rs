@@ -199,7 +199,7 @@ impl Setup {
     }
 
     /// Reads both files of the client, and edits their text. If `may_ask`, it offers the approval.
-    fn plan(&self, may_ask: bool) -> Result<[Settings; 2], Failure> {
+    fn plan(&self, approve: bool, may_ask: bool) -> Result<[Settings; 2], Failure> {
         let Setup { client, undo, .. } = *self;
         let unknown = || Failure::new(Code::Usage, &"the home folder is not known", "set HOME");
         let [servers, hooks] = client.files().ok_or_else(unknown)?;
@@ -234,11 +234,14 @@ impl Setup {
              the mesh,\nit can send messages and files of its project to other members.\nLet \
              {name} use these tools without asking?"
         );
-        if undo || self.approve || is_approved || (may_ask && ask(&question) == Some(true)) {
+        if undo || approve || is_approved {
             settings.change(|edit| match client {
                 Client::Claude => json::approval(edit, !undo),
                 Client::Codex => toml::approval(edit, !undo),
             })?;
+        } else if may_ask {
+            // A running client may write its files while the question is open, so read them again.
+            return self.plan(ask(&question) == Some(true), false);
         } else {
             settings.edit.notes.push(format!(
                 "the tools are not approved, so a woken agent stops at a question, and one \
@@ -267,7 +270,7 @@ impl Setup {
 }
 
 fn setup(options: &Setup, json: bool) -> Result<(), Failure> {
-    let all = options.plan(!json && !options.dry_run)?;
+    let all = options.plan(options.approve, !json && !options.dry_run)?;
     let notes: Vec<_> = all.iter().flat_map(|settings| &settings.edit.notes).collect();
     let changed: Vec<_> = all.iter().filter(|settings| settings.edit.has_changes()).collect();
     if !options.dry_run {

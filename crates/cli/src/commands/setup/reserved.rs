@@ -126,7 +126,7 @@ async fn conflicts(
     };
     let mut conflicts = BTreeSet::new();
     for (root, files) in wanted {
-        let claims = link.call_retrying(ListClaims::new().prefix(root.clone())).await?;
+        let claims = link.call(ListClaims::new().prefix(root.clone())).await?;
         for claim in claims.iter().filter(|claim| claim.state == "held" && !is_own(claim)) {
             // The reserved path was chosen by another member, and is not shown to the model.
             let covered = files.iter().filter(|(name, _)| Path::new(name).starts_with(&claim.name));

@@ -99,25 +99,25 @@ fn set(
 }
 
 /// Adds a marked setting, or removes the setting if it is marked.
-fn set_marked(edit: &mut Edit, at: (&[&str], &str), new: Option<Json>) -> Result<(), String> {
+fn set_marked(edit: &mut Edit, at: (&[&str], &str), new: Option<&Json>) -> Result<(), String> {
     let (table, key) = at;
     let old = get(&parse(&edit.text)?, table).and_then(|table| table.get(key)).cloned();
     let is_marked = items(&edit.text).iter().any(|it| {
         it.table == table && it.key.as_deref() == Some(key) && it.text.trim_end().ends_with(MARK)
     });
-    if old == new || (new.is_none() && !is_marked) {
+    if old.as_ref() == new || (new.is_none() && !is_marked) {
         return Ok(());
     }
     edit.removed.extend(old.map(|old| format!("{key} = {old}")));
     edit.added.extend(new.iter().map(|new| format!("{key} = {new}")));
-    set(edit, at, new.as_ref(), MARK)
+    set(edit, at, new, MARK)
 }
 
 /// Removes the server with all its tables.
 fn remove_server(edit: &mut Edit) -> Result<(), String> {
     let mut text = String::new();
     for item in items(&edit.text) {
-        if !item.table.get(..OWN.len()).is_some_and(|start| start == OWN) {
+        if item.table.get(..OWN.len()).is_none_or(|start| start != OWN) {
             text += item.text;
         } else if item.is_header && text.ends_with("\n\n") {
             text.pop();
@@ -157,7 +157,7 @@ pub(super) fn is_approved(text: &str) -> bool {
 
 /// Adds or removes the approval of the tools.
 pub(super) fn approval(edit: &mut Edit, is_wanted: bool) -> Result<(), String> {
-    set_marked(edit, (OWN, APPROVAL), is_wanted.then(|| "approve".into()))
+    set_marked(edit, (OWN, APPROVAL), is_wanted.then_some(&json!("approve")))
 }
 
 /// Adds or removes what waking needs: the daemon ends a conversation with its window, and `mcp`
@@ -169,7 +169,7 @@ pub(super) fn waking(edit: &mut Edit, is_wanted: bool, has_own_home: bool) -> Re
         return set_marked(edit, (ROOT, UNLOAD_DELAY), None);
     }
     match all.get(UNLOAD_DELAY) {
-        None => set_marked(edit, (ROOT, UNLOAD_DELAY), Some(0.into()))?,
+        None => set_marked(edit, (ROOT, UNLOAD_DELAY), Some(&json!(0)))?,
         Some(delay) if *delay == 0 => {}
         Some(delay) => edit.notes.push(format!(
             "{UNLOAD_DELAY} stays {delay}: for so many seconds, mail can start turns in a window \
@@ -177,7 +177,7 @@ pub(super) fn waking(edit: &mut Edit, is_wanted: bool, has_own_home: bool) -> Re
         )),
     }
     match get(&all, OWN).and_then(|server| server.get("env_vars")) {
-        None if has_own_home => set_marked(edit, (OWN, "env_vars"), Some(json!(["CODEX_HOME"])))?,
+        None if has_own_home => set_marked(edit, (OWN, "env_vars"), Some(&json!(["CODEX_HOME"])))?,
         Some(names) if has_own_home && !names.to_string().contains("\"CODEX_HOME\"") => {
             let note = "add CODEX_HOME to env_vars of the server mesh, or an agent is woken only \
                         after its first turn";
