@@ -145,8 +145,9 @@ async fn the_skills_are_in_the_index_and_cards_and_redirects_name_the_callers_ur
 #[tokio::test]
 async fn the_server_learns_the_caller_and_nothing_that_a_client_claims() {
     let pair = Pair::start().await;
-    let forged = "Knhk-Mesh-Caller: forged\r\nKnhk_Mesh_Caller: forged\r\nknhk-mesh-agent: forged\r\n\
-                  x-forwarded-for: forged\r\nconnection: knhk-mesh-caller, host\r\n";
+    let forged = "Knhk-Mesh-Caller: forged\r\nKnhk_Mesh_Caller: forged\r\n\
+                  knhk-mesh-agent: forged\r\nx-forwarded-for: forged\r\n\
+                  connection: knhk-mesh-caller, host\r\n";
     let _client = pair.send("GET", "/x?y=%2F", &format!("{forged}authorization: Own\r\n")).await;
     let (_, head) = accept(&pair.server).await;
     assert!(head.starts_with("GET /a2a/x?y=%2F ") && !head.contains("forged"), "{head}");

@@ -20,8 +20,8 @@ use super::{StoreError, text_file};
 
 /// Name of the key file inside a data folder.
 pub const KEY_FILE: &str = "node.key";
-/// The mode of a Kubernetes Secret with `fsGroup`, and of a systemd credential with an ACL. Both are
-/// on read-only mounts, and the service reads them through the group bits.
+/// The mode of a Kubernetes Secret with `fsGroup`, and of a systemd credential with an ACL. Both
+/// are on read-only mounts, and the service reads them through the group bits.
 #[cfg(unix)]
 const MOUNTED_SECRET: u32 = 0o440;
 /// The read limit; no valid key file is this long.

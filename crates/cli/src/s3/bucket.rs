@@ -218,7 +218,7 @@ impl Bucket {
 
     /// Deletes the scheduled backups of `owner` except the newest `keep` and the newest complete
     /// one, and returns their number. Objects are ignored unless their header is authentic, matches
-    /// their name, and matches their size. So archived ones are left to the bucket's lifecycle rule.
+    /// their name, and matches their size. So archived ones are left to the lifecycle rule.
     ///
     /// Backups older than `since`, the creation of the node's store, are kept: they predate a lost
     /// disk, and may have data that no later backup has.

@@ -13,8 +13,8 @@ use crate::failure::{Failure, Local};
 const MAX_LINE: usize = 8 << 20;
 /// How many characters of a tool's input or output the log has.
 const MAX_DETAIL: usize = 300;
-/// After so many failed requests in a row, an agent is stopped if it has done nothing yet, or if the
-/// time limit of the attempt is near. Claude Code would retry for minutes, and Codex for ever.
+/// After so many failed requests in a row, an agent is stopped if it has done nothing yet, or if
+/// the time limit of the attempt is near. Claude Code would retry for minutes, and Codex for ever.
 const MAX_RETRIES: u64 = 3;
 /// The limit is near if less is left. This is longer than a client's pause between two requests.
 const NEAR_LIMIT: Duration = Duration::from_secs(120);

@@ -107,8 +107,8 @@ async fn only_addresses_at_which_a_member_can_be_are_dialled_and_each_once_at_a_
     assert!(begin(1).is_some());
 }
 
-/// Dials a server under the name `host`. It sends `answer`, inside TLS or instead of it. Returns the
-/// error, and the SNI and the request that the server has got.
+/// Dials a server under the name `host`. It sends `answer`, inside TLS or instead of it. Returns
+/// the error, and the SNI and the request that the server has got.
 async fn refusal(host: &str, has_tls: bool, answer: &[u8]) -> (String, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
