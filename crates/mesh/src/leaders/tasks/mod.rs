@@ -171,7 +171,7 @@ impl Tasks {
             }
             TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
             TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
-            TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, holder.clone(), (fence, ttl)),
+            TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, &holder, (fence, ttl)),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
             TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => {

@@ -73,12 +73,12 @@ impl QueueMut<'_> {
     pub(super) fn confirm(
         &mut self,
         id: String,
-        holder: Holder,
+        holder: &Holder,
         (fence, ttl): (u64, Duration),
     ) -> Outcome {
         let number = self.queue.find(&id).map(|task| task.number);
-        let outcome = self.act(id, &holder, TaskAction::Renew(fence, ttl));
-        let is_free = outcome == Outcome::Applied && !self.queue.is_holder(&holder);
+        let outcome = self.act(id, holder, TaskAction::Renew(fence, ttl));
+        let is_free = outcome == Outcome::Applied && !self.queue.is_holder(holder);
         if let Some(number) = number.filter(|_| is_free) {
             self.change(number, |task| {
                 task.holder.iter_mut().for_each(|held_by| held_by.nonce = holder.nonce);
