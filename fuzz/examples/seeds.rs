@@ -313,7 +313,7 @@ fn vectors() -> Seeds {
     let lines = include_str!("../../crates/mesh/src/fuzzing/vectors.txt").lines();
     let seed = |line: &str| {
         let [kind, name, hex] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let first = knhk_mesh::fuzzing::KINDS.iter().position(|known| *known == kind)?;
+        let first = knhk_mesh::fuzzing::kinds().iter().position(|known| *known == kind)?;
         let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?;
         Some((format!("{kind}_{name}"), [vec![first as u8], bytes].concat()))
     };

@@ -225,9 +225,10 @@ pub fn batch(input: &[u8]) -> bool {
 /// What postcard encodes: requests, answers, announcements, indexes of agents, and the rows of a
 /// voter's log. The first byte selects the kind.
 pub fn postcard(input: &[u8]) -> bool {
-    use knhk_mesh::fuzzing::{KINDS, decode};
+    use knhk_mesh::fuzzing::{decode, kinds};
     let Some((kind, bytes)) = input.split_first() else { return false };
-    decode(KINDS[usize::from(*kind) % KINDS.len()], bytes).is_some()
+    let kinds = kinds();
+    decode(kinds[usize::from(*kind) % kinds.len()], bytes).is_some()
 }
 
 /// The datagrams of one link with a relay, each behind its length.

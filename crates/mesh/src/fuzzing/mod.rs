@@ -32,21 +32,17 @@ pub fn rights_of_query(query: &str) -> Option<knhk_mesh_core::admission::Rights>
     crate::admission::rights_of_query(query)
 }
 
-/// The kinds of input, as `vectors.txt` calls them.
-pub const KINDS: [&str; 10] = [
-    "request",
-    "answer",
-    "announcement",
-    "index",
-    "entry",
-    "table",
-    "snapshot",
-    "owner",
-    "vote",
-    "stream",
-];
+/// The kinds of input of release 0.1.1, as `vectors.txt` calls them.
+pub const KINDS: [&str; 9] =
+    ["request", "answer", "announcement", "index", "entry", "table", "snapshot", "owner", "vote"];
 
-/// Decodes `bytes` as one of the [`KINDS`], uses the value as a node would, and returns its
+/// All kinds of input.
+#[must_use]
+pub fn kinds() -> Vec<&'static str> {
+    KINDS.into_iter().chain(["stream"]).collect()
+}
+
+/// Decodes `bytes` as one of the [`kinds`], uses the value as a node would, and returns its
 /// encoding; `None` if the bytes are not valid.
 ///
 /// # Panics

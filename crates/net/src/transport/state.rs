@@ -72,6 +72,9 @@ pub(crate) struct TransportState {
     handshakes: Arc<Handshakes>,
 }
 
+// Keeps `Tcp` and `Memory` unwind safe, as they were released, although `streams` is a closure.
+impl std::panic::RefUnwindSafe for TransportState {}
+
 impl TransportState {
     pub(crate) fn new(settings: Settings, trust: Arc<Trust>, events: mpsc::Sender<Event>) -> Self {
         let own = settings.keypair.node_id();
