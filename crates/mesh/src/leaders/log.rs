@@ -262,6 +262,11 @@ impl Log {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
+
+    /// Whether `id` votes, according to the applied entries.
+    pub(super) fn is_voter(&self, id: VoterId) -> bool {
+        self.state().applied.last_membership.voter_ids().any(|voter| voter == id)
+    }
 }
 
 impl RaftLogReader<Types> for Log {

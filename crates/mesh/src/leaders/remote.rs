@@ -253,7 +253,9 @@ impl RaftNetwork<Types> for Replica {
             }
             // openraft counts the leader's own copy already.
             self.peers.log.until_synced().await.map_err(|why| Unreachable::new(&why))?;
-            self.taken = last_batch.map(|last| Taken { last, committed });
+            // A learner gets no heartbeats, which would show that a late commit was lost.
+            let is_voter = self.peers.log.is_voter(self.remote.id);
+            self.taken = last_batch.filter(|_| is_voter).map(|last| Taken { last, committed });
         }
         answer.map_err(unreachable)
     }
