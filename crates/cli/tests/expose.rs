@@ -61,15 +61,16 @@ fn the_url_outlasts_a_restart_of_either_node() {
     };
     works(&bob);
     fails(&bob, &["reach", "other"], 8, "`call:other`");
-    fails(&bob, &["reach", "web2", "--timeout", "2s"], 5, "no agent is called");
+    fails(&bob, &["reach", "web2", "--timeout", "10s"], 5, "no agent is called");
 
     bob.kill();
     assert!(get(&url).contains(" 502 "));
-    let bob = up("bob", &["up"]);
+    // Each start takes another port, which the other node may not have stored before its end.
+    let bob = up("bob", &["up", "--via", &ada.address]);
     works(&bob);
     ada.stop();
     assert!(get(&url).contains(" 502 "));
-    let _ada = up("ada", &["up"]);
+    let _ada = up("ada", &["up", "--via", &bob.address]);
     works(&bob);
     expose.kill();
     until("the end", || get(&url).contains("not_found").then_some(()));

@@ -34,6 +34,7 @@ bootstrap:gui/*)
         wait $!
         echo $? >"$job/code"
     } </dev/null >>"$(strings '/>StandardErrorPath</')" 2>&1 &
+    until [ -s "$job/pid" ]; do sleep 0.05; done
     ;;
 bootout:gui/*/*)
     touch "$job/unloading" || exit 3

@@ -41,11 +41,30 @@ async fn rest(mut socket: TcpStream) -> String {
     String::from_utf8_lossy(&read).into()
 }
 
-/// Returns the next connection, and the head of its request.
-async fn accept(server: &TcpListener) -> (TcpStream, String) {
+/// Returns the next connection and the head of its request, unless the node only reads the card.
+async fn serve_one(server: &TcpListener) -> Option<(TcpStream, String)> {
     let (mut socket, _) = server.accept().in_time().await.unwrap();
+    // The node gives a request for the card up after some seconds.
+    socket.peek(&mut [0]).in_time().await.ok().filter(|count| *count > 0)?;
     let head = read_until(&mut socket, "\r\n\r\n").await;
-    (socket, head)
+    if !head.starts_with("GET /a2a/.well-known/agent-card.json ") || head.contains("-caller: ") {
+        return Some((socket, head));
+    }
+    let card = card(&format!("http://{}/a2a", server.local_addr().unwrap()));
+    let _ = socket.write_all(ok(&card).as_bytes()).await;
+    None
+}
+
+/// Returns the next call. The node may read the card again at any time.
+async fn accept(server: &TcpListener) -> (TcpStream, String) {
+    let next = async {
+        loop {
+            if let Some(call) = serve_one(server).await {
+                return call;
+            }
+        }
+    };
+    next.in_time().await
 }
 
 async fn write(socket: &mut TcpStream, text: &str) {
@@ -93,12 +112,20 @@ impl Pair {
         let bob = Node::of(invited(on_loopback().name("bob"), &ada.mesh).await);
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/a2a", server.local_addr().unwrap());
-        let expose = Expose::new("web", url.clone());
+        let expose = Expose::new("web", url);
         let mut states = ada.client().await.stream(expose).await.unwrap();
-        let (mut socket, head) = accept(&server).await;
-        assert!(head.starts_with("GET /a2a/.well-known/agent-card.json "), "{head}");
-        write(&mut socket, &ok(&card(&url))).await;
-        assert_eq!(states.next().await.unwrap().parse().unwrap().address, "web@ada");
+        let has_card = async {
+            loop {
+                let state = states.next().await.unwrap().parse().unwrap();
+                if state.problem.is_none() {
+                    return state;
+                }
+            }
+        };
+        tokio::select! {
+            (_, head) = accept(&server) => panic!("{head}"),
+            state = has_card => assert_eq!(state.address, "web@ada"),
+        }
         agree(&[ada.mesh.clone(), bob.mesh.clone()]).await;
         let (host, base) = reach(forwarder(&bob, None)).await;
         Pair { ada, bob, server, host, base, exposed: states }

@@ -3,6 +3,8 @@
 mod mock;
 
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 
 use knhk_mesh_testkit::{Run, json, text, until};
 use serde_json::Value;
@@ -172,20 +174,34 @@ fn an_archived_backup_stays_without_a_problem_and_a_protected_one_blocks_no_othe
     let secret = site.home.folder.at("secret");
     let keys = format!("to: 's3://safe/mesh', secret_file: '{secret}', interval_sec: 1s, keep: 1");
     site.home.folder.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
-    site.storage.refuse(|request| request.starts_with("DELETE").then_some((403, "AccessDenied")));
+    // The first backup is archived from the start, because the node deletes what it has just been
+    // able to read. The second can go only after the node has been refused the third.
+    let (uploaded, uploads) = mpsc::channel();
+    let is_protected = Arc::new(AtomicBool::new(true));
+    let (protects, mut known, mut has_refused) = (Arc::clone(&is_protected), Vec::new(), false);
+    site.storage.refuse(move |request| {
+        let (method, rest) = request.split_once(" /safe/")?;
+        let key = rest.split(' ').next()?.to_owned();
+        match (method, known.iter().position(|it| *it == key)) {
+            ("PUT", None) => {
+                known.push(key.clone());
+                uploaded.send(key).ok().and(None)
+            }
+            ("GET", Some(0)) => Some((403, "InvalidObjectState")),
+            ("DELETE", Some(1)) if !has_refused => Some((403, "AccessDenied")),
+            ("DELETE", Some(2)) if protects.load(Ordering::SeqCst) => {
+                has_refused = true;
+                Some((403, "AccessDenied"))
+            }
+            _ => None,
+        }
+    });
     assert!(site.run(&format!("{UP} -c mesh.yaml"))["code"].is_null());
     let keys = || Vec::from_iter(site.storage.objects().keys().cloned());
-    let old = until("three backups", || Some(keys()).filter(|keys| keys.len() >= 3));
-    let rule = |protected: &str| {
-        let [archived, protected] = [format!("GET /safe/{}", old[0]), protected.into()];
-        move |request: &str| match () {
-            () if request.starts_with(&archived) => Some((403, "InvalidObjectState")),
-            () => request.starts_with(&protected).then_some((403, "AccessDenied")),
-        }
-    };
-    site.storage.refuse(rule(&format!("DELETE /safe/{}", old[2])));
+    let old = [(); 4].map(|()| until("a backup", || uploads.try_recv().ok()));
     until("a deletion", || (!keys().contains(&old[1])).then_some(()));
-    site.storage.refuse(rule("nothing"));
+    assert!(keys().contains(&old[2]));
+    is_protected.store(false, Ordering::SeqCst);
     until("no problem", || (!keys().contains(&old[2]) && site.problem().is_none()).then_some(()));
     site.home.tell("down --data-dir ada");
     let restore = format!("restore s3://safe/{} --secret-file secret --data-dir new", old[0]);

@@ -117,7 +117,10 @@ fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
         run.env("OTEL_METRIC_EXPORT_INTERVAL", "200").env("OTEL_LOGS_EXPORTER", "none");
         run
     };
-    let node = Node::start_with(&secured.folder.path("node"), &[], &mut command());
+    // A refused batch of spans would count as a failure until the next one, or for a minute.
+    let mut without_spans = command();
+    without_spans.env("OTEL_TRACES_EXPORTER", "none");
+    let node = Node::start_with(&secured.folder.path("node"), &[], &mut without_spans);
     assert!(node.logged("collector not reached")["why"].as_str().unwrap().contains("404"));
     collector.lock().missing_paths.pop();
     node.logged("collector reached again");
