@@ -39,7 +39,8 @@ lasting:
   # aggregator or coordinator, in a hierarchy.
   level: ""
   # Kubernetes does not let an upgrade change these two. A backup needs a copy of all files on the
-  # volume, so files get 40 % of it, and at most 10 GiB, unless `config.storage.file_quota_mib` is set.
+  # volume. So if `config` or `extraEnv` has a setting of `backup`, files get 40 % of it, and at most
+  # 10 GiB, unless `config.storage.file_quota_mib` is set.
   storage: {size: 10Gi, className: ""}
   # Sections and variables for these nodes only, such as those of backups.
   config: {}

@@ -54,15 +54,21 @@ fn ephemeral_pods_lack_the_role_for_backups_and_an_agent_with_a_token_lacks_the_
 #[test]
 #[ignore = "needs helm: make chart-test"]
 fn the_quota_of_files_leaves_room_for_a_backup_unless_it_is_given() {
+    let config = json!({ "backup": { "to": "s3://safe" } });
+    let sized = |size| json!({ "lasting": { "config": config, "storage": { "size": size } } });
+    let variables = json!([{ "name": "KNHK_MESH_BACKUP__TO", "value": "s3://safe" }]);
+    let given = json!({ "storage": { "file_quota_mib": 0 } });
     for (values, quota) in [
-        (json!({}), 4_096),
-        (json!({ "lasting": { "storage": { "size": "1.5Gi" } } }), 614),
-        (json!({ "lasting": { "storage": { "size": "1Ti" } } }), 10_240),
-        (json!({ "config": { "storage": { "file_quota_mib": 0 } } }), 0),
+        (json!({}), None),
+        (json!({ "config": config }), Some(4_096)),
+        (json!({ "lasting": { "extraEnv": variables } }), Some(4_096)),
+        (sized("1.5Gi"), Some(614)),
+        (sized("1Ti"), Some(10_240)),
+        (json!({ "config": given, "lasting": { "config": config } }), Some(0)),
     ] {
         let objects = render(&values);
         let config = find(&objects, "ConfigMap", "mesh")["data"]["lasting.yaml"].as_str().unwrap();
         let config: Value = serde_saphyr::from_str(config).unwrap();
-        assert_eq!(config["storage"]["file_quota_mib"], quota, "{values}");
+        assert_eq!(config["storage"]["file_quota_mib"].as_u64(), quota, "{values}");
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::{Mutex, PoisonError};
 
-use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Run, program, text, until_within};
+use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Node, Run, program, text, until_within};
 use serde_json::{Value, json};
 
 use crate::common::repository;
@@ -219,15 +219,15 @@ fn cloudwatch_gets_gauges_for_the_sums_that_can_fall() {
 }
 
 #[test]
-fn the_command_of_the_image_asks_for_an_invitation_rather_than_listen_on_loopback() {
+fn the_command_of_the_image_runs_without_an_invitation_and_warns_of_loopback() {
     let image = read("deploy/Containerfile");
     let line = image.lines().find_map(|line| line.strip_prefix("CMD ")).unwrap();
-    let words: Vec<String> = serde_json::from_str(line).unwrap();
-    let home = crate::common::home::Home::new();
-    let mut command = home.command(&format!("{} --data-dir node", words.join(" ")));
-    let refused = command.finish();
-    let said = text(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("KNHK_MESH_INVITATION"), "{said}");
+    let words: Vec<&str> = serde_json::from_str(line).unwrap();
+    let folder = Folder::new();
+    let node = Node::start(&folder.path("node"), words.strip_prefix(&["run"]).unwrap());
+    let warning = node.logged("this node listens only inside its container");
+    assert!(warning["help"].as_str().unwrap().contains("KNHK_MESH_INVITATION"), "{warning}");
+    node.tell(&["set", "key", "value"]);
 }
 
 #[test]

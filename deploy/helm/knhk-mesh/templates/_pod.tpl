@@ -9,7 +9,9 @@ app.kubernetes.io/component: {{ .kind }}
 {{- define "knhk-mesh.config" -}}
 {{- $config := mergeOverwrite (deepCopy .root.Values.config) (deepCopy (get .root.Values .kind).config) }}
 {{- $storage := $config.storage | default dict }}
-{{- if and (eq .kind "lasting") (not (hasKey $storage "file_quota_mib")) }}
+{{- $variables := list .root.Values.extraEnv .root.Values.lasting.extraEnv | toJson }}
+{{- $backsUp := or $config.backup (contains "KNHK_MESH_BACKUP__" $variables) }}
+{{- if and (eq .kind "lasting") $backsUp (not (hasKey $storage "file_quota_mib")) }}
 {{- $size := toString .root.Values.lasting.storage.size }}
 {{- $units := dict "Mi" 1.0 "Gi" 1024.0 "Ti" 1048576.0 "M" 0.953 "G" 953.0 "T" 953674.0 }}
 {{- with get $units (regexFind "[A-Za-z]+$" $size) }}

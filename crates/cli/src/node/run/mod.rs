@@ -76,7 +76,7 @@ pub(crate) struct Run {
     /// Format of the log on standard error [default: $KNHK_MESH_LOG, else that of -o]
     #[arg(long, value_enum, value_name = "FORM")]
     pub(crate) log: Option<LogFormat>,
-    /// Fail where the defaults would start an open mesh on 127.0.0.1; for the image's command
+    /// Warn if the node listens only on loopback; for the image's command
     #[arg(long, hide = true)]
     pub(crate) in_container: bool,
     #[command(flatten)]
@@ -99,9 +99,6 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
             Some(given) if config.secret_file.is_none() => Entry::by(given, &mut run, &config),
             _ => Entry::of_files(&mut run, &config)?.unwrap_or(Entry::Member),
         };
-        if run.in_container {
-            start::refuse_default_loopback(&config, &entry)?;
-        }
         let needs_folder = start::needs_pass(&config) || matches!(entry, Entry::Secret(_));
         if config.node.data_dir.is_none() && needs_folder {
             // `join` without a flag has put the membership there.
@@ -111,6 +108,15 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         block_on_node_runtime(serve(&run, log, &entry, None))
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
+}
+
+/// The port that the image exposes does not lead to the open mesh that the defaults start.
+fn warn_of_loopback(log: Log, run: &Run, mesh: &Mesh) {
+    if run.in_container && mesh.local_addr().ip().is_loopback() {
+        let help = "a member listens on all interfaces: start the container with a new volume and \
+                    KNHK_MESH_INVITATION to join a mesh, or with the command `up` to found one";
+        log.warn("this node listens only inside its container", &[("help", help.into())]);
+    }
 }
 
 /// Runs a node until a signal ends it.
@@ -162,6 +168,7 @@ pub(crate) async fn serve(
     warn_of_variables(log, &config, &export);
     warn_of_files(log, &config, &mesh);
     warn_of_former_keys(log, &config);
+    warn_of_loopback(log, run, &mesh);
     probes.node_runs(&mesh);
     notify::notify("READY=1");
     let mut service = Service::new(run, log, mesh, config);

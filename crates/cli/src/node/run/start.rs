@@ -34,20 +34,6 @@ pub(super) fn needs_pass(config: &NodeConfig) -> bool {
         && !config.is_from_5034089()
 }
 
-/// Nobody outside a container would reach the open mesh on loopback that the defaults start.
-pub(super) fn refuse_default_loopback(config: &NodeConfig, entry: &Entry) -> Result<(), Failure> {
-    let is_chosen = config.file.is_some()
-        || config.node.bind.is_some()
-        || config.origin("mesh.admission") != Origin::Default;
-    if is_chosen || !matches!(entry, Entry::Member) || config.membership().is_some() {
-        return Ok(());
-    }
-    let message = "this node is not a member of a mesh, and would listen only inside its container";
-    let help = "set KNHK_MESH_INVITATION to join a mesh, or give the container the command `up` to \
-                found one. A member listens on all interfaces";
-    Err(Failure::new(Local::NotAMember, &message, help))
-}
-
 /// The addresses of which the node takes the first free one. A member listens on all interfaces,
 /// any other node on loopback. `any_port` adds the ports from 9000.
 ///

@@ -136,7 +136,7 @@ impl Connector {
             let stream = stream.and_then(|stream| stream.or_debug("TCP cannot connect"));
             self.upgrade(stream.ok_or(DialError::TimedOut)?, host, deadline).await
         });
-        let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.serves(addr.ip(), host)) else {
+        let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.serves(addr.ip())) else {
             return direct.await;
         };
         let mut proxied = pin!(async {

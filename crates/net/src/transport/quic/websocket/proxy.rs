@@ -32,8 +32,6 @@ pub struct Proxy {
     credentials: Option<String>,
     /// The networks for which it is not used, each with the length of its prefix.
     exceptions: Vec<(IpAddr, u32)>,
-    /// The domains for which it is not used, each with a leading dot.
-    excepted_domains: Vec<String>,
 }
 
 /// The text is not the URL of a [`Proxy`]. The error does not repeat it, because of its password.
@@ -91,8 +89,8 @@ impl Refusal {
 }
 
 impl Proxy {
-    /// The proxy at `url`. `no_proxy` lists, with commas, the domains, addresses and networks for
-    /// which it is not used, or is `*`.
+    /// The proxy at `url`. `no_proxy` lists, with commas, the addresses and networks for which it
+    /// is not used, or is `*`. Names there have no effect: a direct connection is tried first.
     ///
     /// # Errors
     /// `url` is not `http://[USER:PASSWORD@]HOST[:PORT]`, in which the scheme may be left out.
@@ -110,8 +108,7 @@ impl Proxy {
             BASE64.encode(&plain)
         });
         let exceptions = no_proxy.split([',', ' ']).flat_map(networks).collect();
-        let excepted_domains = no_proxy.split([',', ' ']).filter_map(domain).collect();
-        Ok(Proxy { host: host.or_port(HTTP_PORT), credentials, exceptions, excepted_domains })
+        Ok(Proxy { host: host.or_port(HTTP_PORT), credentials, exceptions })
     }
 
     /// The proxy that `https_proxy` or `HTTPS_PROXY` names, with the exceptions in `no_proxy` or
@@ -127,9 +124,9 @@ impl Proxy {
         read(["https_proxy", "HTTPS_PROXY"]).map(|url| Proxy::new(&url, &no_proxy)).transpose()
     }
 
-    /// Whether connections to `host` at `ip` may use the proxy. Loopback never does, since it would
-    /// mean the proxy's own machine.
-    pub(super) fn serves(&self, ip: IpAddr, host: &Host) -> bool {
+    /// Whether connections to `ip` may use the proxy. Loopback never does, since it would mean the
+    /// proxy's own machine.
+    pub(super) fn serves(&self, ip: IpAddr) -> bool {
         let contains = |(network, length): &(IpAddr, u32)| match (network, ip) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
                 (a.to_bits() ^ b.to_bits()).leading_zeros() >= *length
@@ -139,10 +136,7 @@ impl Proxy {
             }
             _ => false,
         };
-        let name = format!(".{}", host.name());
-        !ip.is_loopback()
-            && !self.exceptions.iter().any(contains)
-            && !self.excepted_domains.iter().any(|domain| name.ends_with(domain))
+        !ip.is_loopback() && !self.exceptions.iter().any(contains)
     }
 
     /// Opens a tunnel to `target`.
@@ -184,12 +178,6 @@ fn networks(item: &str) -> Vec<(IpAddr, u32)> {
         }
     };
     network.into_iter().collect()
-}
-
-/// The domain that one item of `NO_PROXY` stands for, with a leading dot.
-fn domain(item: &str) -> Option<String> {
-    let host: Host = item.trim_start_matches(['*', '.']).parse().ok()?;
-    host.ip().is_none().then(|| format!(".{}", host.name()))
 }
 
 /// Reads the response head. The target sends nothing before our TLS hello, so none of its bytes can
@@ -258,17 +246,10 @@ mod tests {
     fn loopback_and_the_exceptions_are_not_given_to_the_proxy() {
         let proxy =
             Proxy::new("proxy", "example.org, 10.0.0.0/8,192.0.2.1:9,fd00::/8,x/y").unwrap();
-        let serves = |ip: &&str| proxy.serves(ip.parse().unwrap(), &ip.parse().unwrap());
+        let serves = |ip: &&str| proxy.serves(ip.parse().unwrap());
         assert!(!["127.0.0.1", "::1", "10.9.8.7", "192.0.2.1", "fd12::1"].iter().any(serves));
         assert!(["11.0.0.1", "192.0.2.2", "2001:db8::1"].iter().all(serves));
-        let serves = |no_proxy, name: &str| {
-            let proxy = Proxy::new("proxy", no_proxy).unwrap();
-            proxy.serves([192, 0, 2, 2].into(), &name.parse().unwrap())
-        };
-        for no_proxy in ["*", "example.org", ".Example.org", "*.example.org", "vm.example.org"] {
-            assert!(!serves(no_proxy, "vm.example.org:443"), "{no_proxy}");
-        }
-        assert!(serves("ample.org,,vm", "vm.example.org:443"));
+        assert!(!Proxy::new("proxy", "*").unwrap().serves([192, 0, 2, 2].into()));
     }
 
     #[tokio::test]
