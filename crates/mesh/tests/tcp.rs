@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use knhk_mesh::admission::{Grant, Invitation};
 use knhk_mesh::{Mesh, MeshBuilder, Path};
-use knhk_mesh_testkit::{MINUTE, on_loopback, within};
+use knhk_mesh_testkit::{Folder, MINUTE, on_loopback, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -97,6 +97,33 @@ async fn a_seed_and_a_via_host_get_through_a_router_that_goes_by_names() {
         let bob = hidden(&hole, invitation);
         let bob = if is_seed { bob.seed(&name) } else { bob.via([name.parse().unwrap()]) };
         await_path(&bob.join().await.unwrap(), &ada, Some(Path::Tcp)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_name_of_a_seed_gets_through_such_a_router_after_a_restart() {
+    let router = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let front = router.local_addr().unwrap();
+    let (ada, node) = within(MINUTE, async || {
+        let ada = on_loopback().found().advertise(front).tcp(true).join().await.unwrap();
+        let node = ada.tcp().await.unwrap().listening.pop();
+        node.map(|node| (ada, node)).ok_or_else(|| "the TCP port is taken".to_owned())
+    })
+    .await;
+    tokio::spawn(async move {
+        while let Ok((client, _)) = router.accept().await {
+            tokio::spawn(route_by_name(client, node));
+        }
+    });
+    let (folder, seed) = (Folder::new(), format!("localhost:{}", front.port()));
+    let mut invitation = ada.invite(Grant::default()).await.unwrap();
+    invitation.addresses = vec![front];
+    let hidden = || on_loopback().advertise(SocketAddr::from(([127, 0, 0, 9], node.port())));
+    for bob in [hidden().invitation(invitation), hidden()] {
+        let bob = bob.data_dir(folder.path("bob")).seed(&seed).join().await.unwrap();
+        await_path(&bob, &ada, Some(Path::Tcp)).await;
+        assert_eq!(bob.links().await.unwrap()[0].address.port(), front.port());
+        bob.close().await;
     }
 }
 

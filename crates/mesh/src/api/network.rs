@@ -52,7 +52,8 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub fn set_seeds(&self, seeds: impl IntoIterator<Item = impl ToString>) -> Result<(), Stopped> {
-        let seeds = seeds.into_iter().map(|seed| seed.to_string()).collect();
+        let seeds: Vec<_> = seeds.into_iter().map(|seed| seed.to_string()).collect();
+        self.inner.discovery.via.set_seeds(&seeds);
         let resolver = SeedResolver::start(self.inner.handle.clone(), self.local_addr(), seeds);
         *self.inner.seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = resolver;
         if self.inner.owner.has_stopped() { Err(Stopped) } else { Ok(()) }

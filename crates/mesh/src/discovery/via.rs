@@ -1,6 +1,7 @@
 //! Fallback hosts, which a node dials while it misses members: those of `--via`, and the addresses
 //! of an invitation. Unlike seeds, they are not dialled while the node is fully connected, and no
-//! problem is reported if they never answer.
+//! problem is reported if they never answer. The names of seeds are looked up at the same times,
+//! because a reverse proxy lets a dial over TCP through only under its name.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,12 +27,25 @@ pub(crate) struct Via {
     pub(crate) given: Vec<Host>,
     /// The hosts from invitations and from `Mesh::look_at`, the newest first.
     hints: Mutex<Vec<Host>>,
+    /// The seeds that are names.
+    seeds: Mutex<Vec<Host>>,
     added: Notify,
 }
 
 impl Via {
     pub(crate) fn new(given: Vec<Host>, hints: Vec<Host>) -> Arc<Self> {
-        Arc::new(Via { given, hints: Mutex::new(hints), added: Notify::new() })
+        let (seeds, added) = Default::default();
+        Arc::new(Via { given, hints: Mutex::new(hints), seeds, added })
+    }
+
+    /// Replaces the seeds, and has their names looked up now.
+    pub(crate) fn set_seeds(&self, seeds: &[String]) {
+        let hosts = seeds.iter().filter_map(|seed| seed.parse::<Host>().ok());
+        let mut names = self.seeds();
+        *names = hosts.filter(|host| host.ip().is_none()).collect();
+        if !names.is_empty() {
+            self.added.notify_one();
+        }
     }
 
     /// Adds hosts, and has all hosts dialled now.
@@ -48,7 +62,8 @@ impl Via {
         let mut dialled: Option<Instant> = None;
         loop {
             let hosts = [self.given.clone(), self.hints().clone()].concat();
-            if hosts.is_empty() {
+            let seeds = self.seeds().clone();
+            if hosts.is_empty() && seeds.is_empty() {
                 self.added.notified().await;
                 continue;
             }
@@ -63,11 +78,18 @@ impl Via {
             if is_due {
                 dialled = Some(Instant::now());
                 dial(&handle, &names, hosts).await?;
+                for seed in seeds {
+                    names.look_up(&seed).await.or_debug("a seed is not found");
+                }
             }
             if timeout(PAUSE_WHILE_CUT_OFF, self.added.notified()).await.is_ok() {
                 dialled = None;
             }
         }
+    }
+
+    fn seeds(&self) -> MutexGuard<'_, Vec<Host>> {
+        self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn hints(&self) -> MutexGuard<'_, Vec<Host>> {

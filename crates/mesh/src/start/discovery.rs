@@ -60,6 +60,7 @@ impl Discovery {
         // A node that is told its addresses asks too, so that `doctor` can show a wrong one.
         let asks = is_on_a_network.then_some(bound.port());
         let via = Via::new(options.via.clone(), options.hints.clone());
+        via.set_seeds(&options.seeds);
         let invited = Arc::default();
         let resolved = options.tcp.names.clone();
         let discovery =
