@@ -85,6 +85,26 @@ async fn bytes_keep_their_order_if_packets_are_lost_and_overtake_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn segments_that_arrive_after_the_end_of_their_streams_do_not_use_up_the_limit() {
+    let net = Network::in_memory(8);
+    let [ada, bob] = mesh(&net).await;
+    echo(&ada);
+    net.set_conditions(Conditions { delay: Duration::ZERO, jitter: ONE_WAY, loss: 0.0 });
+    let callers = (0..32).map(|_| {
+        let (ada, bob) = (ada.clone(), bob.clone());
+        async move {
+            for _ in 0..40 {
+                let mut stream = open(&bob, &ada, "echo").await;
+                echoes(&mut stream, 1).await;
+                stream.io.shutdown().await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        }
+    });
+    tokio::task::JoinSet::from_iter(callers).join_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stream_outlasts_the_changes_between_a_relay_and_a_direct_path() {
     let (net, is_cut) = (Network::in_memory(3), Arc::new(AtomicBool::new(true)));
     let cut = Arc::clone(&is_cut);

@@ -173,6 +173,14 @@ impl Streams {
                 inserted.inspect(|shared| {
                     let new = Connection::new(self, side, id, Arc::clone(shared), link.cloned());
                     tokio::spawn(boxed(new.accept()));
+                    // A `Reset` may also overtake a segment. The opener then answers this with
+                    // another one, which frees the place.
+                    if matches!(kind, Kind::Data(_)) {
+                        self.notify(
+                            link,
+                            &Header { id, is_from_opener: false, kind: Kind::Ack(0) },
+                        );
+                    }
                 })
             }
             (None, _) => Err(StreamError::Lost),
