@@ -20,7 +20,8 @@ export interface Action {
 export async function perform<T>(client: Client, action: Action): Promise<T> {
     if (action.result) {
         const field = await store(client, action.result.queue, "result", action.result.data);
-        action.json = { ...action.json, ...field };
+        // In Node.js 20, a spread that adds fields is many times slower.
+        action.json = Object.assign(action.json ?? {}, field);
         action.result = undefined;
     }
     try {

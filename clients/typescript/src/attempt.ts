@@ -110,10 +110,9 @@ export class AttemptLease extends Lease implements Attempt {
         };
         return this.hold(work, (result) => {
             const data = result === undefined ? "" : serialize(result);
-            return {
-                ...this.#action({ action: "finish" }, true),
-                result: { queue: this.queue, data },
-            };
+            const finish = this.#action("finish");
+            finish.result = { queue: this.queue, data };
+            return finish;
         });
     }
 
@@ -205,19 +204,19 @@ export class AttemptLease extends Lease implements Attempt {
         }
     }
 
-    #action(fields: Record<string, unknown>, isLast: boolean): Action {
+    #action(action: "renew" | "finish" | "release" | "fail", error?: string): Action {
         const path = taskPath("tasks", this.queue, this.id);
-        const json = { ...fields, fence: this.fence, ttl_ms: this.ttl };
+        const json = { action, error, fence: this.fence, ttl_ms: this.ttl };
         return {
             method: "POST",
             path,
             json,
-            logs: isLast ? this.#output?.actions(true) : undefined,
+            logs: action === "renew" ? undefined : this.#output?.actions(true),
         };
     }
 
     protected renewal(): { kind: "attempt"; action: Action } {
-        return { kind: "attempt", action: this.#action({ action: "renew" }, false) };
+        return { kind: "attempt", action: this.#action("renew") };
     }
 
     protected release(): Action {
@@ -225,11 +224,7 @@ export class AttemptLease extends Lease implements Attempt {
             const path = `attempts/${escape(this.queue)}`;
             return { method: "DELETE", path, query: { nonce: this.nonce } };
         }
-        const error = this.#error;
-        return this.#action(
-            error === undefined ? { action: "release" } : { action: "fail", error },
-            true,
-        );
+        return this.#action(this.#error === undefined ? "release" : "fail", this.#error);
     }
 
     protected hasExpired(): boolean {

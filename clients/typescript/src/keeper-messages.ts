@@ -25,6 +25,8 @@ export interface Duty {
 export type ToKeeper =
     | Duty
     | { kind: "open"; session: number; settings: Settings }
+    /** Duties wait in shared memory. */
+    | { kind: "collect" }
     | { kind: "drop" | "pong"; id: number }
     /** Ends a session with the actions of `first` and then those of `rest`, and sets `ended` to 1. */
     | { kind: "end"; session: number; first: Action[]; rest: Action[]; ended: Int32Array };

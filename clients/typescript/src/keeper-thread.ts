@@ -1,11 +1,12 @@
 // The thread that renews and releases leases, whatever the program's event loop does.
 
-import { workerData, type MessagePort } from "node:worker_threads";
+import { receiveMessageOnPort, workerData, type MessagePort } from "node:worker_threads";
 import { perform, type Action } from "./actions.js";
 import { Client } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { FINAL, hasCode, type MeshError } from "./errors.js";
 import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
+import { COLLECT_DELAY, Slots } from "./keeper-slots.js";
 import type { Fence } from "./models.js";
 import { ignore, moment, RETRY, sleep, timeLeft } from "./time.js";
 
@@ -20,7 +21,8 @@ interface Job extends Duty {
     adopted?: Fence;
 }
 
-const port = workerData as MessagePort;
+const { port, memory } = workerData as { port: MessagePort; memory: SharedArrayBuffer };
+const slots = new Slots(memory);
 const clients = new Map<number, Client>();
 const jobs = new Map<number, Job>();
 
@@ -137,8 +139,19 @@ async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }):
     tell({ kind: "ended", id: session });
 }
 
-port.on("message", (message: ToKeeper) => {
+function collect(): void {
+    for (const duty of slots.collect()) {
+        // A duty may have overtaken the message that opens its session.
+        for (let next; !clients.has(duty.session) && (next = receiveMessageOnPort(port));)
+            receive(next.message as ToKeeper);
+        receive(duty);
+    }
+}
+
+function receive(message: ToKeeper): unknown {
     switch (message.kind) {
+        case "collect":
+            return setTimeout(collect, COLLECT_DELAY);
         case "open":
             return clients.set(message.session, new Client(message.settings));
         case "end":
@@ -158,4 +171,6 @@ port.on("message", (message: ToKeeper) => {
             schedule(job, job.kind === "take" ? guard : renew, Math.min(job.ttl / 6, 1000));
         }
     }
-});
+}
+
+port.on("message", receive);

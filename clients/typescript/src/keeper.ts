@@ -5,10 +5,12 @@ import { MessageChannel, receiveMessageOnPort, Worker } from "node:worker_thread
 import type { MessagePort } from "node:worker_threads";
 import { MeshError } from "./errors.js";
 import type { FromKeeper, ToKeeper } from "./keeper-messages.js";
+import { Slots } from "./keeper-slots.js";
 
 /** Who gets the messages with an id. */
 export const listeners = new Map<number, (message: FromKeeper) => void>();
 
+const slots = new Slots();
 let port: MessagePort | undefined;
 let failure: MeshError | undefined;
 let lastId = 0;
@@ -28,7 +30,7 @@ function start(): MessagePort {
     // The flags and preloads of the program, such as --input-type, are not meant for this thread.
     const env = { ...process.env, NODE_OPTIONS: "" };
     const thread = new Worker(file, {
-        workerData: port2,
+        workerData: { port: port2, memory: slots.memory },
         transferList: [port2],
         execArgv: [],
         env,
@@ -51,7 +53,12 @@ export function requireKeeper(): void {
 }
 
 export function tellKeeper(message: ToKeeper): void {
-    port?.postMessage(message);
+    const isUnknown = "id" in message && slots.withdraw(message.id);
+    if (message.kind === "drop" && isUnknown) return;
+    // Once the keeper knows an id, only messages keep the order of its duties.
+    const mayWait = message.kind === "take" || (message.kind === "attempt" && isUnknown);
+    if (!mayWait || !slots.offer(message)) port?.postMessage(message);
+    else if (slots.needsRequest()) port?.postMessage({ kind: "collect" });
 }
 
 /** Handles the messages that have come while the event loop was blocked. */

@@ -158,7 +158,8 @@ export abstract class Lease implements Claim, Held {
         this.isGranted = true;
         const { keeperId: id, ttl, fence, renewedAt: at } = this;
         listeners.set(id, (message) => this.#hear(message));
-        tellKeeper({ ...this.renewal(), id, session: this.session.id, ttl, fence, at });
+        const { kind, action } = this.renewal();
+        tellKeeper({ kind, action, id, session: this.session.id, ttl, fence, at });
         this.#timer = setInterval(() => this.isLost(), Math.min(RETRY, ttl / 20));
     }
 
