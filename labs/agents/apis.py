@@ -30,6 +30,10 @@ def history(request: Json) -> Iterator[Entry]:
     for item in request.get("messages") or request["input"]:
         if item.get("type", "").endswith("call_output"):
             yield "result", text_of(item["output"])
+        elif item.get("type") == "agent_message":
+            # Codex passes the task of a subagent in this form.
+            for part in item["content"]:
+                yield "prompt", part.get("encrypted_content", "")
         elif item.get("role") in ("user", "system"):
             content = item["content"]
             for part in [{"text": content}] if isinstance(content, str) else content:

@@ -80,9 +80,16 @@ def edit(name: str) -> Play:
     return f"wrote src/{name}.rs: {result}"
 
 
+def crash(_: None) -> Play:
+    """`PLAY crash` causes an error of the server."""
+    yield Refusal(500, {"type": "error", "error": {"type": "api_error", "message": "crash"}})
+    return ""
+
+
 PLAYS: dict[str, Callable[[Any], Play]] = {
     "calls": calls,
     "mail": mail,
     "worker": worker,
     "edit": edit,
+    "crash": crash,
 }

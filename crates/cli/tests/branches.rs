@@ -9,6 +9,18 @@ use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, json, program, text, until};
 
 use crate::common::Connection;
 
+/// Shell functions that print the events of Claude Code.
+const EVENTS: &str = r#"
+answer() { echo '{"type":"assistant"}'; }
+denied() { answer; echo '{"type":"result","permission_denials":[{"tool_name":"Bash"}]}'; }
+refuse() {
+    echo '{"type":"assistant","error":"'$1'"}'
+    echo '{"type":"result","is_error":true,"result":"'$1'"}'
+    exit 1
+}"#;
+const RUN_PROMPT: &str = r#"prompt=$(cat); case $prompt in :*) eval "$prompt";; *) answer;; esac"#;
+const CLAUDE: &str = "work q --agent claude --until-empty";
+
 /// A node, the repository `ada` without a remote, and its clone `bob`, which lacks the last commit.
 struct Site {
     node: Node,
@@ -32,7 +44,16 @@ impl Site {
     fn within(&self, clone: &str, mut command: Command) -> Command {
         command.current_dir(self.folder.path(clone)).env("HOME", self.folder.root());
         command.env_remove("XDG_CACHE_HOME").env_remove("XDG_CONFIG_HOME");
+        let path = std::env::var("PATH").unwrap();
+        command.env("PATH", format!("{}:{path}", self.folder.path("bin").display()));
         command
+    }
+
+    /// Installs a `claude` that runs `first`, and then its prompt if that begins with a colon.
+    fn install_claude(&self, first: &str) {
+        let script = format!("#!/bin/sh\n{EVENTS}\n{first}\n{RUN_PROMPT}\n");
+        self.folder.write("script", &script);
+        self.sh(".", "mkdir -p bin; cp script bin/claude; chmod +x bin/claude");
     }
 
     #[track_caller]
@@ -308,4 +329,78 @@ fn a_worker_cannot_hide_a_change_in_the_start_of_its_result() {
         let size = if hide.is_empty() { "3 files, +52" } else { "4 files, +53" };
         has(&site.ok("ada", &format!("task fetch q {id}")), &format!("{size} -0 from the base"));
     }
+}
+
+#[test]
+#[ignore = "needs git"]
+fn an_agent_that_fails_for_any_prompt_costs_no_attempt() {
+    let site = Site::new();
+    site.add("x", ":; refuse too_long", "");
+    for (first, cause) in [
+        ("echo unknown option >&2; exit 1", "unknown option"),
+        ("refuse model_not_found", "model_not_found"),
+    ] {
+        site.install_claude(first);
+        has(&site.fails("bob", CLAUDE), &format!("even for a trivial prompt: {cause}"));
+        assert_eq!(site.show("x")["attempts"], 0);
+    }
+    site.install_claude("");
+    has(&site.ok("bob", CLAUDE), "x failed in attempt 1 of 1: the agent has failed: too_long");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_task_that_always_causes_a_server_error_fails() {
+    let site = Site::new();
+    site.install_claude("");
+    site.add("x", ":; answer; refuse server_error", "");
+    has(&site.ok("bob", CLAUDE), "paused for");
+    has(site.show("x")["error"].as_str().unwrap(), "keeps failing at this task");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_denied_tool_is_named_and_ends_a_worker_that_achieves_nothing() {
+    let site = Site::new();
+    site.install_claude("");
+    site.add("x", ":; touch x; denied", "");
+    has(&site.ok("bob", CLAUDE), "x done; the agent was denied: Bash");
+    has(&site.ok("ada", "task fetch q"), "x may be incomplete; the agent was denied: Bash");
+    has(&site.ok("ada", "task logs q x"), "[denied] Bash");
+    for id in ["a", "b", "c"] {
+        site.add(id, ":; denied", "");
+    }
+    has(&site.fails("bob", CLAUDE), "allow the tools");
+    assert_eq!(site.show("c")["attempts"], 0);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_check_that_cannot_run_costs_an_attempt_only_if_the_task_broke_it() {
+    let site = Site::new();
+    site.sh("ada", "echo true >check; chmod +x check; git add .; git commit -qm check");
+    site.add("x", "rm check", "");
+    for (check, cause) in [("./chek", "cannot run"), ("git dif", "cannot run"), ("(", "sh -c")] {
+        let line = format!("work q --worktree --until-empty --check '{check}' -- sh");
+        has(&site.fails("bob", &line), cause);
+        assert_eq!(site.show("x")["attempts"], 0);
+    }
+    has(&site.work("--check ./check"), "x failed in attempt 1 of 1");
+
+    site.ok("ada", "task add plain x --attempts 1");
+    has(&site.fails("bob", "work plain --until-empty --check ./chek -- cat"), "cannot run");
+    has(&site.ok("bob", "work plain --until-empty --check true -- cat"), "done");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_check_that_always_fails_ends_the_worker_unless_the_changes_matter_to_it() {
+    let site = Site::new();
+    for id in ["a", "b", "c", "d", "e"] {
+        site.add(id, "echo wrong >b", "");
+    }
+    let line = "work q --worktree --until-empty --check 'test -e typo' -- sh";
+    has(&site.fails("bob", line), "has failed for each task so far");
+    assert_eq!(site.show("c")["attempts"], 0);
+    has(&site.work("--check 'cat b; false'"), "e failed");
 }

@@ -160,7 +160,30 @@ fn an_edit_is_refused_only_while_another_agent_has_the_path() {
     assert_eq!(run(hook("codex"), &patch("Add File: src2/a.rs")), "");
     let mut in_task = hook("codex");
     in_task.env("KNHK_TASK", "t");
-    assert_eq!(run(in_task, &edit), "");
+    assert!(run(in_task, &edit).contains("deny"));
+    for (worktree, is_checked) in [(&project, false), (&folder, true)] {
+        let mut in_task = hook("codex");
+        in_task.env("KNHK_WORKTREE", worktree.path("").canonicalize().unwrap());
+        assert_eq!(run(in_task, &edit).contains("deny"), is_checked);
+    }
+
+    for (script, file, expected) in [
+        ("cd src && apply_patch <<E\n@\nE", "a", "src/a is reserved"),
+        ("cd docs && apply_patch <<E\n@\nE", "src/a", ""),
+        ("cd src\ncd '(a b)'; apply_patch '@' && cd /", "a", "src/(a b)/a is reserved"),
+        ("(cd docs; ls); apply_patch '@'", "src/a", "src/a is reserved"),
+        ("cat >p <<E\n@\nE\n(cd src; apply_patch <../p)", "a", "src/a is reserved"),
+        ("apply_patch '@'; cd src; apply_patch '@'", "a", "src/a is reserved"),
+        ("cd $DIR && apply_patch '@'", "src/a", "could not check"),
+        ("cd $DIR && ls", "", ""),
+    ] {
+        let patch = format!("*** Begin Patch\n*** Update File: {file}\n cd x\n*** End Patch");
+        let said = run(hook("codex"), &json!({ "command": script.replace('@', &patch) }));
+        assert!(
+            said.contains(expected) && said.is_empty() == expected.is_empty(),
+            "{script}: {said}"
+        );
+    }
 
     let mut without_node = command();
     without_node.args(["hook", "codex", "--data-dir"]).arg(folder.path("none"));

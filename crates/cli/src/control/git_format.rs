@@ -127,6 +127,9 @@ pub(crate) struct GitResult {
     #[serde(flatten)]
     pub(crate) size: Size,
     pub(crate) tokens: Option<Tokens>,
+    /// The tools for which the agent had no permission.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) denied: Vec<String>,
     pub(crate) diff_bytes: usize,
     pub(crate) diff_truncated: bool,
 }
@@ -199,6 +202,7 @@ mod tests {
             commit: oid(),
             size: Size::default(),
             tokens: None,
+            denied: Vec::new(),
             diff_bytes: 4,
             diff_truncated: false,
         };

@@ -22,6 +22,11 @@ pub(crate) fn needs_worktree(queue: &str, id: &str) -> Failure {
     Failure::new(Local::NeedsWorktree, &message, &help)
 }
 
+/// Names the `tools` for which an agent had no permission, if there are any.
+pub(crate) fn denial(tools: &[String]) -> Option<String> {
+    (!tools.is_empty()).then(|| format!("the agent was denied: {:.200}", tools.join(", ")))
+}
+
 impl std::fmt::Display for Size {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let files = crate::output::formatting::counted(self.files, "file");

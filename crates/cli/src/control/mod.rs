@@ -2,6 +2,7 @@
 //! socket, the control socket. That grants full access, so only the node's user can open it.
 
 pub(crate) mod claimant;
+pub(crate) mod client_process;
 mod coding_client;
 pub(crate) mod former_member;
 mod git_format;

@@ -7,6 +7,7 @@
 //!   .servers/ID/*.json    events that hooks have left for that process
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -17,6 +18,7 @@ use knhk_mesh::storage::text_file;
 use serde::{Deserialize, Serialize};
 
 use super::claimant::random_nonce;
+use super::client_process;
 
 /// How often `mcp` reads the events of hooks. It also reads them before each call.
 pub(crate) const EVENT_INTERVAL: Duration = Duration::from_millis(300);
@@ -36,10 +38,10 @@ pub(crate) struct Started {
 }
 
 impl Started {
-    /// That of this process.
-    pub(crate) fn here(conversation: Option<String>) -> Started {
+    /// That of this process, whose client has the name `client`.
+    pub(crate) fn here(client: &str, conversation: Option<String>) -> Started {
         let folder = std::env::current_dir().unwrap_or_default();
-        Started { client: std::os::unix::process::parent_id(), folder, conversation }
+        Started { client: client_process::of_server(client), folder, conversation }
     }
 
     pub(crate) fn write(&self, file: &File) -> io::Result<()> {
@@ -90,6 +92,27 @@ pub(crate) fn lock_file(sessions: &Path, agent: &str) -> PathBuf {
 /// A state file of `agent`. The leading dot keeps it apart from the lock files.
 pub(crate) fn state_file(sessions: &Path, agent: &str, what: &str) -> PathBuf {
     sessions.join(format!(".{}.{what}", file_name(agent)))
+}
+
+/// For the claim of each path that a subagent has reserved, the id of that subagent.
+pub(crate) type SubagentPaths = BTreeMap<String, String>;
+
+pub(crate) fn subagent_paths(sessions: &Path, agent: &str) -> SubagentPaths {
+    let json = fs::read(state_file(sessions, agent, "subagents")).unwrap_or_default();
+    serde_json::from_slice(&json).unwrap_or_default()
+}
+
+pub(crate) fn set_subagent_paths(
+    sessions: &Path,
+    agent: &str,
+    paths: &SubagentPaths,
+) -> io::Result<()> {
+    let [file, new] = ["subagents", "subagents-new"].map(|it| state_file(sessions, agent, it));
+    if paths.is_empty() {
+        return if file.exists() { fs::remove_file(file) } else { Ok(()) };
+    }
+    fs::write(&new, serde_json::to_vec(paths)?)?;
+    fs::rename(new, file)
 }
 
 /// Whether a running session has locked `file`.
@@ -186,7 +209,7 @@ pub(crate) struct Events {
 
 impl Events {
     /// Also removes the folders of processes that were killed.
-    pub(crate) fn open(sessions: &Path) -> io::Result<Events> {
+    pub(crate) fn open(sessions: &Path, client: &str) -> io::Result<Events> {
         for other in entries(&sessions.join(SERVERS)) {
             let started = other.join(STARTED);
             if Started::read(&started).is_some() && !is_locked(&started) {
@@ -197,7 +220,7 @@ impl Events {
         fs::create_dir_all(&folder)?;
         let lock = File::create(folder.join(STARTED))?;
         lock.lock()?;
-        Started::here(None).write(&lock)?;
+        Started::here(client, None).write(&lock)?;
         Ok(Events { folder, _lock: lock })
     }
 
@@ -227,7 +250,9 @@ pub(crate) fn take_ended_in(sessions: &Path, folder: &Path) -> Vec<String> {
         if !Started::read(&file)?.folder.starts_with(folder) || is_locked(&file) {
             return None;
         }
-        let _ = fs::remove_file(state_file(sessions, &agent, "restarts"));
+        for what in ["restarts", "subagents"] {
+            let _ = fs::remove_file(state_file(sessions, &agent, what));
+        }
         fs::remove_file(file).ok().map(|()| agent)
     });
     ended.collect()
@@ -246,7 +271,7 @@ mod tests {
         assert_eq!(std::collections::BTreeSet::from(folded).len(), names.len());
         let sessions = Folder::new();
         let lock = File::create(lock_file(&sessions.path(""), "Coder")).unwrap();
-        let started = Started::here(Some("window".into()));
+        let started = Started::here("editor", Some("window".into()));
         lock.lock().and_then(|()| started.write(&lock)).unwrap();
         let found = of_conversation(&sessions.path(""), started.client, "window");
         assert_eq!(found.as_deref(), Some("Coder"));

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::{CommandExt, parent_id};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use knhk_mesh::storage::text_file;
 
 use super::claimant::random_nonce;
+use super::client_process;
 use super::link::Link;
 use super::sessions::state_file;
 
@@ -92,7 +93,8 @@ pub(crate) fn start_codex_hook(link: &Link, arguments: &[&str]) -> Option<Child>
 /// before the first turn of a new or resumed conversation. It ends with this process.
 pub(crate) fn watch_codex(client: &str, link: &Link) {
     if client.starts_with("codex")
-        && let Some(mut watcher) = start_codex_hook(link, &["--watch", &parent_id().to_string()])
+        && let Some(mut watcher) =
+            start_codex_hook(link, &["--watch", &client_process::of_server(client).to_string()])
     {
         // Without the thread, the process is reaped when `mcp` ends.
         let _ = std::thread::Builder::new().spawn(move || watcher.wait());

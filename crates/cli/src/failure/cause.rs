@@ -10,6 +10,7 @@ use super::exit;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Local {
     Admission,
+    AgentRefused,
     AgentUnavailable,
     Backup,
     BadConfiguration,

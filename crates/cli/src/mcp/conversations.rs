@@ -82,7 +82,7 @@ impl Conversations {
                 let session = Session::open(options, &self.rights, client, input, &taken).await?;
                 if hooks.events.is_none() {
                     // If this fails, it is as if the client had no hooks.
-                    hooks.events = Events::open(&session.registry).ok();
+                    hooks.events = Events::open(&session.registry, client).ok();
                     waking::watch_codex(client, &session.link);
                 }
                 lock(&self.sessions).push(Arc::clone(&session));

@@ -23,6 +23,7 @@ use super::undo::lock;
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::project::Project;
+use crate::control::sessions::{self, SubagentPaths};
 use crate::failure::{Code, Failure};
 
 /// The maximum number of subagents of a session that have paths, or are told that they lost them.
@@ -153,6 +154,12 @@ async fn replace(session: &Session, owner: &Owner, paths: Vec<String>) -> Result
         held = Some(Reservation::new(claimant, fence, deadline));
     }
     let before = lock(&session.paths.owners).insert(owner.clone(), Slot { nonce, held });
+    // If this fails, the edit hook takes the paths of subagents for those of their parent.
+    let _ = sessions::set_subagent_paths(
+        &session.registry,
+        &session.name,
+        &session.paths.of_subagents(),
+    );
     if let Some(mut before) = before.and_then(|slot| slot.held).map(|held| held.claimant) {
         if before.name == project {
             before.paths = without(&project, before.paths, &paths);
@@ -222,6 +229,16 @@ impl Paths {
         let is_wanted = |owner: &Owner, held: &Reservation| of(owner) && !held.is_lost();
         self.select(|owner, held| is_wanted(owner, held).then(|| held.claimant.paths.clone()))
             .concat()
+    }
+
+    fn of_subagents(&self) -> SubagentPaths {
+        let each = self.select(|owner, held| {
+            let subagent = owner.0.as_ref().filter(|_| !held.lease.is_lost())?;
+            let Claimant { name, paths, .. } = &held.claimant;
+            let claims = paths.iter().filter_map(|path| Mesh::claims_of_paths(name, &[path]).ok());
+            Some(Vec::from_iter(claims.flatten().map(|claim| (claim, subagent.clone()))))
+        });
+        each.into_iter().flatten().collect()
     }
 
     fn owner_of(&self, path: &str) -> Option<Owner> {

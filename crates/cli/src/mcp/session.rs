@@ -102,7 +102,7 @@ impl Session {
             Failure::new(Code::Conflict, &message, "end it, or choose another --name")
         })?;
         // If this fails, the only effect is that the hook does not find the agent.
-        let _ = Started::here(None).write(&lock);
+        let _ = Started::here(client, None).write(&lock);
         let owner = Link::at(socket, &options.connection);
         let (access, link) = Access::open(owner, &name, rights.clone()).await?;
         let session = Arc::new(Session {
@@ -146,7 +146,8 @@ impl Session {
     pub(super) fn bind(&self, conversation: &str) {
         if self.conversation.set(conversation.into()).is_ok() {
             // If this fails, the only effect is that the hook does not find the agent.
-            let _ = Started::here(Some(conversation.into())).write(&self.lock_of_name);
+            let _ =
+                Started::here(&self.client, Some(conversation.into())).write(&self.lock_of_name);
         }
     }
 

@@ -15,7 +15,7 @@ mod frames;
 mod leftovers;
 pub(crate) mod scratch;
 pub(crate) mod slot;
-mod tree;
+pub(crate) mod tree;
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;

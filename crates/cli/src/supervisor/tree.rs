@@ -20,13 +20,13 @@ const POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_mill
 
 /// A process that has not ended.
 #[derive(Clone, Debug)]
-pub(super) struct Process {
-    pub(super) pid: Pid,
+pub(crate) struct Process {
+    pub(crate) pid: Pid,
     pub(super) parent: Option<Pid>,
-    pub(super) session: Option<Pid>,
+    pub(crate) session: Option<Pid>,
     /// Whether it is running, or waiting for a disk (state R or D).
     pub(super) is_busy: bool,
-    pub(super) name: String,
+    pub(crate) name: String,
 }
 
 impl Process {
@@ -58,6 +58,14 @@ pub(super) fn processes() -> Vec<Process> {
     .unwrap_or_default();
     all.retain(|process| process.pid != own);
     all
+}
+
+/// Up to `count` ancestors of this process, the parent first.
+pub(crate) fn ancestors(count: usize) -> Vec<Process> {
+    let all = processes();
+    let find = |pid: Option<Pid>| all.iter().find(|process| Some(process.pid) == pid).cloned();
+    let parent = find(rustix::process::getppid());
+    std::iter::successors(parent, |process| find(process.parent)).take(count).collect()
 }
 
 /// The process group of `process`, unless that lies outside of this PID namespace.

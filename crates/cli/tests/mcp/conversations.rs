@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use knhk_mesh_testkit::{Folder, Node, until};
+use knhk_mesh_testkit::{Folder, Node, Run, text, until};
 use serde_json::{Value, json};
 
 use super::{Client, texts};
@@ -118,6 +118,31 @@ fn a_hook_tells_the_subagents_of_claude_code_apart() {
 }
 
 #[test]
+fn only_a_subagent_itself_may_edit_its_paths() {
+    let (folder, project) = (Folder::new(), Folder::new());
+    let ada = leader(&folder);
+    let mut mcp = ada.command(&["mcp", "--name", "coder"]);
+    mcp.current_dir(project.root());
+    let mcp = &mut Client::of(mcp);
+    let may_edit = |file: &str| {
+        [None, Some("child"), Some("other")].map(|subagent| {
+            let event = json!({
+                "hook_event_name": "PreToolUse", "session_id": "1", "agent_id": subagent,
+                "cwd": project.root(), "tool_input": { "file_path": file },
+            });
+            let event = fs::File::open(folder.write("event", &event.to_string())).unwrap();
+            !text(&ada.command(&["hook", "codex"]).stdin(event).finish().stdout).contains("deny")
+        })
+    };
+    call_as(mcp, &thread("1", "1"), "reserve", json!({ "paths": ["a"] }));
+    call_as(mcp, &thread("1", "child"), "reserve", json!({ "paths": ["B"] }));
+    assert_eq!([may_edit("a"), may_edit("B/c")], [[true; 3], [false, true, false]]);
+    call_as(mcp, &thread("1", "1"), "release", json!({ "name": "B", "done": false }));
+    call_as(mcp, &thread("1", "1"), "reserve", json!({ "paths": ["B"] }));
+    assert_eq!(may_edit("B/c"), [true; 3]);
+}
+
+#[test]
 fn kept_holdings_pass_from_process_to_process_until_their_lease_ends() {
     let folder = Folder::new();
     let ada = leader(&folder);
@@ -190,7 +215,9 @@ fn max_wait_ends_each_wait_and_a_slow_answer_comes_later() {
     let none = adam.call("task_take", json!({ "queue": "q", "wait_seconds": 50 }));
     assert_eq!((&none["task"], &none["empty"]), (&Value::Null, &json!(false)), "{none}");
 
-    let id = eve.call("inbox", json!({}))["messages"][0]["question_id"].clone();
+    let id = until("the question", || {
+        eve.call("inbox", json!({}))["messages"][0].get("question_id").cloned()
+    });
     assert_eq!(eve.call("reply", json!({ "question_id": id, "text": "so" }))["answered"], true);
     let late = until("the answer", || {
         adam.call("inbox", json!({})).get("answers_to_cancelled_questions").cloned()

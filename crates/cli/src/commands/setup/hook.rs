@@ -4,11 +4,9 @@
 //! Claude Code runs the waiting hooks in the background, and wakes the agent if one ends with code
 //! 2. Codex waits for its hooks, so there [`codex`] does the waiting in a second process.
 
-use std::fs;
 use std::io::{self, IsTerminal, Read};
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -17,6 +15,7 @@ use serde_json::Value as Json;
 
 use super::mailbox::{Mailbox, POLL_INTERVAL};
 use super::{Client, codex, reserved};
+use crate::control::client_process;
 use crate::control::link::Link;
 use crate::control::sessions::{self, Event};
 use crate::control::waking::{self, Waiter};
@@ -28,8 +27,6 @@ use crate::process::block_on_current_thread;
 pub(super) const TOOL_PREFIX: &str = "mcp__mesh__";
 /// The exit code with which Claude Code wakes its agent.
 const WAKE_EXIT_CODE: u8 = 2;
-/// A shell and a wrapper may stand between the client and its hook.
-const MAX_ANCESTORS: usize = 3;
 /// How long after the start of a session its `mcp` may appear.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_INPUT_BYTES: u64 = 64 << 20;
@@ -56,10 +53,12 @@ pub(super) struct Input {
     hook_event_name: String,
     session_id: String,
     pub(super) cwd: PathBuf,
+    /// The folder of the conversation, if Codex applies a patch in another one.
+    pub(super) workspace_cwd: Option<PathBuf>,
     /// Why a session starts.
     source: Json,
     /// The subagent.
-    agent_id: Option<String>,
+    pub(super) agent_id: Option<String>,
     tool_name: String,
     tool_use_id: String,
     pub(super) tool_input: Json,
@@ -84,8 +83,7 @@ pub(super) fn run(hook: &Hook) -> Result<(), Failure> {
         let link = Link::to(&hook.connection)?;
         return block_on_current_thread(async { Ok(codex::watch(&link, daemon).await) }).map(drop);
     }
-    let ancestors = std::iter::successors(Some(parent_id()), |pid| parent_of(*pid));
-    let ancestors = ancestors.take(MAX_ANCESTORS).collect();
+    let ancestors = client_process::of_hook();
     let mut input = Vec::new();
     if !io::stdin().is_terminal() {
         // Without the event, Claude Code can still be woken.
@@ -196,12 +194,4 @@ impl Run<'_> {
         let news = news.ok()??;
         mailbox.remember(&news).map(|()| news.text)
     }
-}
-
-fn parent_of(pid: u32) -> Option<u32> {
-    if let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) {
-        return status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok();
-    }
-    let listed = Command::new("ps").args(["-o", "ppid=", "-p", &pid.to_string()]).output().ok()?;
-    String::from_utf8(listed.stdout).ok()?.trim().parse().ok()
 }

@@ -7,6 +7,7 @@ mod file;
 mod hook;
 mod json;
 mod mailbox;
+mod patch;
 mod reserved;
 mod toml;
 

@@ -12,6 +12,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 
 use super::hook::Input;
+use super::patch;
 use crate::control::link::Link;
 use crate::control::project::{self, Project};
 use crate::control::sessions;
@@ -23,9 +24,7 @@ use crate::process::block_on_current_thread;
 
 /// How long an edit waits for the node. The clients give the hook longer.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// The lines of a patch of Codex that name a file.
-const PATCH_HEADERS: [&str; 4] =
-    ["*** Add File: ", "*** Update File: ", "*** Delete File: ", "*** Move to: "];
+const UNCHECKED: &str = "knhk-mesh could not check whether another agent has reserved this file";
 
 /// For each project, the names of the claims that would reserve the edited files, and these files.
 type Wanted = BTreeMap<String, BTreeMap<String, String>>;
@@ -37,24 +36,28 @@ pub(super) fn check(
     connection: &ConnectionFlags,
     agent: impl Fn(&Path) -> Option<String>,
 ) -> Result<(), Failure> {
-    // What a task changes becomes its result, and nobody could answer its refusal.
-    if std::env::var_os("KNHK_TASK").is_some() {
-        return Ok(());
-    }
-    let wanted = claims_of(&input.cwd, &edited_files(&input.tool_input));
-    if wanted.is_empty() {
+    let files = edited_files(&input.tool_input);
+    let (wanted, has_unknown) = (claims_of(input, &files), files.contains(&None));
+    if wanted.is_empty() && !has_unknown {
         return Ok(());
     }
     let conflicts = block_on_current_thread(async {
         let link = Link::to(connection)?;
         let agent = agent(&sessions::folder(&link.socket, connection.number));
-        timeout(TIMEOUT, conflicts(&link, agent.as_deref(), &wanted)).await.map_err(|_| {
+        let reading = conflicts(&link, agent.as_deref(), input.agent_id.as_ref(), &wanted);
+        timeout(TIMEOUT, reading).await.map_err(|_| {
             let message = format!("no answer within {} s", TIMEOUT.as_secs());
             Failure::new(Local::Timeout, &message, "")
         })?
     });
     let mut output = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
     match conflicts {
+        Ok(conflicts) if conflicts.is_empty() && has_unknown => {
+            let notice = format!("{UNCHECKED}, because the command computes its folder");
+            output["hookSpecificOutput"]["additionalContext"] =
+                format!("{notice}. Use the tool apply_patch.").into();
+            output["systemMessage"] = notice.into();
+        }
         Ok(conflicts) if conflicts.is_empty() => return Ok(()),
         Ok(conflicts) => {
             let reason = format!(
@@ -67,33 +70,36 @@ pub(super) fn check(
         }
         Err(why) => {
             // The cause may quote other members, so only the user sees it.
-            let notice = "knhk-mesh could not check whether another agent has reserved this file";
             output["hookSpecificOutput"]["additionalContext"] =
-                format!("{notice}, because the mesh does not answer.").into();
+                format!("{UNCHECKED}, because the mesh does not answer.").into();
             let cause = escaped(&why.message);
-            output["systemMessage"] = format!("{notice}: {cause}; see `knhk-mesh status`").into();
+            output["systemMessage"] =
+                format!("{UNCHECKED}: {cause}; see `knhk-mesh status`").into();
         }
     }
     stdout::print_line(&output)
 }
 
-/// The files that a tool with these arguments changes.
-fn edited_files(arguments: &Json) -> Vec<&str> {
+/// The files that a tool with these arguments changes; `None` for one in an unknown folder.
+fn edited_files(arguments: &Json) -> Vec<Option<PathBuf>> {
     let named = ["file_path", "notebook_path"].into_iter().filter_map(|it| arguments[it].as_str());
-    let patch = arguments["command"].as_str().filter(|text| text.contains("*** Begin Patch"));
-    let patched = patch.unwrap_or_default().lines().filter_map(|line| {
-        PATCH_HEADERS.iter().find_map(|header| line.trim().strip_prefix(header))
-    });
-    named.chain(patched).collect()
+    let patched = patch::files(arguments["command"].as_str().unwrap_or_default());
+    named.map(|file| Some(PathBuf::from(file))).chain(patched).collect()
 }
 
 /// A file counts in the project of the session, and in the repository that holds it. These differ
 /// in a submodule, and after the agent has changed its folder.
-fn claims_of(cwd: &Path, files: &[&str]) -> Wanted {
+fn claims_of(input: &Input, files: &[Option<PathBuf>]) -> Wanted {
     let (mut wanted, mut projects) = (Wanted::new(), BTreeMap::new());
-    let started_in = std::env::var_os("CLAUDE_PROJECT_DIR").map(PathBuf::from);
-    for file in files {
-        let file = project::resolve(cwd, file.as_ref());
+    let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
+    let started_in = input.workspace_cwd.clone().or_else(|| variable("CLAUDE_PROJECT_DIR"));
+    let (cwd, worktree) = (input.cwd.as_path(), variable("KNHK_WORKTREE"));
+    for file in files.iter().flatten() {
+        let file = project::resolve(cwd, file);
+        // What a git task changes there becomes a branch, and a refusal would cost it an attempt.
+        if worktree.as_ref().is_some_and(|own| own.is_absolute() && file.starts_with(own)) {
+            continue;
+        }
         let repository = file.ancestors().find(|folder| folder.join(".git").exists());
         for folder in [started_in.as_deref(), Some(cwd), repository].into_iter().flatten() {
             let project = projects.entry(folder.to_owned());
@@ -111,26 +117,39 @@ fn claims_of(cwd: &Path, files: &[&str]) -> Wanted {
     wanted
 }
 
-/// Describes each wanted file that somebody other than `agent` has reserved.
+/// Describes each wanted file that somebody other than `agent` or its editing `subagent` has
+/// reserved. A subagent may edit the paths of its parent, which reserves them and then delegates.
 async fn conflicts(
     link: &Link,
     agent: Option<&str>,
+    subagent: Option<&String>,
     wanted: &Wanted,
 ) -> Result<BTreeSet<String>, Failure> {
     let node = link.call(GetStatus::new()).await?.status.node;
-    // The client may be the command of `knhk-mesh reserve`.
-    let fence = std::env::var("KNHK_FENCE").ok().and_then(|fence| fence.parse().ok());
-    let is_own = |claim: &Claim| {
-        let holder = claim.holder.split_once('@').map(|(agent, _)| agent);
-        claim.node == node && (Some(claim.fence) == fence || (agent.is_some() && holder == agent))
+    // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
+    let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
+        .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
+    let registry = sessions::folder(&link.socket, link.connection.number);
+    let subagents = agent.map(|it| sessions::subagent_paths(&registry, it)).unwrap_or_default();
+    let other_holder = |claim: &Claim| {
+        let holder = escaped(&claim.holder);
+        let is_agent = claim.holder.split_once('@').is_some_and(|(name, _)| Some(name) == agent);
+        if claim.node != node || !(is_agent || fences.contains(&Some(claim.fence))) {
+            return Some(holder);
+        }
+        subagents.get(&claim.name).filter(|owner| is_agent && Some(*owner) != subagent)?;
+        Some(match subagent {
+            Some(_) => format!("another subagent of {holder}"),
+            None => "a subagent of yours (the tool `release` frees its path)".into(),
+        })
     };
     let mut conflicts = BTreeSet::new();
     for (root, files) in wanted {
         let claims = link.call(ListClaims::new().prefix(root.clone())).await?;
-        for claim in claims.iter().filter(|claim| claim.state == "held" && !is_own(claim)) {
+        for claim in claims.iter().filter(|claim| claim.state == "held") {
+            let Some(holder) = other_holder(claim) else { continue };
             // The reserved path was chosen by another member, and is not shown to the model.
             let covered = files.iter().filter(|(name, _)| Path::new(name).starts_with(&claim.name));
-            let holder = escaped(&claim.holder);
             conflicts.extend(covered.map(|(_, file)| format!("{file} is reserved by {holder}")));
         }
     }

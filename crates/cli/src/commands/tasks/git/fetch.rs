@@ -11,7 +11,7 @@ use serde_json::json;
 use super::super::{SCOPE, read, table, warn};
 use super::repository::{NUMSTAT, Repository};
 use super::{dependencies, guards};
-use crate::control::git_task::{GitTask, Oid, Size, branch};
+use crate::control::git_task::{GitTask, Oid, Size, branch, denial};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::InScope;
@@ -49,6 +49,8 @@ struct Fetched {
     /// Whether the size includes the dependencies, because their merge could not be verified.
     size_from_base: bool,
     prompt: String,
+    /// The tools for which the agent had no permission.
+    denied: Vec<String>,
 }
 
 pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Result<(), Failure> {
@@ -77,6 +79,11 @@ pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Re
     }
     bar.finish_and_clear();
     print(&all, json)?;
+    for Fetched { id, denied, .. } in &all {
+        if let Some(denial) = denial(denied) {
+            warn(&format!("warning: {id} may be incomplete; {denial}"), json);
+        }
+    }
     if !others.is_empty() {
         let count = counted(others.len(), "task");
         warn(&format!("not done, so without a branch: {count}; see `task list {queue}`"), json);
@@ -122,7 +129,8 @@ async fn fetch(
     guards::note_fetched(task)?;
     let (id, prompt) = (task.id.clone(), git.prompt.clone());
     let (new, size_from_base) = (existing.is_none(), !is_verified);
-    Ok(Fetched { id, branch, new, commit: result.commit, size, size_from_base, prompt })
+    let (commit, denied) = (result.commit, result.denied);
+    Ok(Fetched { id, branch, new, commit, size, size_from_base, prompt, denied })
 }
 
 impl Repository {

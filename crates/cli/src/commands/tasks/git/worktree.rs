@@ -10,12 +10,14 @@ use crate::supervisor::scratch::Scratch;
 
 /// How much of its diff a result carries, for readers without git.
 const MAX_DIFF: usize = 64 << 10;
+/// A parallel checkout takes half as much CPU time again, which fewer cores do not make up for.
+const MIN_CORES: usize = 4;
 /// The mode of a submodule in a tree.
 const GITLINK: &str = "160000";
 
 pub(crate) struct Worktree<'a> {
     repository: &'a Repository,
-    folder: &'a Path,
+    pub(crate) folder: &'a Path,
     base: Oid,
     /// The commit with which the command begins.
     start: Oid,
@@ -41,10 +43,9 @@ impl<'a> Worktree<'a> {
             (own.start, rest) = (commit.clone(), later);
         }
         repository.add_worktree(folder, &own.start).await?;
-        // Files are written on all cores.
-        own.git(&["-c", "checkout.workers=0", "read-tree", "--reset", "-u", "HEAD"])
-            .bytes()
-            .await?;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let parallel: &[&str] = if cores < MIN_CORES { &[] } else { &["-c", "checkout.workers=0"] };
+        own.git(&[parallel, &["read-tree", "--reset", "-u", "HEAD"]].concat()).bytes().await?;
         for dependency in rest {
             own.merge(dependency).await?;
         }
@@ -104,6 +105,12 @@ impl<'a> Worktree<'a> {
         Ok(Some(commit))
     }
 
+    /// Undoes all changes of the command, except those to ignored files.
+    pub(crate) async fn reset(&self) -> Result<(), Failure> {
+        self.git(&["reset", "--quiet", "--hard", &self.start]).bytes().await?;
+        self.git(&["clean", "--quiet", "--force", "-d"]).bytes().await.map(drop)
+    }
+
     /// `git add` passes over what is inside the folder of a submodule, so that would be lost.
     async fn check_submodules(&self) -> Result<(), Failure> {
         if !self.folder.join(".gitmodules").exists() {
@@ -156,6 +163,7 @@ impl<'a> Worktree<'a> {
         commit: Oid,
         message: String,
         tokens: Option<Tokens>,
+        denied: &[String],
     ) -> Result<Vec<u8>, Failure> {
         let diff = self.git(&["diff-tree", "-p", "-M", &self.start, &commit]);
         let (diff, diff_truncated) = diff.head(MAX_DIFF).await?;
@@ -170,6 +178,7 @@ impl<'a> Worktree<'a> {
             commit,
             size,
             tokens,
+            denied: denied.into(),
             diff_bytes,
             diff_truncated,
         };

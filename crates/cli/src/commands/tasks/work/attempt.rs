@@ -62,6 +62,8 @@ pub(super) struct Attempt<'a> {
     lease: Held,
     /// Its worktree, which is removed after the outcome is reported.
     pub(super) place: Cell<Option<Scratch>>,
+    /// The tools for which its agent had no permission.
+    pub(super) denied: RefCell<Vec<String>>,
 }
 
 /// Whether the node cannot store a result that another one could.
@@ -74,7 +76,8 @@ impl<'a> Attempt<'a> {
         let limit = Instant::now() + Duration::from_millis(task.limit_ms);
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
         let lease = worker.hold(&task.id, task.fence);
-        Attempt { shared, worker, task, limit, logs, lease, place: Cell::new(None) }
+        let (place, denied) = Default::default();
+        Attempt { shared, worker, task, limit, logs, lease, place, denied }
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
@@ -146,7 +149,7 @@ impl<'a> Attempt<'a> {
             return Err(git_task::needs_worktree(&self.worker.queue, &self.task.id));
         }
         match self.run_command(slot, body, None, None).await? {
-            Outcome::Done(result) => self.check(slot, result, None).await,
+            Outcome::Done(result) => Box::pin(self.check(slot, result, None)).await,
             outcome => Ok(outcome),
         }
     }
@@ -190,40 +193,9 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Runs `--check`, which has to pass for `result` to count.
-    pub(super) async fn check(
-        &self,
-        slot: &mut Slot,
-        result: Vec<u8>,
-        worktree: Option<&Path>,
-    ) -> Result<Outcome, Failure> {
-        let Some(script) = &self.shared.work.options.check else {
-            return Ok(Outcome::Done(result));
-        };
-        let request = self.request(&"sh".into(), vec!["-c".into(), script.into()], worktree);
-        self.logs.append(Stream::Stderr, format!("[check] {script}\n").as_bytes());
-        let output = async |_, bytes: &[u8]| self.logs.append(Stream::Stderr, bytes);
-        let cause = match self.supervise(slot, &request, Vec::new(), &Notify::new(), output).await?
-        {
-            Ok(End::Exited { status: 0, was_signalled: false }) => {
-                return Ok(Outcome::Done(result));
-            }
-            Ok(End::NotStarted(code)) => {
-                let error = io::Error::from_raw_os_error(code);
-                return Err(supervisor::not_started(&request.program, &error));
-            }
-            Ok(_) if self.is_stop_signalled().await => return Ok(Outcome::Interrupted),
-            Ok(End::Exited { status, .. }) => ExitStatus::from_raw(status).to_string(),
-            Ok(End::Incomplete(why)) => why,
-            Ok(End::Stopped | End::SupervisorDied) => "its supervisor was killed".into(),
-            Err(outcome) => return Ok(outcome),
-        };
-        Ok(Outcome::Failed(self.logs.error(&format!("the check has failed: {cause}"))))
-    }
-
     /// Runs a command until it ends, or `enough` is notified. The inner error is the outcome of an
     /// attempt that was stopped meanwhile.
-    async fn supervise(
+    pub(super) async fn supervise(
         &self,
         slot: &mut Slot,
         request: &Request,
@@ -253,7 +225,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    fn request(
+    pub(super) fn request(
         &self,
         program: &OsString,
         arguments: Vec<OsString>,
@@ -265,6 +237,9 @@ impl<'a> Attempt<'a> {
             ("KNHK_TASK".into(), Some(id.clone())),
             ("KNHK_ATTEMPT".into(), Some(attempts.to_string())),
             ("KNHK_FENCE".into(), Some(fence.to_string())),
+            // These two are for the edit hook.
+            ("KNHK_OUTER_FENCE".into(), std::env::var("KNHK_FENCE").ok()),
+            ("KNHK_WORKTREE".into(), worktree.map(|folder| folder.display().to_string())),
         ];
         if traceparent.is_some() {
             // An inherited `TRACESTATE` belongs to the worker's trace, not to the task's.
@@ -411,15 +386,22 @@ impl<'a> Attempt<'a> {
     /// Prints one line about the attempt. If nobody reads it, only this job waits.
     async fn print(&self, (outcome, why): Line) -> Result<(), Failure> {
         let Task { id, attempts, max_attempts, .. } = self.task;
+        let denied = self.denied.take();
+        let note = git_task::denial(&denied).map(|it| format!("; {it}")).unwrap_or_default();
         let line = match why {
             _ if self.shared.json => {
-                let told = json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
+                let mut told =
+                    json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
+                if !denied.is_empty() {
+                    told["denied"] = denied.into();
+                }
                 escaped_json(&told.to_string())
             }
-            None => escaped(&format!("{id} {outcome}")),
+            None => escaped(&format!("{id} {outcome}{note}")),
             Some(why) => {
                 let why = why.lines().next().unwrap_or_default();
-                escaped(&format!("{id} {outcome} in attempt {attempts} of {max_attempts}: {why}"))
+                let count = format!("attempt {attempts} of {max_attempts}");
+                escaped(&format!("{id} {outcome} in {count}: {why}{note}"))
             }
         };
         let printing = spawn_blocking(move || stdout::print_line(&line));

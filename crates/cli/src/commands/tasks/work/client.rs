@@ -45,6 +45,7 @@ const CODEX_OUTAGE: [&str; 8] = [
     "error sending request",
     "timed out",
 ];
+const CODEX_DENIAL: [&str; 3] = ["approval", "user cancelled", "user rejected"];
 /// The model has cut its answer, which Codex reports like a broken connection.
 const CODEX_CUT_ANSWER: &str = "incomplete response";
 
@@ -67,13 +68,14 @@ impl Obstacle {
 }
 
 pub(super) struct Transcript {
-    client: Client,
+    pub(super) client: Client,
     /// When the attempt times out.
     limit: Instant,
     /// The failed requests of Codex since the last answer.
     retries: u64,
     line: Vec<u8>,
-    has_begun: bool,
+    /// Whether the model has answered.
+    pub(super) has_begun: bool,
     obstacle: Option<(Obstacle, String)>,
     /// The error with which the turn has ended.
     pub(super) error: Option<String>,
@@ -94,7 +96,7 @@ fn items(value: &Value) -> &[Value] {
 }
 
 /// The start of `text`, in one line.
-fn brief(text: &str) -> String {
+pub(super) fn brief(text: &str) -> String {
     let start: String = text.trim().chars().take(MAX_DETAIL).collect();
     let rest = if start.len() < text.trim().len() { "..." } else { "" };
     start.replace('\n', " ") + rest
@@ -142,6 +144,13 @@ impl Transcript {
     fn say(&mut self, words: &Value, log: &mut Vec<String>) {
         text(words).trim().clone_into(&mut self.last_words);
         log.push(self.last_words.clone());
+    }
+
+    fn deny(&mut self, tool: &str, log: &mut Vec<String>) {
+        if !self.denied.iter().any(|known| known == tool) {
+            self.denied.push(tool.into());
+            log.push(format!("[denied] {tool}"));
+        }
     }
 
     /// Notes that `count` requests in a row have failed.
@@ -199,10 +208,9 @@ impl Transcript {
         let new = count("input_tokens").saturating_add(count("cache_creation_input_tokens"));
         let input = new.saturating_add(cached);
         self.count(Tokens { input, cached, output: count("output_tokens") }, log);
-        let denials = items(&event["permission_denials"]).iter();
-        self.denied = denials.map(|denial| text(&denial["tool_name"]).into()).collect();
-        self.denied.sort();
-        self.denied.dedup();
+        for denial in items(&event["permission_denials"]) {
+            self.deny(text(&denial["tool_name"]), log);
+        }
         if event["is_error"] == true {
             self.error = Some(brief(event["result"].as_str().unwrap_or(text(&event["subtype"]))));
         } else {
@@ -220,6 +228,16 @@ impl Transcript {
             ("item.completed", "agent_message") => self.say(&item["text"], log),
             ("item.started", "command_execution") => {
                 log.push(format!("[shell] {}", brief(text(&item["command"]))));
+            }
+            ("item.completed", "command_execution") if item["status"] == "declined" => {
+                self.deny("shell", log);
+            }
+            ("item.completed", "mcp_tool_call") if item["error"].is_object() => {
+                let cause = text(&item["error"]["message"]);
+                log.push(format!("[failed] {}", brief(cause)));
+                if CODEX_DENIAL.iter().any(|words| cause.contains(words)) {
+                    self.deny(text(&item["tool"]), log);
+                }
             }
             ("item.completed", "command_execution") if item["exit_code"] != 0 => {
                 log.push(format!("[failed] {}", brief(text(&item["aggregated_output"]))));
@@ -266,6 +284,12 @@ impl Transcript {
     fn count(&mut self, tokens: Tokens, log: &mut Vec<String>) {
         self.tokens = Some(tokens);
         log.push(format!("[tokens] {tokens}"));
+    }
+
+    /// The error, if the client has ended because its model fails or cannot be reached.
+    pub(super) fn outage(&self) -> Option<&str> {
+        let (obstacle, cause) = self.obstacle.as_ref()?;
+        (*obstacle == Obstacle::Outage).then_some(cause.as_str())
     }
 
     /// Fails if the client has ended for a cause that any other task would meet too.

@@ -57,7 +57,7 @@ impl Attempt<'_> {
             Ok((prompt, Worktree::add(repository, &place, &task.base, &earlier).await?))
         };
         let outcome = match self.step(preparing).await {
-            Ok((prompt, tree)) => self.work_in(slot, &tree, &place.folder, prompt).await,
+            Ok((prompt, tree)) => self.work_in(slot, &tree, prompt).await,
             Err(outcome) => outcome,
         };
         detach_agents(link, &place.folder).await;
@@ -66,7 +66,7 @@ impl Attempt<'_> {
     }
 
     /// Runs a step beside the command. Its error is how the attempt ends.
-    async fn step<T>(
+    pub(super) async fn step<T>(
         &self,
         step: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Result<Outcome, Failure>> {
@@ -95,7 +95,6 @@ impl Attempt<'_> {
         &self,
         slot: &mut Slot,
         tree: &Worktree<'_>,
-        folder: &Path,
         prompt: Vec<u8>,
     ) -> Result<Outcome, Failure> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
@@ -103,14 +102,16 @@ impl Attempt<'_> {
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
         let transcript = |client| RefCell::new(Transcript::new(client, self.limit.into_std()));
         let transcript = self.shared.work.options.client().map(transcript);
-        let outcome = self.run_command(slot, prompt, Some(folder), transcript.as_ref()).await?;
+        let outcome =
+            self.run_command(slot, prompt, Some(tree.folder), transcript.as_ref()).await?;
         let transcript = transcript.map(RefCell::into_inner);
-        if matches!(outcome, Outcome::Done(_) | Outcome::Failed(_)) {
-            transcript.as_ref().map_or(Ok(()), Transcript::check_available)?;
-            if let Some(error) = transcript.as_ref().and_then(|it| it.error.as_ref()) {
-                return Ok(Outcome::Failed(format!("the agent has failed: {error}")));
+        let outcome = match &transcript {
+            Some(transcript) => {
+                self.denied.replace(transcript.denied.clone());
+                self.judge(slot, tree.folder, transcript, outcome).await?
             }
-        }
+            None => outcome,
+        };
         let Outcome::Done(output) = outcome else { return Ok(outcome) };
         let (words, tokens, denied) = match transcript {
             Some(Transcript { last_words, tokens, denied, .. }) => (last_words, tokens, denied),
@@ -124,11 +125,20 @@ impl Attempt<'_> {
                 true => words.clone(),
                 false => format!("{words}\n\nThe agent was denied: {}", denied.join(", ")),
             };
-            tree.result(commit, end_of(&message, MAX_MESSAGE), tokens).await.map(Some)
+            tree.result(commit, end_of(&message, MAX_MESSAGE), tokens, &denied).await.map(Some)
         };
+        let denials = &self.shared.failures.denial;
         match self.step(committing).await {
-            // What the check builds is no part of the result.
-            Ok(Some(result)) => self.check(slot, result, Some(folder)).await,
+            Ok(Some(result)) => {
+                denials.has_passed.set(true);
+                // What the check builds is no part of the result.
+                self.check(slot, result, Some(tree)).await
+            }
+            Ok(None) if !denied.is_empty() && denials.fail(self.task.number) => {
+                let message = format!("at each task so far, {}", no_change("", &denied));
+                let help = "allow the tools in the arguments after --, and start the worker again";
+                Err(Failure::new(Code::Usage, &message, help))
+            }
             Ok(None) => Ok(Outcome::Failed(no_change(&words, &denied))),
             Err(outcome) => outcome,
         }
@@ -147,7 +157,7 @@ fn no_change(words: &str, denied: &[String]) -> String {
     let mut error = String::from("the command has changed no file");
     if !denied.is_empty() {
         let tools = end_of(&denied.join(", "), MAX_ERROR_WORDS);
-        error += &format!("; the agent had no permission for {tools} (see its --allowedTools)");
+        error += &format!("; the agent had no permission for {tools} (allow that after --)");
     }
     if !words.is_empty() {
         error += &format!("; its last words: {}", end_of(words, MAX_ERROR_WORDS));

@@ -3,9 +3,12 @@
 
 mod agent;
 mod attempt;
+mod check;
 mod client;
+mod failures;
 mod in_worktree;
 mod logs;
+mod probe;
 mod stderr;
 
 use std::cell::Cell;
@@ -39,6 +42,7 @@ use crate::process::{StopSignals, spawn_blocking};
 use crate::supervisor::{self, scratch::Scratch, slot::Slot};
 use agent::Agent;
 use attempt::Attempt;
+use failures::Failures;
 use stderr::Stderr;
 
 /// How long one request waits for a task.
@@ -92,6 +96,7 @@ struct Shared {
     json: bool,
     phase: watch::Sender<Phase>,
     stderr: Stderr,
+    failures: Failures,
     /// Whether the user knows that the node or the leaders do not answer.
     has_reported_outage: Cell<bool>,
     /// The number of failures for which the user was last told of a pause.
@@ -102,6 +107,7 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
     }
+    work.options.check.as_deref().map_or(Ok(()), check::parse)?;
     work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
     let repository = match work.options.has_worktrees() {
@@ -129,6 +135,7 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         json,
         phase: watch::Sender::new(Phase::Working),
         stderr: Stderr::default(),
+        failures: Failures::default(),
         has_reported_outage: Cell::new(false),
         paused_for: Cell::new(None),
     });
@@ -311,7 +318,7 @@ impl Shared {
                 }
                 // With --until-empty, somebody waits for the end, which might never come.
                 Err(why) if *until_empty => return Err(why),
-                Err(why) if attempt::is_out_of_space(&why) => {
+                Err(why) if attempt::is_out_of_space(&why) || why.is(Local::AgentRefused) => {
                     self.pause(backoff.next_delay(), &why).await;
                 }
                 Err(why) if why.is(Local::MissingCommit) || why.is(Local::NeedsWorktree) => {
