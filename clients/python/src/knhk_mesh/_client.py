@@ -55,6 +55,7 @@ Repeat = Literal["always", "keyed", "never"]
 `Idempotency-Key`, so that it counts once."""
 
 
+@lru_cache(maxsize=64)
 def ms(duration: Duration | None) -> int | None:
     return None if duration is None else round(min(seconds(duration), 100 * YEAR) * 1000)
 
@@ -246,8 +247,12 @@ class Client:
         if waiting:
             head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
         if patient:
-            async with self._long_poll_permits if waiting else self._permits:
+            permits = self._long_poll_permits if waiting else self._permits
+            await permits.acquire()
+            try:
                 _, answer = await self.send(head, body, None, repeat, waiting)
+            finally:
+                permits.release()
         else:
             _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
         return from_json(answer)
@@ -273,9 +278,15 @@ class Client:
                 connection = self._connection
                 if not (connection and connection.is_open):
                     connection = await self.connect()
-                call = connection.begin(head, body, on_event, len(self._waiting) < 2)
-                limit = TIMEOUT + min(waiting, YEAR)
-                status, answer = await self._waiting.answer(call, limit)
+                call = connection.begin(head, body, on_event, len(self._waiting.deadlines) < 2)
+                self._waiting.add(call, TIMEOUT + min(waiting, YEAR) if waiting else TIMEOUT)
+                status = LATE
+                try:
+                    status, answer = await call.answered
+                finally:
+                    del self._waiting.deadlines[call]
+                    if status == LATE:
+                        connection.cancel(call)
                 if status == b"200" or status == b"OPEN":
                     return call, answer
                 error = _error_of(status, answer, connection)

@@ -108,15 +108,16 @@ class Inbox(AsyncIterator[Letter]):
 
     async def __anext__(self) -> Letter:
         self._client.check_caller()
-        async with self._reading:
+        await self._reading.acquire()
+        try:
             if self._is_closed:
                 raise stream_ended()
-            try:
-                return await self._next()
-            finally:
-                self._returned_at = time.monotonic()
-                if self._prefetches and self._timer is None:
-                    self._timer = self._client.loop.call_later(SLOW, self._check_pause)
+            return await self._next()
+        finally:
+            self._reading.release()
+            self._returned_at = time.monotonic()
+            if self._prefetches and self._timer is None:
+                self._timer = self._client.loop.call_later(SLOW, self._check_pause)
 
     async def _next(self) -> Letter:
         if self._has_cancelled:

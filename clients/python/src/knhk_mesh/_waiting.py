@@ -14,28 +14,16 @@ class Waiting:
     """The calls of a client that have no answer yet."""
 
     def __init__(self) -> None:
-        self._deadlines: dict[Call, float] = {}
+        self.deadlines: dict[Call, float] = {}
         # One timer serves all calls, because a timer costs about as much as the rest of a call.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
 
-    def __len__(self) -> int:
-        return len(self._deadlines)
-
-    async def answer(self, call: Call, limit: float) -> tuple[bytes, bytes]:
-        """Returns the status and the body of the answer. After `limit` seconds, that is `LATE`."""
-        now = time.monotonic()
-        self._deadlines[call] = now + limit
-        if now + limit < self._timer_at:
-            self._set_timer(now + limit)
-        status = LATE
-        try:
-            status, body = await call.answered
-        finally:
-            del self._deadlines[call]
-            if status == LATE:
-                call.connection.cancel(call)
-        return status, body
+    def add(self, call: Call, limit: float) -> None:
+        """After `limit` seconds, the answer is `LATE`. The caller removes it from `deadlines`."""
+        deadline = self.deadlines[call] = time.monotonic() + limit
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
 
     def close(self) -> None:
         if self._timer:
@@ -51,10 +39,10 @@ class Waiting:
         now = time.monotonic()
         if now - self._timer_at > BLOCKED:
             # A request may be unsent, or its answer unread.
-            self._deadlines = {call: max(at, now + GRACE) for call, at in self._deadlines.items()}
+            self.deadlines = {call: max(at, now + GRACE) for call, at in self.deadlines.items()}
         self._timer_at = math.inf
-        for call, deadline in self._deadlines.items():
+        for call, deadline in self.deadlines.items():
             if deadline <= now:
                 call.answer(LATE)
-        if later := [deadline for deadline in self._deadlines.values() if deadline > now]:
+        if later := [deadline for deadline in self.deadlines.values() if deadline > now]:
             self._set_timer(min(later))

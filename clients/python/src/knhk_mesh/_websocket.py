@@ -12,6 +12,8 @@ TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 FINAL = 0x80
 # The most bytes in an answer that refuses the handshake.
 MAX_REFUSAL = 64 << 10
+# A write has at most so many messages, so that the node works on them while the program makes more.
+MAX_BATCH = 32
 
 
 def handshake(path: str, headers: str) -> bytes:
@@ -68,7 +70,7 @@ class WebSocket(asyncio.BufferedProtocol):
     def send(self, payload: bytes, *, at_once: bool) -> None:
         """Sends a message now, or together with the others of this turn of the event loop."""
         self._unsent.append(frame(payload, is_local=self._is_local))
-        if at_once:
+        if at_once or len(self._unsent) >= MAX_BATCH:
             self._flush()
         elif len(self._unsent) == 1:
             self._loop.call_soon(self._flush)
@@ -108,7 +110,9 @@ class WebSocket(asyncio.BufferedProtocol):
         with memoryview(received) as data:
             while end >= at + 2:
                 first, size, start = data[at], data[at + 1], at + 2
-                if size >= 126:
+                if size == 126 and end >= at + 4:
+                    size, start = data[at + 2] << 8 | data[at + 3], at + 4
+                elif size >= 126:
                     start += 2 if size == 126 else 8
                     size = int.from_bytes(data[at + 2 : start], "big")
                 if end < start + size:
