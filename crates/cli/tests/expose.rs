@@ -14,7 +14,8 @@ fn server() -> String {
         for mut socket in listener.incoming().flatten() {
             let lines = BufReader::new(&socket).lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-            let card = serde_json::json!({ "skills": [{ "id": "plan" }], "head": head });
+            let skills = serde_json::json!([{ "id": "plan" }, { "id": "plan trip" }]);
+            let card = serde_json::json!({ "skills": skills, "head": head });
             let _ = write!(socket, "HTTP/1.0 200 OK\r\n\r\n{card}");
         }
     });
@@ -70,10 +71,32 @@ fn the_url_outlasts_a_restart_of_either_node() {
     works(&bob);
     ada.stop();
     assert!(get(&url).contains(" 502 "));
+    until("a call that is not sent", || get(&url).contains("nothing was sent").then_some(()));
     let _ada = up("ada", &["up", "--via", &bob.address]);
     works(&bob);
     expose.kill();
     until("the end", || get(&url).contains("not_found").then_some(()));
+}
+
+#[test]
+fn mistakes_with_an_exposed_server_are_explained() {
+    let (folder, url) = (Folder::new(), server());
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let card = format!("{url}/.well-known/agent-card.json");
+    fails(&ada, &["expose", "web", &card], 2, &format!("give the base URL: {url}\n"));
+    let _expose = start(&ada, &["expose", "web", &url]);
+    let has = |skill| ada.tell(&["agents", "--skill", skill]).contains("web@ada");
+    until("the skill as the card spells it", || has("plan trip").then_some(()));
+    assert!(has("plan-trip") && !has("?"));
+
+    let warning = |to| text(&ada.ask(&["send", to, "hi", "--timeout", "2m"]).stderr);
+    assert!(warning("web").contains("`knhk-mesh reach web`"));
+    assert!(warning("web@ada").contains("`knhk-mesh reach web@ada`"));
+    assert_eq!(warning("ada"), "");
+    let log = std::fs::File::create(folder.path("log")).unwrap();
+    let _ask = ada.command(&["ask", "web", "hi", "--timeout", "10m"]).stderr(log).start();
+    let said = || std::fs::read_to_string(folder.path("log")).unwrap();
+    until("the warning", || said().contains("`knhk-mesh reach web`").then_some(()));
 }
 
 /// `make compat` selects its tests by this name.

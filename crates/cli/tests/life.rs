@@ -105,6 +105,29 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     ada.await_members(1);
 }
 
+#[test]
+fn an_ephemeral_machine_that_is_refused_stops_cleanly_and_is_not_told_to_recover() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let invitation = ada.tell(&["invite", "--inviter"]);
+    let (bob, _) = member(&folder, "bob", "bob", &["join", invitation.trim()]);
+    let invitation = bob.tell(&["invite", "--ephemeral"]);
+    let (ci, _) = member(&folder, "ci", "ci", &["join", invitation.trim()]);
+    ci.tell(&["set", "result", "42"]);
+    ada.await_value("result", "42");
+    // A node that is excluded with its inviter gets no denial of its own.
+    ada.tell(&["deny", "bob", "--yes"]);
+    bob.kill();
+    assert!(text(&ada.ask(&["changes", "--by", "bob"]).stderr).contains("`knhk-mesh denied`"));
+    let refusal =
+        until("the refusal", || Some(ci.logged("problem")).filter(|it| it["code"] == "refused"));
+    assert!(refusal["help"].as_str().unwrap().contains("`knhk-mesh denied`"));
+    let status = text(&ci.ask(&["status", "--timeout", "2m"]).stdout);
+    assert!(status.contains("refused it") && !status.contains("recover"), "{status}");
+    ci.tell(&["down"]);
+    ci.logged("nothing was handed over, because the members refuse this node");
+}
+
 /// One ephemeral machine writes, claims and ends. A third of them are killed.
 fn short_life(folder: &Folder, invitation: &str, life: usize, lasting: &str) {
     let name = format!("job{life}");

@@ -149,7 +149,7 @@ fn an_edit_is_refused_only_while_another_agent_has_the_path() {
     assert_eq!(eve.call("reserve", json!({ "paths": ["src"] }))["reserved"], true);
 
     // For Claude Code, the agent is that of this process. This window of Codex has none.
-    let hook = |client| ada.command(&["hook", client]);
+    let hook = |client| ada.command(&["hook", client, "--timeout", "2m"]);
     let patch = |line| json!({ "command": format!("*** Begin Patch\n*** {line}\n*** End Patch") });
     let edit = json!({ "file_path": project.path("src/a.rs") });
     assert_eq!(run(hook("claude"), &edit), "");
@@ -184,6 +184,11 @@ fn an_edit_is_refused_only_while_another_agent_has_the_path() {
             "{script}: {said}"
         );
     }
+
+    ada.signal(rustix::process::Signal::STOP);
+    let said = run(ada.command(&["hook", "codex", "--timeout", "100ms"]), &edit);
+    ada.signal(rustix::process::Signal::CONT);
+    assert!(said.contains("within 0.1 s") && !said.contains("deny"), "{said}");
 
     let mut without_node = command();
     without_node.args(["hook", "codex", "--data-dir"]).arg(folder.path("none"));

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output, Stdio};
 
-use knhk_mesh_testkit::{Folder, Node, Run, program, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, program, text, until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -183,4 +183,13 @@ fn a_path_conflicts_however_it_is_spelt() {
     holder.signal(Signal::TERM);
     holder.wait();
     assert_eq!(ada.tell(&["claims"]), "");
+}
+
+#[test]
+fn retry_and_cancel_without_ids_name_the_other_ways_to_choose() {
+    for verb in ["retry", "cancel"] {
+        let output = command().args(["task", verb, "lint"]).finish();
+        assert_eq!(output.status.code(), Some(2));
+        assert!(text(&output.stderr).contains("--all, or --batch"));
+    }
 }

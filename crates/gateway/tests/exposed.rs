@@ -308,3 +308,10 @@ async fn the_port_of_the_node_forwards_only_with_a_token_which_the_server_does_n
     let (_, head) = accept(&pair.server).await;
     assert!(head.starts_with("GET /a2a/x ") && !head.contains(&access.token), "{head}");
 }
+
+#[tokio::test]
+async fn the_error_of_a_server_that_does_not_answer_names_its_node() {
+    let pair = Pair::start().await;
+    let response = pair.answered("/", "").await;
+    assert!(response.contains(" 502 ") && response.contains("at the node ada, "), "{response}");
+}

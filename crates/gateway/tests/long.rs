@@ -3,7 +3,7 @@
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::operations::{GetInbox, GetKey, GetStatus, Publish, SetKey, Subscribe};
 use knhk_mesh_gateway::{Code, Content, Data, Heard, MAX_BODY};
-use knhk_mesh_testkit::InTime;
+use knhk_mesh_testkit::{InTime, eventually};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
@@ -165,4 +165,20 @@ async fn calls_and_streams_end_with_the_server() {
     assert_eq!(events.next().in_time().await.unwrap_err().kind(), Code::Unreachable);
     assert_eq!(client.call(GetStatus::new()).await.unwrap_err().kind(), Code::Unreachable);
     assert!(client.share().is_none());
+}
+
+#[tokio::test]
+async fn the_last_requests_of_a_client_that_is_gone_are_carried_out() {
+    let node = Node::start().await;
+    node.mesh.send(node.mesh.name(), "hello").await.unwrap();
+    node.mesh.until_unread().in_time().await.unwrap();
+    let letter = node.mesh.unread().await.unwrap().0[0].id;
+    let mut socket = raw(&node).await;
+    // These refusals fill the outgoing queue, so a write fails before the removal is read.
+    for id in 1..50 {
+        socket.feed(format!("{id} GET /none").into()).await.unwrap();
+    }
+    socket.send(format!("50 DELETE /v1/inbox/{letter}").into()).await.unwrap();
+    drop(socket);
+    eventually(|| async { node.mesh.unread().await.unwrap().0.is_empty() }).await;
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use knhk_mesh::config::is_name;
 use knhk_mesh::{
     AgentError, AgentState, AggregateError, Filter, FindError, FoundAgent, Mesh, Verb,
 };
@@ -76,6 +77,10 @@ operation! {
 
 async fn find_agents(wanted: FindAgents, call: Call) -> Result<Found, Error> {
     let FindAgents { skill, state, region, limit, after } = wanted;
+    let skill = skill.map(|id| match super::exposed::skill_name(&id) {
+        name if name.is_empty() || is_name(&id) => id,
+        name => name,
+    });
     let limit = limit.unwrap_or(Filter::default().limit).min(MAX_LISTED);
     // A search stops once it has enough agents, in no particular order. So paging has to fetch all
     // of them.

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::operation::{Call, Needs, operation};
 use crate::types::Data;
 
@@ -80,9 +80,16 @@ async fn list_changes(wanted: ListChanges, call: Call) -> Result<MadeChanges, Er
     let node = match super::life::find(&call.node, &name).await {
         Ok(node) => node,
         // A denial deletes the member record, but tasks and claims still show the short id.
-        Err(error) => {
-            let mut denied = call.node.denials().await?.into_iter().map(|denial| denial.node);
-            denied.find(|node| node.short() == name).ok_or(error)?
+        Err(mut error) => {
+            let denials = call.node.denials().await?;
+            if error.kind() == Code::NotFound && !denials.is_empty() {
+                error.help += "; a denied node has only its id, which `knhk-mesh denied` lists";
+            }
+            denials
+                .into_iter()
+                .map(|denial| denial.node)
+                .find(|node| node.short() == name)
+                .ok_or(error)?
         }
     };
     let all = call.node.changes_by(node, WallMs(since_ms.unwrap_or(0)), limit).await?;

@@ -20,6 +20,9 @@ use crate::proxy::{ServerUrl, upstream};
 use crate::state::Host;
 use crate::types::NAME;
 
+/// The skill that marks the agent of an exposed server.
+pub const SERVER_SKILL: &str = "exposed-http";
+
 /// What the index takes of an agent.
 const MAX_SKILLS: usize = 16;
 const MAX_SKILL_BYTES: usize = 64;
@@ -76,7 +79,7 @@ operation! {
 async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> {
     let server = Arc::new(ServerUrl::parse(&wanted.server.url)?);
     let permit = call.served.stream_permit()?;
-    let agent = Agent::new(wanted.name, &[]);
+    let agent = Agent::new(wanted.name, &[SERVER_SKILL]);
     let attached = call.host.node.attach(agent.clone())?;
     let (states, events) = watch::channel(Exposed::default());
     let serving = accept(attached.listen(), Arc::clone(&call.host), Arc::clone(&server));
@@ -133,25 +136,31 @@ async fn follow_card(
                 }
             };
         }
-        let (address, url, skills) = (attached.address(), server.to_string(), agent.skills.clone());
+        let (address, url) = (attached.address(), server.to_string());
+        let skills = agent.skills.iter().filter(|it| *it != SERVER_SKILL).cloned().collect();
         let state = Exposed { address, url, skills, problem };
         states.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
         sleep(pause).await;
     }
 }
 
+/// How the index spells the skill with this id in a card. Empty if it has no letter or digit.
+pub(super) fn skill_name(id: &str) -> String {
+    let id = id.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "_.".contains(c) { c } else { '-' };
+    id.chars().map(plain).take(MAX_SKILL_BYTES).collect()
+}
+
 /// The agent that `card` describes, and a remark if it has too many skills.
 fn described_by(name: &str, card: &Value) -> (Agent, Option<String>) {
-    let mut agent = Agent::new(name, &[]);
+    let mut agent = Agent::new(name, &[SERVER_SKILL]);
     let ids = card["skills"].as_array().into_iter().flatten().filter_map(|it| it["id"].as_str());
     let mut problem = None;
     for id in ids {
-        let id = id.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
-        let plain = |c: char| if c.is_ascii_alphanumeric() || "_.".contains(c) { c } else { '-' };
-        let skill: String = id.chars().map(plain).take(MAX_SKILL_BYTES).collect();
+        let skill = skill_name(id);
         if !is_name(&skill) || agent.skills.len() == MAX_SKILLS {
             let only = "skills whose ids have ASCII letters or digits";
-            problem = Some(format!("the index has only the first {MAX_SKILLS} {only}"));
+            problem = Some(format!("the index has only the first {} {only}", MAX_SKILLS - 1));
         } else if !agent.skills.contains(&skill) {
             agent.skills.push(skill);
         }

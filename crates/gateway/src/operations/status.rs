@@ -257,7 +257,7 @@ async fn state_of(
     };
     Ok(Status {
         name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
-        problems: health.problems.iter().map(Problem::from).collect(),
+        problems: Problem::causes(&health.problems),
         others: other_members.into_iter().map(Member::from).collect(),
         node: status.node.to_string(),
         incarnation: status.incarnation.0,

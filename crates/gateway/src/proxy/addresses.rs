@@ -89,6 +89,12 @@ impl ServerUrl {
         if host.is_empty() || !stays_below(path) {
             return Err(wrong("it has no host, or a dot segment"));
         }
+        if let Some((base, "agent-card.json" | "agent.json")) =
+            url.trim_end_matches('/').rsplit_once("/.well-known/")
+        {
+            let help = format!("give the base URL: {base}");
+            return Err(Error { help, ..wrong("it is the URL of the agent card") });
+        }
         Ok(ServerUrl { authority, host, port, prefix: path.trim_end_matches('/').into() })
     }
 

@@ -60,10 +60,12 @@ pub(crate) async fn call(
     }
 
     let to = find(&node, &address).await?;
-    let failed = |why| stream_failure(&address, &to.agent, why);
-    let Stream { io, status } = node.open_stream(to.node, &to.agent).await.map_err(failed)?;
+    let failed = |why, was_open| stream_failure(&address, &to.agent, why, was_open);
+    let Stream { io, status } =
+        node.open_stream(to.node, &to.agent).await.map_err(|why| failed(why, false))?;
     let response = exchange(Box::new(io), request).await;
-    let response = response.map_err(|_| failed(status.error().unwrap_or(StreamError::Lost)))?;
+    let response =
+        response.map_err(|_| failed(status.error().unwrap_or(StreamError::Lost), true))?;
     rewrite(holding(response, status), card, base.trim_end_matches('/')).await
 }
 
@@ -101,13 +103,18 @@ async fn find(node: &Mesh, address: &str) -> Result<Address, Error> {
     }
 }
 
-fn stream_failure(address: &str, agent: &str, why: StreamError) -> Error {
+fn stream_failure(address: &str, agent: &str, why: StreamError, was_open: bool) -> Error {
     let (code, help) = match why {
         StreamError::NoListener => (Code::NotFound, "run `knhk-mesh expose` beside the server"),
         StreamError::NotAllowed => (Code::Denied, "join with an invitation that has the right"),
         StreamError::Full => (Code::Busy, "end some calls, or try again later"),
         StreamError::NodeOutdated => (Code::Conflict, "upgrade it; see `knhk-mesh peers`"),
-        _ => (Code::Unreachable, "the server may have got the request; see `knhk-mesh peers`"),
+        _ if was_open => {
+            (Code::Unreachable, "the server may have got the request; see `knhk-mesh peers`")
+        }
+        _ => {
+            (Code::Unreachable, "nothing was sent; try again when `knhk-mesh peers` shows its node")
+        }
     };
     let error = Error::with_code(code, format!("{address} cannot be called: {why}"), help);
     if code == Code::Denied {

@@ -65,7 +65,10 @@ async fn forward(
     let label = host.name_of(node).await?.unwrap_or_else(|| node.to_string());
     set(headers, CALLER, &if agent.is_empty() { label } else { format!("{agent}@{label}") })?;
     set(headers, CALLER_ID, &node.to_string())?;
-    let mut response = send(server, request).await?;
+    let mut response = send(server, request).await.map_err(|error| Error {
+        message: format!("at the node {}, {}", host.node.name(), error.message),
+        ..error
+    })?;
     remove_headers(response.headers_mut(), |name| name.starts_with(OWN_PREFIX));
     set(response.headers_mut(), SERVER, &server.to_string())?;
     Ok(response)

@@ -36,6 +36,8 @@ const MAX_RUNNING_BYTES: usize = 16 << 20;
 const MAX_UNSENT_BYTES: usize = 32 << 20;
 /// The capacity of the outgoing queue, in messages.
 const QUEUE_CAPACITY: usize = 32;
+/// How long the node goes on reading requests after a write has failed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node tries to send the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -51,7 +53,7 @@ where
     let settings = Some(wire::settings(wire::MAX_HEAD_BYTES + MAX_BODY));
     let socket = WebSocketStream::from_raw_socket(stream, Role::Server, settings).await;
     let (mut sink, source) = socket.split();
-    let (out, queue) = mpsc::channel(QUEUE_CAPACITY);
+    let (out, mut queue) = mpsc::channel(QUEUE_CAPACITY);
     let unanswered = Arc::new(());
     let requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
@@ -64,9 +66,15 @@ where
         bytes: 0,
         last_id: 0,
     };
+    let writing = async {
+        // A write fails when the client is gone. Its last requests, such as removals from an inbox,
+        // may still be unread. Discarding the answers keeps its streams open until they are read.
+        let _ = write(&mut sink, &mut queue, &unanswered).await;
+        timeout(DRAIN_TIMEOUT, async { while queue.recv().await.is_some() {} }).await
+    };
     let why = tokio::select! {
         why = requests.read(source) => why,
-        _ = write(&mut sink, queue, &unanswered) => return,
+        _ = writing => return,
     };
     // The connection ends whether or not the client gets this.
     let _ = timeout(CLOSE_TIMEOUT, async {
@@ -90,7 +98,7 @@ impl From<Message> for Outgoing {
 /// Writes the queued messages, and flushes only when the queue is empty, to save system calls.
 async fn write<S>(
     sink: &mut S,
-    mut queue: mpsc::Receiver<Outgoing>,
+    queue: &mut mpsc::Receiver<Outgoing>,
     unanswered: &Arc<()>,
 ) -> Result<(), S::Error>
 where

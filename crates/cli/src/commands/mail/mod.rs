@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ListSent, SendMail};
+use knhk_mesh_gateway::exposed::SERVER_SKILL;
+use knhk_mesh_gateway::operations::{FindAgents, ListSent, SendMail};
 use knhk_mesh_gateway::{Letter, Outcome, WholeLetter};
 use tokio::time::timeout;
 
@@ -27,6 +28,8 @@ use wake::Wake;
 
 /// For how many other agents `inbox` says that messages wait.
 const MAX_AGENTS_NAMED: usize = 10;
+/// Among how many exposed servers `send` and `ask` look for their receiver.
+const MAX_SERVERS: usize = 1_000;
 /// Printed messages are removed in batches of at most this size and age.
 const BATCH_SIZE: usize = 256;
 const BATCH_AGE: Duration = Duration::from_millis(100);
@@ -97,13 +100,17 @@ pub(crate) struct Inbox {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Send(Outgoing { address, text, as_agent, connection }) => {
-            let send = SendMail::new(address, bytes_of(&text)?);
+            let send = SendMail::new(&address, bytes_of(&text)?);
             let link = Link::to(&connection)?.for_agent(as_agent);
             show(&link, send, json, |sent| {
                 sent.warning.inspect(|warning| eprint(&format!("warning: {warning}\n")));
                 String::new()
             })
-            .await
+            .await?;
+            if !json {
+                warn_if_exposed(&link, &address).await;
+            }
+            Ok(())
         }
         Command::Ask(ask) => questions::ask(ask, json).await,
         Command::Reply(reply) => questions::reply(reply, json).await,
@@ -117,6 +124,19 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Sent(connection) => {
             show(&Link::to(&connection)?, ListSent::new(), json, |all| sent(&all)).await
         }
+    }
+}
+
+/// This only warns, because another program may read the inbox of an exposed server.
+async fn warn_if_exposed(link: &Link, address: &str) {
+    let find = FindAgents::new().skill(SERVER_SKILL.to_owned()).limit(MAX_SERVERS);
+    let servers = link.call(find).await.map(|found| found.agents).unwrap_or_default();
+    let is_meant = |server: &str| server == address || server.split('@').next() == Some(address);
+    if servers.iter().any(|server| is_meant(&server.address)) {
+        eprint(&format!(
+            "warning: {address} is an exposed HTTP server, which gets no messages or questions; \
+             `knhk-mesh reach {address}` prints a URL at which to call it\n"
+        ));
     }
 }
 

@@ -51,7 +51,13 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     let question = bytes_of(&ask.text)?;
     let link = Link::to(&ask.connection)?.for_agent(ask.as_agent);
     let timeout = ask.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let answer = link.ask(&ask.address, question, timeout).await.map_err(|why| {
+    let mut asking = std::pin::pin!(link.ask(&ask.address, question, timeout));
+    let answer = tokio::select! {
+        biased;
+        answer = &mut asking => answer,
+        () = super::warn_if_exposed(&link, &ask.address), if !json => asking.await,
+    };
+    let answer = answer.map_err(|why| {
         if why.is(Code::Timeout) { why.with_exit_code(exit::TIMEOUT) } else { why }
     })?;
     if json {

@@ -23,7 +23,7 @@ use crate::output::terminal::escaped;
 use crate::process::block_on_current_thread;
 
 /// How long an edit waits for the node. The clients give the hook longer.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 const UNCHECKED: &str = "knhk-mesh could not check whether another agent has reserved this file";
 
 /// For each project, the names of the claims that would reserve the edited files, and these files.
@@ -45,8 +45,9 @@ pub(super) fn check(
         let link = Link::to(connection)?;
         let agent = agent(&sessions::folder(&link.socket, connection.number));
         let reading = conflicts(&link, agent.as_deref(), input.agent_id.as_ref(), &wanted);
-        timeout(TIMEOUT, reading).await.map_err(|_| {
-            let message = format!("no answer within {} s", TIMEOUT.as_secs());
+        let limit = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        timeout(limit, reading).await.map_err(|_| {
+            let message = format!("no answer within {} s", limit.as_secs_f32());
             Failure::new(Local::Timeout, &message, "")
         })?
     });

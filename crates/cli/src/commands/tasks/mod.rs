@@ -118,7 +118,7 @@ pub(crate) struct Chosen {
     /// The name of the queue
     queue: String,
     /// The ids of the tasks
-    #[arg(value_name = "ID", required_unless_present_any = ["all", "batch"])]
+    #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// All tasks of the queue for which this is possible
     #[arg(long, conflicts_with = "ids")]
@@ -210,6 +210,10 @@ async fn applicable_ids(
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
     let Chosen { queue, mut ids, all, batch, at } = chosen;
     let all = all || batch.is_some();
+    if !all && ids.is_empty() {
+        let help = "give the ids of the tasks, or --all, or --batch NAME";
+        return Err(Failure::new(Code::Usage, &"no task is named", help));
+    }
     let link = Link::in_scope(&at)?.persistent();
     let is_retry = verb == TaskVerb::Retry;
     if all {

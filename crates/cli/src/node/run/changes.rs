@@ -137,7 +137,7 @@ impl Service<'_> {
             }
             Phase::Denied if self.is_retired == Some(true) => {}
             Phase::Denied => {
-                let help = "make a new key with keygen, and admit the node again";
+                let help = "to come back, join with a new data folder and a new invitation";
                 self.log.warn("the operator denied this node", &[("help", help.into())]);
             }
             Phase::KeyInUse => {

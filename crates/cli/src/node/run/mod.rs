@@ -24,7 +24,7 @@ use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::{BindError, DialError};
-use knhk_mesh::{LeaveError, Mesh};
+use knhk_mesh::{LeaveError, Mesh, Problem};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_gateway::Nodes;
@@ -399,6 +399,19 @@ impl<'a> Service<'a> {
         }
     }
 
+    /// Makes `down` fail, unless the mesh has excluded the node and so wants nothing from it.
+    async fn report_failed_handover(&self, why: &str) {
+        let problems = self.mesh.recent_health().await.map(|it| it.problems).unwrap_or_default();
+        let is_excluded = |it: &Problem| matches!(it, Problem::Refused(_) | Problem::Removed);
+        if problems.iter().any(is_excluded) && !problems.contains(&Problem::Frozen) {
+            let event = "nothing was handed over, because the members refuse this node";
+            self.log.warn(event, &[("help", problems::IF_REFUSED.into())]);
+        } else {
+            self.log.warn(why, &[("help", former_member::START_AGAIN.into())]);
+            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(why));
+        }
+    }
+
     /// Stops the node, which remains a member unless it is ephemeral.
     async fn close(&mut self, serving: Serving) {
         self.backups.stop().await;
@@ -409,9 +422,7 @@ impl<'a> Service<'a> {
         if self.mesh.is_ephemeral().await == Ok(true)
             && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await
         {
-            let why = why.to_string();
-            self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
-            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why));
+            self.report_failed_handover(&why.to_string()).await;
         }
         self.mesh.close().await;
         if self.mesh.has_left() {

@@ -7,6 +7,10 @@ use knhk_mesh::Problem;
 
 use crate::node::log::{Log, text};
 
+/// A refusal does not always carry the denial that causes it.
+pub(super) const IF_REFUSED: &str = "if `knhk-mesh denied` on a member lists this node or its \
+    inviter, it was removed: join with a new data folder and a new invitation";
+
 /// The name of a problem and its subject.
 type Key = (&'static str, String);
 
@@ -18,15 +22,22 @@ impl Problems {
     /// Logs only problems that persist for two checks, so that an election causes no warning.
     pub(super) fn log(&mut self, log: Log, now: &[Problem]) {
         let mut before = std::mem::take(&mut self.0);
-        for problem in now {
+        let is_refusal = |problem: &Problem| matches!(problem, Problem::Refused(_));
+        // The leaders of a refused node are not lost, and must not be recovered.
+        let symptom = now.iter().any(is_refusal).then(|| Problem::NoMajority.name());
+        for problem in now.iter().filter(|problem| Some(problem.name()) != symptom) {
+            let help = is_refusal(problem).then_some(IF_REFUSED);
             let key = (problem.name(), problem.subject().to_owned());
             let known = before.remove(&key);
             match known {
                 Some((_, false)) if log.is_interactive() => {
-                    log.say(&format!("PROBLEM: {problem}"));
+                    let help = help.map(|help| format!("; {help}")).unwrap_or_default();
+                    log.say(&format!("PROBLEM: {problem}{help}"));
                 }
                 Some((_, false)) => {
-                    log.warn("problem", &[("code", key.0.into()), ("message", text(problem))]);
+                    let mut fields = vec![("code", key.0.into()), ("message", text(problem))];
+                    fields.extend(help.map(|help| ("help", help.into())));
+                    log.warn("problem", &fields);
                 }
                 Some((_, true)) | None => {}
             }
