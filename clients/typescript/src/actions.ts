@@ -16,8 +16,8 @@ export interface Action {
     result?: { queue: string; data: Name };
 }
 
-/** Sends an action once. */
-export async function perform<T>(client: Client, action: Action): Promise<T> {
+/** Sends an action once, and returns the text of the answer. */
+export async function perform(client: Client, action: Action): Promise<string> {
     if (action.result) {
         const field = await store(client, action.result.queue, "result", action.result.data);
         // In Node.js 20, a spread that adds fields is many times slower.
@@ -31,5 +31,5 @@ export async function perform<T>(client: Client, action: Action): Promise<T> {
         if (hasCode(error, "unreachable")) throw error;
     }
     const { method, path, query, json } = action;
-    return client.ask<T>(method, path, { query, json, once: true });
+    return (await client.send(method, path, { query, json, once: true })).body;
 }

@@ -12,6 +12,7 @@ import {
     type Wire,
 } from "./data.js";
 import { MeshError } from "./errors.js";
+import { requireOptions } from "./options.js";
 import { store } from "./payloads.js";
 import { ms, type Abortable, type Duration } from "./time.js";
 
@@ -31,12 +32,33 @@ export interface TaskOptions {
     delay?: Duration;
 }
 
+export const TASK_OPTIONS = ["after", "attempts", "limit", "priority", "delay"] as const;
+const OWN_OPTIONS = ["id", ...TASK_OPTIONS];
+
 /** A task for `addTasks` with an id or options of its own. */
 export class NewTask {
     constructor(
         readonly body: Input,
         readonly options: TaskOptions & { id?: string } = {},
-    ) {}
+    ) {
+        requireOptions(options, OWN_OPTIONS);
+    }
+}
+
+/** Refuses an object such as `{ id, body }`, which could be meant as a body or as a task. */
+function toNewTask(task: Input | NewTask): NewTask {
+    if (task instanceof NewTask) return task;
+    if (typeof task === "object" && task !== null && "body" in task) {
+        const others = Object.keys(task).filter((name) => name !== "body");
+        if (others.length > 0 && others.every((name) => OWN_OPTIONS.includes(name))) {
+            const names = others.join(", ");
+            throw new TypeError(
+                `{ ${names}, body } is ambiguous: pass new NewTask(body, { ${names} }), ` +
+                    "or new NewTask(object) if the whole object is the body",
+            );
+        }
+    }
+    return new NewTask(task);
 }
 
 export interface AddTasksOptions extends TaskOptions, Abortable {
@@ -114,7 +136,7 @@ export async function addMany(
     const [added, group]: [string[], Prepared[]] = [[], []];
     try {
         for await (const it of tasks) {
-            const { body, options } = it instanceof NewTask ? it : new NewTask(it);
+            const { body, options } = toNewTask(it);
             if (batch !== undefined && options.id !== undefined) {
                 throw new MeshError(
                     "usage",

@@ -6,8 +6,10 @@
 import type { Writable } from "node:stream";
 import { inspect } from "node:util";
 import type { Action } from "./actions.js";
-import { escape, nonce, requireList, serialize, type Data, type Input, type Wire } from "./data.js";
+import { decode, escape, nonce, requireList, serialize } from "./data.js";
+import type { Data, Input, Wire } from "./data.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
+import { takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
 import { tellKeeper } from "./keeper.js";
 import { Lease, type Claim } from "./lease.js";
 import { Output, taskPath } from "./logs.js";
@@ -61,6 +63,8 @@ export interface TakeOptions extends Abortable {
     authors?: readonly string[];
 }
 
+export const TAKE_OPTIONS = ["wait", "untilEmpty", "ttl", "authors"] as const;
+
 function describe(error: unknown): string {
     const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
     // The round trip replaces half of a surrogate pair.
@@ -75,6 +79,7 @@ export class AttemptLease extends Lease implements Attempt {
     traceparent: string | null = null;
     readonly #wait: number;
     #task: Wire["Task"] | undefined;
+    #path = "";
     #output: Output | undefined;
     #error: string | undefined;
     #began = Infinity;
@@ -103,10 +108,14 @@ export class AttemptLease extends Lease implements Attempt {
     run<T extends Input | void>(handler: Handler<T>): Promise<T> {
         if (typeof handler !== "function")
             throw new TypeError("the second argument is the work to do");
-        const work = async (): Promise<T> => {
-            await this.#loadBody();
+        const begin = (): T | Promise<T> => {
             this.#began = now();
             return handler(this);
+        };
+        const work = (): T | Promise<T> => {
+            if (this.#task?.body_file) return this.#loadBody(this.#task).then(begin);
+            this.body = decode(this.#task?.body ?? "");
+            return begin();
         };
         return this.hold(work, (result) => {
             const data = result === undefined ? "" : serialize(result);
@@ -133,15 +142,26 @@ export class AttemptLease extends Lease implements Attempt {
 
     protected async take(): Promise<void> {
         const { client, ttl, taking: signal } = this;
-        const { untilEmpty: until_empty = false, authors } = this.options;
-        const [path, query] = [`attempts/${escape(this.queue)}`, { authors: authors?.join(",") }];
-        const json = { nonce: this.nonce, worker: WORKER, ttl_ms: ttl, until_empty, wait_ms: 0 };
-        const [id, action] = [this.keeperId, { method: "POST", path, query, json }];
-        tellKeeper({ kind: "take", id, session: this.session.id, ttl, at: this.renewedAt, action });
+        const { untilEmpty = false, authors } = this.options;
+        const path = `attempts/${escape(this.queue)}`;
+        const duty: TakeDuty = {
+            kind: "take",
+            id: this.keeperId,
+            session: this.session.id,
+            ttl,
+            at: this.renewedAt,
+            path,
+            nonce: this.nonce,
+            worker: WORKER,
+            untilEmpty,
+            authors: authors?.join(",") ?? "",
+        };
+        tellKeeper(duty);
         const end = now() + this.#wait;
         for (let failedAt; ;) {
             const wait_ms = Math.round(Math.max(0, Math.min(end - now(), WAIT)));
-            const request = { query, json: { ...json, wait_ms }, waiting: wait_ms + 1000, signal };
+            const { query, json } = takeRequest(duty, wait_ms);
+            const request = { query, json, waiting: wait_ms + 1000, signal };
             let taken;
             try {
                 taken = await client.ask<Wire["Taken"]>("POST", path, request);
@@ -154,7 +174,7 @@ export class AttemptLease extends Lease implements Attempt {
             }
             this.#warnOf(taken);
             if (taken.task) return this.#adopt(taken.task);
-            if ((taken.empty && until_empty) || now() >= end) {
+            if ((taken.empty && untilEmpty) || now() >= end) {
                 const why = taken.empty ? "waits or is held" : "is ready";
                 const whom = taken.paused ? " for this worker, which is paused" : "";
                 throw new Empty(
@@ -184,18 +204,21 @@ export class AttemptLease extends Lease implements Attempt {
 
     #adopt(task: Wire["Task"]): void {
         this.#task = task;
-        [this.id, this.fence, this.number] = [task.id, task.fence, task.attempts];
-        [this.author, this.traceparent] = [task.author, task.traceparent ?? null];
+        this.#path = taskPath("tasks", this.queue, task.id);
+        this.id = task.id;
+        this.fence = task.fence;
+        this.number = task.attempts;
+        this.author = task.author;
+        this.traceparent = task.traceparent ?? null;
         this.renewedAt = moment();
         this.#ends = now() + task.limit_ms;
     }
 
     /** Retries while no node can serve the body, because a failure costs an attempt. */
-    async #loadBody(): Promise<void> {
-        while (this.#task) {
+    async #loadBody(task: Wire["Task"]): Promise<void> {
+        for (;;) {
             try {
-                const signal = this.#task.body_file ? this.signal : undefined;
-                this.body = (await load(this.client, this.#task, "body", signal)) ?? "";
+                this.body = (await load(this.client, task, "body", this.signal)) ?? "";
                 return;
             } catch (error) {
                 if (!hasCode(error, "unavailable", "unreachable")) throw error;
@@ -204,19 +227,14 @@ export class AttemptLease extends Lease implements Attempt {
         }
     }
 
-    #action(action: "renew" | "finish" | "release" | "fail", error?: string): Action {
-        const path = taskPath("tasks", this.queue, this.id);
+    #action(action: "finish" | "release" | "fail", error?: string): Action {
         const json = { action, error, fence: this.fence, ttl_ms: this.ttl };
-        return {
-            method: "POST",
-            path,
-            json,
-            logs: action === "renew" ? undefined : this.#output?.actions(true),
-        };
+        return { method: "POST", path: this.#path, json, logs: this.#output?.actions(true) };
     }
 
-    protected renewal(): { kind: "attempt"; action: Action } {
-        return { kind: "attempt", action: this.#action("renew") };
+    protected renewal(): Duty {
+        const { keeperId: id, ttl, fence, renewedAt: at } = this;
+        return { kind: "attempt", id, session: this.session.id, ttl, at, path: this.#path, fence };
     }
 
     protected release(): Action {

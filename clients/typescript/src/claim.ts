@@ -4,6 +4,7 @@
 import type { Action } from "./actions.js";
 import { escape, type Wire } from "./data.js";
 import { hasCode, Lost, MeshError, TRANSIENT } from "./errors.js";
+import type { Duty } from "./keeper-messages.js";
 import { Lease, type Claim } from "./lease.js";
 import type { Session } from "./session.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
@@ -78,8 +79,10 @@ export class ClaimLease extends Lease {
         throw new MeshError("timeout", "the claim was granted too late", "choose a longer ttl");
     }
 
-    protected renewal(): { kind: "claim"; action: Action } {
-        return { kind: "claim", action: this.#action("renew") };
+    protected renewal(): Duty {
+        const { keeperId: id, ttl, fence, renewedAt: at } = this;
+        const action = this.#action("renew");
+        return { kind: "claim", id, session: this.session.id, ttl, at, action, fence };
     }
 
     protected release(): Action {

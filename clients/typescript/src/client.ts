@@ -51,6 +51,8 @@ export interface Settings {
 function parameters(query: Query): string {
     let text = "";
     for (const [name, value] of Object.entries(query)) {
+        // Options in the place of a prefix would match nothing.
+        if (value?.constructor === Object) throw new TypeError(`${name} cannot be an object`);
         if (value !== undefined) text += `&${name}=${escape(String(value))}`;
     }
     return text;

@@ -6,6 +6,7 @@ import { requireList } from "./data.js";
 import { findNode } from "./discovery.js";
 import { MeshError, UPGRADE } from "./errors.js";
 import { Mesh } from "./mesh.js";
+import { requireOptions } from "./options.js";
 import { Session } from "./session.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
 
@@ -48,12 +49,10 @@ export async function connect(
     first?: string | ConnectOptions,
     second?: ConnectOptions,
 ): Promise<Mesh> {
+    if (typeof first === "object") requireOptions(first, OPTIONS);
+    if (second !== undefined) requireOptions(second, OPTIONS);
     const options =
         typeof first === "object" ? first : { ...second, agent: first ?? second?.agent };
-    // With a mistyped option, the program could reach another node.
-    const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
-    if (unknown)
-        throw new TypeError(`connect has no option ${unknown}, only ${OPTIONS.join(", ")}`);
     const { agent, skills = [], url, token, scope = "mesh", signal } = options;
     requireList("skills", skills);
     signal?.throwIfAborted();

@@ -6,14 +6,16 @@ import WebSocket from "ws";
 import { dial, type Address } from "./address.js";
 import type { Data } from "./data.js";
 import { MeshError, parseError, timedOut, unreachable, UPGRADE } from "./errors.js";
-import { MAX_TIMER, now, onAbort, TIMEOUT } from "./time.js";
+import { Table } from "./table.js";
+import { now, onAbort, TIMEOUT } from "./time.js";
+import { Deadlines, type Timed } from "./timers.js";
 
 /** The flow-control window: the bytes of events that a node sends before it needs more credit. */
 const WINDOW = 256 << 10;
 /** The most bytes that are read of an answer that refuses the handshake. */
 const MAX_REFUSAL = 64 << 10;
-/** A timer that fires BLOCKED late shows a blocked event loop. Its call then gets GRACE more. */
-const [BLOCKED, GRACE] = [500, 5000];
+/** The most messages in one write, so that the node works on them while the next are made. */
+const BATCH = 16;
 
 /** Pseudo-statuses of a call without an answer: the connection has ended, or the call timed out. */
 export const [LOST, LATE] = ["LOST", "LATE"];
@@ -22,7 +24,7 @@ export const [LOST, LATE] = ["LOST", "LATE"];
 export type OnEvent = (call: Call, id: string, json: string | undefined, size: number) => void;
 
 /** A request whose answer or stream has not ended. */
-export class Call {
+export class Call implements Timed {
     status = "";
     body = "";
     #unreported = 0;
@@ -30,6 +32,7 @@ export class Call {
     constructor(
         readonly connection: Connection,
         readonly id: number,
+        public deadline: number,
         readonly onEvent: OnEvent | undefined,
         readonly onAnswer: () => void,
     ) {}
@@ -38,7 +41,13 @@ export class Call {
         if (this.status) return;
         this.status = status;
         this.body = body;
+        this.deadline = Infinity;
         this.onAnswer();
+    }
+
+    expire(): void {
+        this.cancel();
+        this.answer(LATE);
     }
 
     end(): void {
@@ -77,8 +86,10 @@ export class Connection {
     readonly opened: Promise<void>;
     readonly #socket: Socket;
     readonly #webSocket: WebSocket;
-    readonly #calls = new Map<number, Call>();
+    readonly #calls = new Table<Call>();
+    readonly #deadlines = new Deadlines(() => this.#calls.values());
     #lastId = 0;
+    #unsent = 0;
 
     /** Calls `onClose` at the end of a connection that was open. */
     constructor(address: Address, onClose: () => void) {
@@ -96,11 +107,13 @@ export class Connection {
         webSocket.on("close", () => this.#end() && onClose());
         this.opened = new Promise((resolve, reject) => {
             const fail = (error: MeshError): void => {
-                stopTimer();
+                timeout.stop();
                 reject(error);
                 socket.destroy();
             };
-            const stopTimer = startTimeout(TIMEOUT, () => fail(timedOut()));
+            const handshake = { deadline: now() + TIMEOUT, expire: () => fail(timedOut()) };
+            const timeout = new Deadlines(() => [handshake]);
+            timeout.expect(handshake.deadline);
             let isRefused = false;
             webSocket.on("error", ({ message }) => {
                 if (!isRefused)
@@ -111,7 +124,7 @@ export class Connection {
                 void readRefusal(response).then(fail);
             });
             webSocket.on("open", () => {
-                stopTimer();
+                timeout.stop();
                 this.isOpen = true;
                 socket.unref();
                 resolve();
@@ -128,19 +141,15 @@ export class Connection {
         onEvent?: OnEvent,
     ): Promise<Call> {
         return new Promise((resolve) => {
-            const call = new Call(this, ++this.#lastId, onEvent, () => {
-                stopTimer();
+            const call = new Call(this, ++this.#lastId, now() + timeout, onEvent, () => {
                 stopListening();
                 resolve(call);
             });
-            const giveUp = (): void => {
-                call.cancel();
-                call.answer(LATE);
-            };
-            const stopTimer = startTimeout(timeout, giveUp);
-            const stopListening = onAbort(signal, giveUp);
+            const stopListening = onAbort(signal, () => call.expire());
+            this.#deadlines.expect(call.deadline);
+            this.#calls.set(call.id, call);
             // Only a connection with calls keeps the process alive.
-            if (this.#calls.set(call.id, call).size === 1) this.#socket.ref();
+            if (this.#calls.size === 1) this.#socket.ref();
             const start = `${call.id} ${head}\n\n`;
             this.write(
                 typeof body === "string" ? start + body : Buffer.concat([Buffer.from(start), body]),
@@ -148,14 +157,16 @@ export class Connection {
         });
     }
 
-    /** Sends a message: at once if it is alone, or else with the others of this turn of the loop. */
+    /** Sends a message: at once if it is alone, or else with others of this turn of the loop. */
     write(message: Data): void {
         if (!this.isOpen) return;
         if (this.#calls.size > 1 && !this.#socket.writableCorked) {
+            this.#unsent = 0;
             this.#socket.cork();
             process.nextTick(() => this.#socket.uncork());
         }
         this.#webSocket.send(message, { binary: true });
+        if (++this.#unsent === BATCH) this.#socket.uncork();
     }
 
     remove(call: Call): boolean {
@@ -186,21 +197,11 @@ export class Connection {
     }
 
     #end(): boolean {
-        const [wasOpen, calls] = [this.isOpen, [...this.#calls.values()]];
+        const [wasOpen, calls] = [this.isOpen, this.#calls.values()];
         this.isOpen = false;
-        this.#calls.clear();
+        for (const { id } of calls) this.#calls.delete(id);
+        this.#deadlines.stop();
         for (const call of calls) call.end();
         return wasOpen;
     }
-}
-
-/** Starts a timeout that does not blame the node for a blocked event loop. Returns what stops it. */
-function startTimeout(time: number, expire: () => void): () => void {
-    let timer: NodeJS.Timeout | undefined;
-    const start = (delay: number): void => {
-        const due = now() + delay;
-        timer = setTimeout(() => (now() - due > BLOCKED ? start(GRACE) : expire()), delay);
-    };
-    if (time <= MAX_TIMER) start(time);
-    return () => clearTimeout(timer);
 }

@@ -68,6 +68,7 @@ const LONG_INTEGER = /([{,]"(?:fence|revoked_fence|value|count)":)(-?\d{16,})(?=
 
 /** Like `JSON.parse`, but a fence or a counter beyond 2^53 becomes a bigint, and is not rounded. */
 export function parseJson<T>(text: string): T {
+    if (text.search(LONG_INTEGER) < 0) return JSON.parse(text) as T;
     const marked = text.replace(LONG_INTEGER, (whole, field: string, digits: string) =>
         Number.isSafeInteger(Number(digits)) ? whole : `${field}{"$bigint":"${digits}"}`,
     );

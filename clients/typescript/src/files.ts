@@ -15,6 +15,25 @@ export type FileSource = string | URL | Uint8Array | AsyncIterable<Uint8Array | 
 
 const toPath = (path: string | URL): string => (path instanceof URL ? fileURLToPath(path) : path);
 
+const isOfSystem = (error: unknown): error is Error => error instanceof Error && "syscall" in error;
+
+function unreadable(path: string | URL, cause: unknown): unknown {
+    if (!isOfSystem(cause)) return cause;
+    const code = errno(cause) === "ENOENT" ? "not_found" : "input";
+    const summary = `cannot read ${toPath(path)}: ${cause.message}`;
+    const help = "name a file that you can read, or pass Buffer.from(text) to store a text";
+    return Object.assign(new MeshError(code, summary, help), { cause });
+}
+
+function unwritable(path: string, cause: unknown): unknown {
+    if (!isOfSystem(cause)) return cause;
+    const [code, help] = ["ENOSPC", "EDQUOT"].includes(errno(cause))
+        ? ["disk_full", "make room on that disk, or choose another one"]
+        : ["output", "name a file in a folder that exists, and that you can write to"];
+    const summary = `cannot write ${path}: ${cause.message}`;
+    return Object.assign(new MeshError(code, summary, help), { cause });
+}
+
 export async function find(
     client: Client,
     name: string,
@@ -70,11 +89,15 @@ export async function put(
         }
         return send(source);
     }
-    const file = await open(source);
+    const file = await open(source).catch((error: unknown) => {
+        throw unreadable(source, error);
+    });
     try {
         const opened = await file.stat();
         const executable = (opened.isFile() && (opened.mode & 0o100) > 0) || undefined;
         return await send(readWhole(file, opened, toPath(source), client.warn), executable);
+    } catch (error) {
+        throw unreadable(source, error);
     } finally {
         await file.close();
     }
@@ -114,9 +137,7 @@ export async function get(
     try {
         await replace(path, download(client, file, signal), file.executable);
     } catch (error) {
-        if (!["ENOSPC", "EDQUOT"].includes(errno(error))) throw error;
-        const help = "make room on that disk, or choose another one";
-        throw new MeshError("disk_full", `cannot write ${path}: ${(error as Error).message}`, help);
+        throw unwritable(path, error);
     }
     return file;
 }

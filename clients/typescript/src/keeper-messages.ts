@@ -8,18 +8,43 @@ import type { Moment } from "./time.js";
 /** The longest time for which a program that ends waits for its node. */
 export const STOP_TIMEOUT = 3000;
 
-/** Something that the keeper looks after, until a `drop` or another duty with its id. */
-export interface Duty {
-    /** `take` is a request for a task, which may be granted while the event loop is blocked. */
-    kind: "claim" | "attempt" | "agent" | "take";
+/** What all duties have. */
+export interface Terms {
     id: number;
     session: number;
     ttl: number;
     /** When the lease was granted. */
     at: Moment;
-    /** The renewal, or for `take` that request without waiting. */
-    action: Action;
-    fence?: Fence;
+}
+
+/** A request for a task, which may be granted while the event loop is blocked. */
+export interface TakeDuty extends Terms {
+    kind: "take";
+    path: string;
+    nonce: number;
+    worker: number;
+    untilEmpty: boolean;
+    /** Separated by commas, and empty for any author. */
+    authors: string;
+}
+
+export interface AttemptDuty extends Terms {
+    kind: "attempt";
+    path: string;
+    fence: Fence;
+}
+
+/** Something that the keeper looks after, until a `drop` or another duty with its id. */
+export type Duty =
+    TakeDuty | AttemptDuty | (Terms & { kind: "claim" | "agent"; action: Action; fence?: Fence });
+
+/** Both threads have to ask for a task in the same way. */
+export function takeRequest(duty: TakeDuty, wait_ms: number): Pick<Action, "query" | "json"> {
+    const { nonce, worker, ttl: ttl_ms, untilEmpty: until_empty, authors } = duty;
+    return {
+        query: authors ? { authors } : undefined,
+        json: { nonce, worker, ttl_ms, until_empty, wait_ms },
+    };
 }
 
 export type ToKeeper =

@@ -1,37 +1,58 @@
 // Shared memory in which new duties wait for the keeper. Most tasks end before it looks there, and
 // then cost no message, which would wake its thread.
 
-import type { Duty } from "./keeper-messages.js";
+import type { AttemptDuty, TakeDuty } from "./keeper-messages.js";
+
+type Duty = TakeDuty | AttemptDuty;
 
 /** The longest time that a duty waits. */
 export const COLLECT_DELAY = 250;
 /** A shorter lease cannot afford that delay. */
 const MIN_TTL = 20 * COLLECT_DELAY;
 const [SLOTS, SLOT_BYTES] = [256, 1024];
+/** A slot has these numbers, and then a line with the path, and the authors. JSON is far slower. */
+enum Field {
+    IsTake,
+    Id,
+    Session,
+    Ttl,
+    Monotonic,
+    Wall,
+    Fence,
+    Nonce,
+    Worker,
+    UntilEmpty,
+    TextBytes,
+}
+const TEXT_START = 8 * (Field.TextBytes + 1);
 /** The cell after those of the slots. It is 1 from a request to collect until the keeper does. */
 const IS_REQUESTED = SLOTS;
 
 export class Slots {
     /** For each slot, the version of its duty, or 0. The thread that resets it has the duty. */
     readonly #cells: Int32Array;
+    readonly #numbers: Float64Array;
     readonly #texts: Buffer;
     readonly #free = [...Array(SLOTS).keys()];
     readonly #slotOfId = new Map<number, number>();
     #version = 0;
 
     constructor(readonly memory = new SharedArrayBuffer(SLOTS * (SLOT_BYTES + 4) + 4)) {
+        this.#numbers = new Float64Array(memory, 0, (SLOTS * SLOT_BYTES) / 8);
         this.#texts = Buffer.from(memory, 0, SLOTS * SLOT_BYTES);
         this.#cells = new Int32Array(memory, SLOTS * SLOT_BYTES);
     }
 
     /** Returns false if the duty needs a message. */
     offer(duty: Duty): boolean {
-        if (duty.ttl < MIN_TTL || typeof duty.fence === "bigint") return false;
-        const text = `${JSON.stringify(duty)}\n`;
-        const slot = Buffer.byteLength(text) <= SLOT_BYTES ? this.#free.pop() : undefined;
+        if (duty.ttl < MIN_TTL || (duty.kind === "attempt" && typeof duty.fence === "bigint"))
+            return false;
+        const text = `${duty.path}\n${duty.kind === "take" ? duty.authors : ""}`;
+        const slot =
+            TEXT_START + Buffer.byteLength(text) <= SLOT_BYTES ? this.#free.pop() : undefined;
         if (slot === undefined) return false;
         this.#slotOfId.set(duty.id, slot);
-        this.#texts.write(text, slot * SLOT_BYTES);
+        this.#write(slot, duty, text);
         this.#version = (this.#version % 2 ** 30) + 1;
         Atomics.store(this.#cells, slot, this.#version);
         return true;
@@ -57,10 +78,47 @@ export class Slots {
         for (let slot = 0; slot < SLOTS; slot++) {
             const version = Atomics.load(this.#cells, slot);
             if (version === 0) continue;
-            const text = this.#texts.toString("utf8", slot * SLOT_BYTES, (slot + 1) * SLOT_BYTES);
-            // With another version, the text may have changed while it was read.
-            if (Atomics.compareExchange(this.#cells, slot, version, 0) === version)
-                yield JSON.parse(text.slice(0, text.indexOf("\n"))) as Duty;
+            const duty = this.#read(slot);
+            // With another version, the slot may have changed while it was read.
+            if (Atomics.compareExchange(this.#cells, slot, version, 0) === version) yield duty;
         }
+    }
+
+    #write(slot: number, duty: Duty, text: string): void {
+        const numbers = this.#numbers;
+        const first = (slot * SLOT_BYTES) / 8;
+        numbers[first + Field.IsTake] = Number(duty.kind === "take");
+        numbers[first + Field.Id] = duty.id;
+        numbers[first + Field.Session] = duty.session;
+        numbers[first + Field.Ttl] = duty.ttl;
+        numbers[first + Field.Monotonic] = duty.at[0];
+        numbers[first + Field.Wall] = duty.at[1];
+        numbers[first + Field.TextBytes] = this.#texts.write(text, slot * SLOT_BYTES + TEXT_START);
+        if (duty.kind === "take") {
+            numbers[first + Field.Nonce] = duty.nonce;
+            numbers[first + Field.Worker] = duty.worker;
+            numbers[first + Field.UntilEmpty] = Number(duty.untilEmpty);
+        } else {
+            numbers[first + Field.Fence] = Number(duty.fence);
+        }
+    }
+
+    #read(slot: number): Duty {
+        const get = (field: Field): number => this.#numbers[(slot * SLOT_BYTES) / 8 + field] ?? 0;
+        const start = slot * SLOT_BYTES + TEXT_START;
+        const text = this.#texts.toString("utf8", start, start + get(Field.TextBytes));
+        const path = text.slice(0, text.indexOf("\n"));
+        const at = [get(Field.Monotonic), get(Field.Wall)] as const;
+        const terms = { id: get(Field.Id), session: get(Field.Session), ttl: get(Field.Ttl), at };
+        if (!get(Field.IsTake)) return { ...terms, kind: "attempt", path, fence: get(Field.Fence) };
+        return {
+            ...terms,
+            kind: "take",
+            path,
+            nonce: get(Field.Nonce),
+            worker: get(Field.Worker),
+            untilEmpty: get(Field.UntilEmpty) === 1,
+            authors: text.slice(path.length + 1),
+        };
     }
 }

@@ -3,14 +3,19 @@
 import { receiveMessageOnPort, workerData, type MessagePort } from "node:worker_threads";
 import { perform, type Action } from "./actions.js";
 import { Client } from "./client.js";
-import { escape, type Wire } from "./data.js";
+import { escape, parseJson, type Wire } from "./data.js";
 import { FINAL, hasCode, type MeshError } from "./errors.js";
 import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
+import { takeRequest, type Terms } from "./keeper-messages.js";
 import { COLLECT_DELAY, Slots } from "./keeper-slots.js";
 import type { Fence } from "./models.js";
 import { ignore, moment, RETRY, sleep, timeLeft } from "./time.js";
 
-interface Job extends Duty {
+interface Job extends Terms {
+    kind: Duty["kind"];
+    /** The renewal, or for `take` that request without waiting. */
+    action: Action;
+    fence?: Fence;
     client: Client;
     timer?: NodeJS.Timeout;
     isOver?: boolean;
@@ -28,6 +33,15 @@ const jobs = new Map<number, Job>();
 
 const tell = (message: FromKeeper): void => port.postMessage(message);
 
+function taskRenewal(path: string, fence: Fence, ttl_ms: number): Action {
+    return { method: "POST", path, json: { action: "renew", fence, ttl_ms } };
+}
+
+function actionOf(duty: Duty): Action {
+    if (duty.kind === "take") return { method: "POST", path: duty.path, ...takeRequest(duty, 0) };
+    return duty.kind === "attempt" ? taskRenewal(duty.path, duty.fence, duty.ttl) : duty.action;
+}
+
 function schedule(job: Job, step: (job: Job) => Promise<void>, delay: number): void {
     if (!job.isOver) job.timer = setTimeout(() => void step(job), delay);
 }
@@ -41,7 +55,7 @@ async function renew(job: Job): Promise<void> {
     if (kind === "claim" && timeLeft(ttl, job.at) <= ttl / 5) return;
     try {
         const at = moment();
-        const answer = await perform<Wire["Acted"] | null>(job.client, job.action);
+        const answer = parseJson<Wire["Acted"] | null>(await perform(job.client, job.action));
         if (kind === "claim" && (answer?.fence ?? job.fence) !== job.fence) {
             return tell({
                 kind: "failed",
@@ -67,11 +81,10 @@ async function guard(job: Job): Promise<void> {
             await perform(job.client, job.task);
         } else if (job.isPinged) {
             // With the same nonce, the node returns the task that it has granted.
-            const { task } = await perform<Wire["Taken"]>(job.client, job.action);
+            const { task } = parseJson<Wire["Taken"]>(await perform(job.client, job.action));
             if (task) {
                 const path = `${job.action.path.replace("attempts", "tasks")}/${escape(task.id)}`;
-                const json = { action: "renew", fence: task.fence, ttl_ms: job.ttl };
-                job.task = { method: "POST", path, json };
+                job.task = taskRenewal(path, task.fence, job.ttl);
                 if (job.isOver) releaseUnused(job);
                 else await perform(job.client, job.task);
             }
@@ -105,7 +118,7 @@ async function giveBack(client: Client, actions: Action[], deadline: AbortSignal
     const insist = async (action: Action): Promise<void> => {
         while (!client.closing.aborted) {
             try {
-                return await perform(client, action);
+                return void (await perform(client, action));
             } catch (error) {
                 // A node that is down forgets its agents.
                 const isMoot = action.path.startsWith("agents/") && hasCode(error, "unreachable");
@@ -163,10 +176,10 @@ function receive(message: ToKeeper): unknown {
             return job && (job.isPinged = false);
         }
         default: {
-            drop(message.id, message.fence);
+            drop(message.id, message.kind === "attempt" ? message.fence : undefined);
             const client = clients.get(message.session);
             if (!client) return;
-            const job = { ...message, client };
+            const job = { ...message, client, action: actionOf(message) };
             jobs.set(job.id, job);
             schedule(job, job.kind === "take" ? guard : renew, Math.min(job.ttl / 6, 1000));
         }

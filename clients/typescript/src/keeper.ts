@@ -6,9 +6,10 @@ import type { MessagePort } from "node:worker_threads";
 import { MeshError } from "./errors.js";
 import type { FromKeeper, ToKeeper } from "./keeper-messages.js";
 import { Slots } from "./keeper-slots.js";
+import { Table } from "./table.js";
 
 /** Who gets the messages with an id. */
-export const listeners = new Map<number, (message: FromKeeper) => void>();
+export const listeners = new Table<(message: FromKeeper) => void>();
 
 const slots = new Slots();
 let port: MessagePort | undefined;

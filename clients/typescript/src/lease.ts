@@ -5,12 +5,13 @@ import type { Client } from "./client.js";
 import { nonce } from "./data.js";
 import { closed, FINAL, hasCode, MeshError, STOPPING, type Lost } from "./errors.js";
 import { yieldToSignals, type Stop } from "./exit.js";
-import type { FromKeeper } from "./keeper-messages.js";
+import type { Duty, FromKeeper } from "./keeper-messages.js";
 import { catchUp, listeners, nextId, tellKeeper } from "./keeper.js";
 import type { Fence } from "./models.js";
 import type { Held, Session } from "./session.js";
 import { abortable, moment, now, onAbort, RETRY, sleep, sleepInBackground } from "./time.js";
 import { timeLeft, type Moment } from "./time.js";
+import { every } from "./timers.js";
 
 /** After these errors of a request to take, it is unknown whether it had its effect. */
 const DOUBTFUL = ["no_majority", "timeout", ...STOPPING];
@@ -41,7 +42,7 @@ export abstract class Lease implements Claim, Held {
     #isLost = false;
     #isOver = false;
     #isWorking = false;
-    #timer: NodeJS.Timeout | undefined;
+    #stopChecking: (() => void) | undefined;
 
     constructor(
         protected readonly session: Session,
@@ -54,7 +55,7 @@ export abstract class Lease implements Claim, Held {
 
     /** Gets the lease from the node. */
     protected abstract take(): Promise<void>;
-    protected abstract renewal(): { kind: "claim" | "attempt"; action: Action };
+    protected abstract renewal(): Duty;
     /** What gives the lease back, also if it is unknown whether it was granted. */
     protected abstract release(): Action;
     protected abstract hasExpired(): boolean;
@@ -146,7 +147,7 @@ export abstract class Lease implements Claim, Held {
     async #acquire(): Promise<void> {
         this.caller?.throwIfAborted();
         this.session.useKeeper();
-        this.session.leases.add(this);
+        this.session.leases.set(this.keeperId, this);
         try {
             await this.take();
             this.client.closing.throwIfAborted();
@@ -156,18 +157,16 @@ export abstract class Lease implements Claim, Held {
             throw error;
         }
         this.isGranted = true;
-        const { keeperId: id, ttl, fence, renewedAt: at } = this;
-        listeners.set(id, (message) => this.#hear(message));
-        const { kind, action } = this.renewal();
-        tellKeeper({ kind, action, id, session: this.session.id, ttl, fence, at });
-        this.#timer = setInterval(() => this.isLost(), Math.min(RETRY, ttl / 20));
+        listeners.set(this.keeperId, (message) => this.#hear(message));
+        tellKeeper(this.renewal());
+        this.#stopChecking = every(Math.min(RETRY, this.ttl / 20), () => this.isLost());
     }
 
     async #complete(): Promise<void> {
         try {
             while (this.completion && !this.isLost()) {
                 try {
-                    await this.send(this.completion);
+                    await perform(this.client, this.completion);
                     return this.#forget();
                 } catch (error) {
                     if (hasCode(error, "lost", "not_found")) break;
@@ -185,11 +184,6 @@ export abstract class Lease implements Claim, Held {
             await this.#giveBack();
             throw error;
         }
-    }
-
-    /** Sends the completion once. */
-    protected async send(completion: Action): Promise<void> {
-        await perform(this.client, completion);
     }
 
     /** Releases the lease. If that fails, it is repeated in the background. */
@@ -221,14 +215,14 @@ export abstract class Lease implements Claim, Held {
     #endRenewal(): void {
         if (this.#isOver) return;
         this.#isOver = true;
-        clearInterval(this.#timer);
+        this.#stopChecking?.();
         listeners.delete(this.keeperId);
         tellKeeper({ kind: "drop", id: this.keeperId });
     }
 
     #forget(): void {
         this.#endRenewal();
-        this.session.leases.delete(this);
+        this.session.leases.delete(this.keeperId);
     }
 
     stop({ fault, keepsClaims }: Stop): Action | undefined {

@@ -1,7 +1,8 @@
 // The methods of the client.
 
-import { addMany, addOne, type AddTasksOptions, type NewTask, type TaskOptions } from "./adding.js";
-import { AttemptLease, type Handler, type TakeOptions } from "./attempt.js";
+import { addMany, addOne, TASK_OPTIONS } from "./adding.js";
+import type { AddTasksOptions, NewTask, TaskOptions } from "./adding.js";
+import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./attempt.js";
 import { writeMany } from "./batches.js";
 import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
 import type { Client, Query } from "./client.js";
@@ -14,6 +15,7 @@ import type { Claim } from "./lease.js";
 import { Follower, taskPath, toLog, type Log, type LogChunk } from "./logs.js";
 import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
+import { known } from "./options.js";
 import { inProject } from "./paths.js";
 import { QueueReader } from "./queues.js";
 import type { Session } from "./session.js";
@@ -71,7 +73,8 @@ export class Mesh implements AsyncDisposable {
         return this.close();
     }
 
-    #read<T>(path: string, query: Query, { signal }: Abortable): Promise<T> {
+    async #read<T>(path: string, query: Query, options: Abortable): Promise<T> {
+        const { signal } = known(options);
         return this.#client.ask<T>("GET", path, { query, signal });
     }
 
@@ -108,6 +111,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Sets a value. Of two writes, the later one wins. */
     async set(key: Name, value: Input, options: WriteOptions = {}): Promise<void> {
+        known(options, "ttl");
         await this.#write("PUT", key, serialize(value), options);
     }
 
@@ -117,20 +121,23 @@ export class Mesh implements AsyncDisposable {
      */
     async setMany(
         values: Iterable<readonly [Name, Input]> | Record<string, Input>,
-        { ttl, signal }: WriteOptions = {},
+        options: WriteOptions = {},
     ): Promise<void> {
+        const { ttl, signal } = known(options, "ttl");
         const entries = Symbol.iterator in values ? values : Object.entries(values);
         const request = { query: { ttl_ms: ms(ttl) }, repeat: "keyed", signal } as const;
         await writeMany(this.#client, "keys", entries, request);
     }
 
     /** Deletes a value of any type, and returns whether there was one. */
-    async delete(key: Name, { signal }: Abortable = {}): Promise<boolean> {
+    async delete(key: Name, options: Abortable = {}): Promise<boolean> {
+        const { signal } = known(options);
         return Boolean(await ifFound(this.#write("DELETE", key, "", { signal })));
     }
 
     /** Adds to a counter. After `ttl`, all that this node has added stops counting. */
     async incr(key: Name, by: number | bigint = 1, options: WriteOptions = {}): Promise<void> {
+        known(options, "ttl");
         if (typeof by !== "bigint" && !Number.isSafeInteger(by)) {
             throw new TypeError(
                 "a counter changes by a whole number, which beyond 2^53 is a bigint",
@@ -141,21 +148,24 @@ export class Mesh implements AsyncDisposable {
 
     /** Adds a member to a set. */
     async add(key: Name, member: Name, options: WriteOptions = {}): Promise<void> {
+        known(options, "ttl");
         await this.#write("POST", key, { add: encode(member) }, options);
     }
 
     /** Removes a member from a set, and returns whether it was there. */
-    async remove(key: Name, member: Name, { signal }: Abortable = {}): Promise<boolean> {
+    async remove(key: Name, member: Name, options: Abortable = {}): Promise<boolean> {
+        const { signal } = known(options);
         return Boolean(
             await ifFound(this.#write("POST", key, { remove: encode(member) }, { signal })),
         );
     }
 
     /** Opens the changes of the keys under `prefix`; `existing` begins with those that exist. */
-    watch(
+    async watch(
         prefix = "",
         options: StreamOptions & { existing?: boolean } = {},
     ): Promise<Stream<models.Item>> {
+        known(options, "existing", "onMissed");
         const query = { prefix, existing: options.existing };
         return Events.open(this.#client, "watch", query, toItem, options);
     }
@@ -167,22 +177,25 @@ export class Mesh implements AsyncDisposable {
     async putFile(
         name: string,
         source: files.FileSource,
-        { ttl, signal }: WriteOptions = {},
+        options: WriteOptions = {},
     ): Promise<models.FileInfo> {
+        const { ttl, signal } = known(options, "ttl");
         return files.put(this.#client, name, source, ms(ttl), signal);
     }
 
     /** Writes a file to a path, which is replaced when the file is complete. */
-    getFile(
+    async getFile(
         name: string,
         path: string | URL,
-        { signal }: Abortable = {},
+        options: Abortable = {},
     ): Promise<models.FileInfo> {
+        const { signal } = known(options);
         return files.get(this.#client, name, path, signal);
     }
 
     /** Yields the bytes of a file, for `for await`, `pipeline` or `buffer` of node:stream/consumers. */
-    async *readFile(name: string, { signal }: Abortable = {}): AsyncGenerator<Buffer, void> {
+    async *readFile(name: string, options: Abortable = {}): AsyncGenerator<Buffer, void> {
+        const { signal } = known(options);
         yield* files.download(this.#client, await files.lookUp(this.#client, name, signal), signal);
     }
 
@@ -192,7 +205,8 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Deletes a file at every node, and returns whether there was one. */
-    async deleteFile(name: string, { signal }: Abortable = {}): Promise<boolean> {
+    async deleteFile(name: string, options: Abortable = {}): Promise<boolean> {
+        const { signal } = known(options);
         const request = { repeat: "never", signal } as const;
         return Boolean(
             await ifFound(this.#client.send("DELETE", `files/${escape(name)}`, request)),
@@ -209,8 +223,9 @@ export class Mesh implements AsyncDisposable {
     async publish(
         topic: string,
         message: Input,
-        { wait = true, signal }: With<{ wait?: boolean }> = {},
+        options: With<{ wait?: boolean }> = {},
     ): Promise<void> {
+        const { wait = true, signal } = known(options, "wait");
         const [{ publisher }, body] = [this.#session, serialize(message)];
         if (!wait) return publisher.add(topic, body, signal);
         if (publisher.pending) await publisher.drain(signal);
@@ -225,7 +240,8 @@ export class Mesh implements AsyncDisposable {
      * Waits until the node has the messages that were published with `wait: false`. Rejects with the
      * first error since the last `flush`, whose `details.failed` counts the messages in doubt.
      */
-    flush({ signal }: Abortable = {}): Promise<void> {
+    async flush(options: Abortable = {}): Promise<void> {
+        const { signal } = known(options);
         return this.#session.publisher.flush(signal);
     }
 
@@ -236,8 +252,9 @@ export class Mesh implements AsyncDisposable {
     async publishMany(
         topic: string,
         messages: Iterable<Input>,
-        { signal }: Abortable = {},
+        options: Abortable = {},
     ): Promise<void> {
+        const { signal } = known(options);
         requireList("messages", messages);
         function* entries(): Generator<[string, Input]> {
             for (const message of messages) yield [topic, message];
@@ -254,6 +271,7 @@ export class Mesh implements AsyncDisposable {
         topic: string,
         options: StreamOptions & { since?: Duration } = {},
     ): Promise<Stream<models.Message>> {
+        known(options, "since", "onMissed");
         const query = { since_ms: ms(options.since) };
         return Events.open(this.#client, `topics/${escape(topic)}`, query, toMessage, options);
     }
@@ -262,7 +280,8 @@ export class Mesh implements AsyncDisposable {
      * Sends a message to `agent@node`, to an agent or to a node, which gets it when it is there. If
      * that node has never seen the agent, the message waits for it, and a warning has the nearest name.
      */
-    async send(address: string, message: Input, { signal }: Abortable = {}): Promise<void> {
+    async send(address: string, message: Input, options: Abortable = {}): Promise<void> {
+        const { signal } = known(options);
         const request = { body: serialize(message), repeat: "keyed", signal } as const;
         const path = `mail/${escape(address)}`;
         const { warning } = await this.#client.ask<Wire["Queued"]>("POST", path, request);
@@ -277,8 +296,9 @@ export class Mesh implements AsyncDisposable {
     async ask(
         address: string,
         message: Input,
-        { timeout = 30_000, signal }: With<{ timeout?: Duration }> = {},
+        options: With<{ timeout?: Duration }> = {},
     ): Promise<models.Letter> {
+        const { timeout = 30_000, signal } = known(options, "timeout");
         const [waiting, path] = [ms(timeout), `questions/${escape(address)}`];
         const request = {
             body: serialize(message),
@@ -293,11 +313,8 @@ export class Mesh implements AsyncDisposable {
      * Answers a question. If the letter is no question, its sender gets a message. Returns false and
      * warns if the asker has stopped waiting, which must not end a loop that answers all others.
      */
-    async reply(
-        letter: models.Letter,
-        message: Input,
-        { signal }: Abortable = {},
-    ): Promise<boolean> {
+    async reply(letter: models.Letter, message: Input, options: Abortable = {}): Promise<boolean> {
+        const { signal } = known(options);
         if (!letter.is_question)
             return this.send(letter.reply_to, message, { signal }).then(() => true);
         try {
@@ -316,6 +333,7 @@ export class Mesh implements AsyncDisposable {
      * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
      */
     inbox(options: InboxOptions = {}): Inbox {
+        known(options, "wait");
         return this.#inbox(options);
     }
 
@@ -327,6 +345,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
     async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
+        known(options, "wait");
         const letters = this.#inbox(options, true);
         for await (const letter of letters) {
             // Closing at the same time keeps the node from lending the next letter for long.
@@ -346,6 +365,7 @@ export class Mesh implements AsyncDisposable {
         work: (claim: Claim) => T | Promise<T>,
         options: ClaimOptions = {},
     ): Promise<T> {
+        known(options, "ttl", "wait", "lock", "doneFor");
         return new ClaimLease(this.#session, name, options).run(work);
     }
 
@@ -353,7 +373,8 @@ export class Mesh implements AsyncDisposable {
      * Frees a claim that is done, and returns false if it was free already. On the socket of an admin,
      * it also frees one that a frozen or denied node holds.
      */
-    async reopen(name: string, { signal }: Abortable = {}): Promise<boolean> {
+    async reopen(name: string, options: Abortable = {}): Promise<boolean> {
+        const { signal } = known(options);
         const path = `claims/${escape(name)}`;
         const answer = await this.#client.insist<Wire["Reopened"]>("DELETE", path, { signal });
         if (answer.revoked_fence) {
@@ -372,6 +393,7 @@ export class Mesh implements AsyncDisposable {
         work: (claim: Claim) => T | Promise<T>,
         options: HoldOptions & { project?: string } = {},
     ): Promise<T> {
+        known(options, "ttl", "wait", "project");
         const [found, inside] = await inProject(typeof paths === "string" ? [paths] : paths);
         const project = options.project ?? found;
         return new ClaimLease(this.#session, project, { ...options, lock: true }, inside).run(work);
@@ -383,11 +405,12 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Adds a task, and returns its id. A known id changes nothing, and warns if the body differs. */
-    addTask(
+    async addTask(
         queue: string,
         body: Input,
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<string> {
+        known(options, "id", ...TASK_OPTIONS);
         return addOne(this.#client, queue, body, options);
     }
 
@@ -397,11 +420,12 @@ export class Mesh implements AsyncDisposable {
      * If the queue has one of the ids with another body, the code is `conflict`, and nothing is added.
      * After a failure, `details.added` has the ids of those that are known to be added.
      */
-    addTasks(
+    async addTasks(
         queue: string,
         tasks: Iterable<Input | NewTask> | AsyncIterable<Input | NewTask>,
         options: AddTasksOptions = {},
     ): Promise<string[]> {
+        known(options, "batch", ...TASK_OPTIONS);
         return addMany(this.#client, queue, tasks, options);
     }
 
@@ -415,6 +439,7 @@ export class Mesh implements AsyncDisposable {
         handler: Handler<T>,
         options: TakeOptions = {},
     ): Promise<T> {
+        known(options, ...TAKE_OPTIONS);
         return new AttemptLease(this.#session, queue, options).run(handler);
     }
 
@@ -423,20 +448,23 @@ export class Mesh implements AsyncDisposable {
      * fails does not end it. Returns how many tasks it has finished.
      */
     async work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<number> {
+        known(options, ...TAKE_OPTIONS, "concurrency", "drain", "onError");
         this.#client.closing.throwIfAborted();
         return work(this.#session, queue, handler, options);
     }
 
     /** Returns one task with its history, also with a long body or result. */
-    task(queue: string, id: string, { signal }: Abortable = {}): Promise<models.Task> {
+    async task(queue: string, id: string, options: Abortable = {}): Promise<models.Task> {
+        const { signal } = known(options);
         return new QueueReader(this.#client, queue, signal).task(id);
     }
 
     /** Returns the tasks of a queue, or those in one state, in the order of their adding. */
-    tasks(
+    async tasks(
         queue: string,
-        { state, signal }: With<{ state?: models.TaskState }> = {},
+        options: With<{ state?: models.TaskState }> = {},
     ): Promise<models.Task[]> {
+        const { state, signal } = known(options, "state");
         return new QueueReader(this.#client, queue, signal).tasks(state);
     }
 
@@ -444,10 +472,11 @@ export class Mesh implements AsyncDisposable {
      * Returns the results of a queue or a batch by their ids, in the order of their adding. Rejects
      * with `Incomplete`, which has the other results, if a task is not done or was forgotten.
      */
-    results(
+    async results(
         queue: string,
-        { batch, signal }: With<{ batch?: string }> = {},
+        options: With<{ batch?: string }> = {},
     ): Promise<Map<string, Data>> {
+        const { batch, signal } = known(options, "batch");
         return new QueueReader(this.#client, queue, signal).results(batch);
     }
 
@@ -455,10 +484,11 @@ export class Mesh implements AsyncDisposable {
      * Waits until no task of a queue or a batch waits or is held, and returns its counts. Once the
      * leaders have answered, it goes on while they are absent. If tasks vanish, the code is `not_found`.
      */
-    waitForTasks(
+    async waitForTasks(
         queue: string,
-        { batch, signal }: With<{ batch?: string }> = {},
+        options: With<{ batch?: string }> = {},
     ): Promise<models.Queue> {
+        const { batch, signal } = known(options, "batch");
         const reader = new QueueReader(this.#client, queue, signal);
         return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
     }
@@ -467,8 +497,9 @@ export class Mesh implements AsyncDisposable {
     async logs(
         queue: string,
         id: string,
-        { fence = 0, signal }: With<{ fence?: models.Fence }> = {},
+        options: With<{ fence?: models.Fence }> = {},
     ): Promise<Log> {
+        const { fence = 0, signal } = known(options, "fence");
         const path = taskPath("logs", queue, id);
         return toLog(await this.#client.insist("GET", path, { query: { fence }, signal }));
     }
@@ -477,8 +508,9 @@ export class Mesh implements AsyncDisposable {
     async followLogs(
         queue: string,
         id: string,
-        { signal }: Abortable = {},
+        options: Abortable = {},
     ): Promise<Stream<LogChunk>> {
+        const { signal } = known(options);
         const follower = new Follower(this.#client, queue, id, signal);
         try {
             await follower.poll(signal);
@@ -490,48 +522,54 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Returns the workers of one queue or of all, with the tasks that they hold. */
-    workers(queue?: string, { signal }: Abortable = {}): Promise<models.WorkerInfo[]> {
+    async workers(queue?: string, options: Abortable = {}): Promise<models.WorkerInfo[]> {
+        const { signal } = known(options);
         return this.#client.insist("GET", "workers", { query: { queue }, signal });
     }
 
     /** Returns the queues. */
-    queues({ signal }: Abortable = {}): Promise<models.Queue[]> {
+    async queues(options: Abortable = {}): Promise<models.Queue[]> {
+        const { signal } = known(options);
         return this.#client.insist("GET", "queues", { signal });
     }
 
     /** Gives a failed or cancelled task all its attempts again. */
-    async retryTask(queue: string, id: string, { signal }: Abortable = {}): Promise<void> {
+    async retryTask(queue: string, id: string, options: Abortable = {}): Promise<void> {
+        const { signal } = known(options);
         const request = { json: { action: "retry" }, signal };
         await this.#client.insist("POST", taskPath("tasks", queue, id), request);
     }
 
     /** Cancels a task that waits or is held. Those that depend on it fail. */
-    async cancelTask(queue: string, id: string, { signal }: Abortable = {}): Promise<void> {
+    async cancelTask(queue: string, id: string, options: Abortable = {}): Promise<void> {
+        const { signal } = known(options);
         const request = { json: { action: "cancel" }, signal };
         await this.#client.insist("POST", taskPath("tasks", queue, id), request);
     }
 
     /** Forgets the finished tasks of a queue, and returns how many they were. */
-    async clearQueue(queue: string, { signal }: Abortable = {}): Promise<number> {
+    async clearQueue(queue: string, options: Abortable = {}): Promise<number> {
+        const { signal } = known(options);
         const path = `queues/${escape(queue)}`;
         return (await this.#client.insist<Wire["Cleared"]>("DELETE", path, { signal })).removed;
     }
 
     /** Finds agents in the whole mesh. */
-    find({
-        signal,
-        ...query
-    }: With<{
-        skill?: string;
-        state?: models.AgentState;
-        region?: string;
-        limit?: number;
-    }> = {}): Promise<models.Found> {
+    async find(
+        options: With<{
+            skill?: string;
+            state?: models.AgentState;
+            region?: string;
+            limit?: number;
+        }> = {},
+    ): Promise<models.Found> {
+        const { signal, ...query } = known(options, "skill", "state", "region", "limit");
         return this.#read("agents", query, { signal });
     }
 
     /** Tells others what this agent does. */
-    async setState(state: models.AgentState, note = "", { signal }: Abortable = {}): Promise<void> {
+    async setState(state: models.AgentState, note = "", options: Abortable = {}): Promise<void> {
+        const { signal } = known(options);
         if (!this.#session.agent) {
             throw new MeshError("usage", "the agent has no name", "pass one to `connect`");
         }
@@ -543,8 +581,9 @@ export class Mesh implements AsyncDisposable {
     async report(
         key: string,
         value: number,
-        { weight = 1, signal }: With<{ weight?: number }> = {},
+        options: With<{ weight?: number }> = {},
     ): Promise<void> {
+        const { weight = 1, signal } = known(options, "weight");
         await this.#client.send("PUT", `summaries/${escape(key)}`, {
             json: { value, weight },
             signal,
@@ -573,6 +612,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Returns an invitation for `knhk-mesh join`. It is a secret, and needs the node's socket. */
     async invite(options: InviteOptions = {}): Promise<string> {
+        known(options, "allow", "role", "uses", "within", "ephemeral");
         const { allow, role, uses, within, ephemeral, signal } = options;
         requireList("allow", allow);
         const roles = role === undefined ? undefined : [role];
@@ -594,6 +634,7 @@ export class Mesh implements AsyncDisposable {
         agent: string,
         options: WriteOptions & { allow?: readonly string[]; roles?: readonly string[] } = {},
     ): Promise<models.CreatedToken> {
+        known(options, "allow", "roles", "ttl");
         const { allow = [], roles = [], ttl, signal } = options;
         requireList("allow", allow);
         requireList("roles", roles);
@@ -610,15 +651,17 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Ends the token with this id, or all of the agent with this name, and returns them. */
-    async revokeToken(name: string, { signal }: Abortable = {}): Promise<models.Token[]> {
+    async revokeToken(name: string, options: Abortable = {}): Promise<models.Token[]> {
+        const { signal } = known(options);
         return this.#change("DELETE", `tokens/${escape(name)}`, undefined, signal);
     }
 
     /** Returns what the node `by` has done to values, files, tasks and claims, the oldest first. */
     async changes(
         by: string,
-        { since, limit, signal }: With<{ since?: Date; limit?: number }> = {},
+        options: With<{ since?: Date; limit?: number }> = {},
     ): Promise<models.Changes> {
+        const { since, limit, signal } = known(options, "since", "limit");
         const query = { since_ms: since?.getTime(), limit };
         const found = await this.#read<Wire["MadeChanges"]>(`changes/${escape(by)}`, query, {
             signal,
@@ -627,12 +670,14 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Cuts a member off and hides what it did. Returns false if it was frozen already. */
-    freeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+    async freeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+        known(options, "key");
         return this.#setFrozen(node, true, options);
     }
 
     /** Takes back `freeze`. Returns false if the member was not frozen. */
-    unfreeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+    async unfreeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
+        known(options, "key");
         return this.#setFrozen(node, false, options);
     }
 

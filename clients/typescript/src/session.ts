@@ -10,6 +10,7 @@ import { Removals } from "./inbox.js";
 import { STOP_TIMEOUT } from "./keeper-messages.js";
 import { listeners, nextId, requireKeeper, tellKeeper } from "./keeper.js";
 import type { Agent } from "./models.js";
+import { Table } from "./table.js";
 import { abortable, ignore, moment, RETRY, sleepInBackground } from "./time.js";
 
 /** An agent counts as asleep if its program has been silent for this time. */
@@ -24,7 +25,7 @@ export interface Held {
 
 export class Session implements Holder {
     readonly id = nextId();
-    readonly leases = new Set<Held>();
+    readonly leases = new Table<Held>();
     readonly publisher: Publisher;
     readonly removals: Removals;
     // Several programs can share a name, and the agent stays until the last of them ends.
@@ -107,7 +108,7 @@ export class Session implements Holder {
     stop(why: Stop): Int32Array | undefined {
         if (this.client.closing.aborted) return this.#ended;
         const [first, rest]: [Action[], Action[]] = [[], []];
-        for (const lease of [...this.leases]) {
+        for (const lease of this.leases.values()) {
             // A request that still waits for a task would take the next one that is given back.
             const [list, action] = [lease.isGranted ? rest : first, lease.stop(why)];
             if (action) list.push(action);

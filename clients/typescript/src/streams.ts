@@ -4,6 +4,7 @@ import type { Client, Query } from "./client.js";
 import type { Call, OnEvent } from "./connection.js";
 import { parseJson } from "./data.js";
 import { Missed } from "./errors.js";
+import { known } from "./options.js";
 import { abortable, ignore, onAbort, type Abortable } from "./time.js";
 
 /** Items for `for await`. Unlike a generator, it goes on after an error and an aborted read. */
@@ -49,7 +50,8 @@ export abstract class Reader<T> implements Stream<T> {
         this.#wake();
     }
 
-    async next({ signal }: Abortable = {}): Promise<IteratorResult<T, undefined>> {
+    async next(options?: Abortable): Promise<IteratorResult<T, undefined>> {
+        const signal = options === undefined ? undefined : known(options).signal;
         for (;;) {
             signal?.throwIfAborted();
             // A read that was aborted goes on, and its item waits here for the next caller.

@@ -1,6 +1,7 @@
 // Durations, clocks, and waits that an AbortSignal ends.
 
 import { MeshError } from "./errors.js";
+import { Table } from "./table.js";
 
 /** Milliseconds, or a text with units, such as `"30s"`, `"1h30m"` or `"7d"`. */
 export type Duration = number | string;
@@ -72,7 +73,7 @@ export function timeLeft(ttl: number, at: Moment): number {
     return ttl * 0.99 - Math.max(now() - at[0], Date.now() - at[1]);
 }
 
-const listeners = new WeakMap<AbortSignal, Set<() => void>>();
+const listeners = new WeakMap<AbortSignal, Table<() => void>>();
 
 /**
  * Calls `listener` at the abort, and returns what removes it. All listeners of a signal share one
@@ -82,12 +83,14 @@ export function onAbort(signal: AbortSignal | undefined, listener: () => void): 
     if (!signal) return ignore;
     let all = listeners.get(signal);
     if (!all) {
-        const created = (all = new Set());
+        const created = (all = new Table());
         listeners.set(signal, created);
-        signal.addEventListener("abort", () => [...created].forEach((it) => it()), { once: true });
+        signal.addEventListener("abort", () => created.values().forEach((it) => it()), {
+            once: true,
+        });
     }
-    all.add(listener);
-    return () => all.delete(listener);
+    const id = all.add(listener);
+    return () => all.delete(id);
 }
 
 /** Stops waiting for `work` at the abort. The work itself goes on. */

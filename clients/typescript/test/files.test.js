@@ -39,7 +39,8 @@ scenario(
             assert.equal(file.expires_ms - file.at_ms, 3_600_000);
             assert.ok(fs.readFileSync("out").equals(name === "empty" ? bytes() : CONTENT));
         }
-        await fails(mesh.getFile("a/path", "folder/"), { code: "ENOENT", path: "folder/" });
+        const { cause } = await fails(mesh.getFile("a/path", "folder/"), "output");
+        assert.deepEqual([cause.code, cause.path], ["ENOENT", "folder/"]);
         assert.deepEqual(
             [await mesh.deleteFile("a/path"), await mesh.deleteFile("a/path")],
             [true, false],
@@ -85,7 +86,9 @@ scenario("a refused, broken or aborted file is not stored", 0, async ({ machine 
         ),
         { name: "AbortError" },
     );
-    await fails(mesh.putFile("f", `${ada.home}/absent`), "ENOENT");
+    const absent = { name: "MeshError", code: "not_found", message: /ENOENT.*Buffer\.from/ };
+    await fails(mesh.putFile("f", `${ada.home}/absent`), absent);
+    await fails(mesh.putFile("f", ada.home), { name: "MeshError", code: "input" });
     await fails(mesh.putFile("f", fs.createReadStream(`${ada.home}/absent`)), "ENOENT");
     assert.deepEqual(await mesh.files(), []);
 });

@@ -3,6 +3,7 @@
 import { once } from "node:events";
 import * as fs from "node:fs";
 import { createServer } from "node:http";
+import { createRequire } from "node:module";
 import { connect } from "knhk-mesh";
 import {
     assert,
@@ -118,3 +119,11 @@ scenario(
         await fails(connect({ url, token: "a\r\nb" }), /token is not valid/);
     },
 );
+
+scenario("the package has no script that npm would run at its installation", 0, async () => {
+    const { scripts } = createRequire(import.meta.url)("knhk-mesh/package.json");
+    assert.deepEqual(
+        Object.keys(scripts).filter((it) => /install|prepare/.test(it)),
+        [],
+    );
+});
