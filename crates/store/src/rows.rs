@@ -88,7 +88,14 @@ impl Changes {
 }
 
 fn encode(remove: &Range<u64>, insert: &[(u64, Vec<u8>)]) -> io::Result<Vec<u8>> {
-    postcard::to_allocvec(&(remove.start, remove.end, insert)).map_err(io::Error::other)
+    let head = (remove.start, remove.end, insert.len());
+    let mut entry = postcard::to_allocvec(&head).map_err(io::Error::other)?;
+    for (key, value) in insert {
+        entry = postcard::to_extend(&(key, value.len()), entry).map_err(io::Error::other)?;
+        // serde would visit each byte.
+        entry.extend_from_slice(value);
+    }
+    Ok(entry)
 }
 
 pub(super) fn replay(entries: &[Bytes], path: &Path) -> Result<Changes, StoreError> {
