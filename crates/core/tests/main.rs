@@ -8,5 +8,6 @@
 )]
 
 mod documented_tests;
+mod overload;
 mod tidy;
 mod wire_vectors;

@@ -16,7 +16,8 @@ impl Node {
         sink: &'a mut S,
     ) -> (&'a mut Hierarchy, Context<'a, S>) {
         let me = self.id();
-        let may_dial = !self.membership.is_busy();
+        // Once the node has caught up, a further link brings no records twice.
+        let may_dial = !self.membership.is_busy() || self.has_converged(now.mono);
         let Node { settings, registry, links, hierarchy, .. } = self;
         (hierarchy, Context { now, me, may_dial, settings, registry, links, sink })
     }

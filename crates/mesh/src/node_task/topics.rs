@@ -82,7 +82,7 @@ pub enum SubscribeError {
 }
 
 impl Message {
-    /// ReplayCache a message out of its frame, which may be much larger.
+    /// Copies a message out of its frame, which may be much larger.
     fn copy(message: &Published<'_>) -> Option<Self> {
         let both = Bytes::from([message.topic, message.payload].concat());
         Some(Message {
@@ -360,6 +360,10 @@ impl Queue {
         }
         state.has_ended = matches!(*item, Err(SubscribeError::Stopped));
         state.size += cost(&item);
+        if state.items.capacity() == 0 {
+            // Most subscribers keep up, and never need the default capacity of four.
+            state.items.reserve_exact(1);
+        }
         state.items.push_back((cursor, item));
         state.drop_oldest();
         let waker = state.waker.take();

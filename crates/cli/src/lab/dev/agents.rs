@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use knhk_mesh::identity::Scope;
 use knhk_mesh::{Agent, AgentError, AgentState, Attached, Mesh, Subscription};
 use tokio::time::{Instant, timeout};
@@ -21,6 +22,8 @@ pub(super) const RECEIVED: &str = "received";
 pub(super) const SKILLS: [&str; 3] = ["code", "review", "test"];
 /// Agents report this long after a message.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// So many agents subscribe at a time, and share a turn of the node task.
+const SUBSCRIBE_BATCH: usize = 25;
 
 /// What the agents of all nodes have in common.
 pub(crate) struct Agents {
@@ -52,11 +55,13 @@ impl Agents {
         let handles = handles.map_err(|e| {
             Failure::new(Code::Usage, &e, "lower --per-node").with_exit_code(exit::FAILED)
         })?;
-        let mut all = Vec::with_capacity(handles.len());
-        for handle in handles {
-            let subscription = handle.subscribe(TOPIC).await.map_err(|e| stopped(&e))?;
-            all.push(Running { handle, subscription, received: 0 });
+        let mut subscriptions = Vec::with_capacity(handles.len());
+        for batch in handles.chunks(SUBSCRIBE_BATCH) {
+            let subscribed = try_join_all(batch.iter().map(|handle| handle.subscribe(TOPIC))).await;
+            subscriptions.extend(subscribed.map_err(|e| stopped(&e))?);
         }
+        let running = |(handle, subscription)| Running { handle, subscription, received: 0 };
+        let all = handles.into_iter().zip(subscriptions).map(running).collect();
         spawn(Arc::clone(self).listen(all));
         Ok(())
     }
