@@ -394,13 +394,12 @@ fn a_check_that_cannot_run_costs_an_attempt_only_if_the_task_broke_it() {
 
 #[test]
 #[ignore = "needs git"]
-fn a_check_that_always_fails_ends_the_worker_unless_the_changes_matter_to_it() {
+fn a_check_that_runs_or_names_its_task_fails_the_tasks_and_not_the_worker() {
     let site = Site::new();
-    for id in ["a", "b", "c", "d", "e"] {
+    for id in ["a", "b", "c", "d"] {
         site.add(id, "echo wrong >b", "");
     }
-    let line = "work q --worktree --until-empty --check 'test -e typo' -- sh";
-    has(&site.fails("bob", line), "has failed for each task so far");
-    assert_eq!(site.show("c")["attempts"], 0);
-    has(&site.work("--check 'cat b; false'"), "e failed");
+    has(&site.work("--check 'grep -q right b'"), "d failed");
+    site.add("e", "echo wrong >b", "");
+    has(&site.work("--check './test-$KNHK_TASK'"), "e failed");
 }

@@ -106,7 +106,7 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
 }
 
 #[test]
-fn an_ephemeral_machine_that_is_refused_stops_cleanly_and_is_not_told_to_recover() {
+fn an_ephemeral_machine_that_is_refused_says_so_and_is_not_told_to_recover() {
     let folder = Folder::new();
     let (ada, _) = member(&folder, "ada", "ada", &["up"]);
     let invitation = ada.tell(&["invite", "--inviter"]);
@@ -124,8 +124,8 @@ fn an_ephemeral_machine_that_is_refused_stops_cleanly_and_is_not_told_to_recover
     assert!(refusal["help"].as_str().unwrap().contains("`knhk-mesh denied`"));
     let status = text(&ci.ask(&["status", "--timeout", "2m"]).stdout);
     assert!(status.contains("refused it") && !status.contains("recover"), "{status}");
-    ci.tell(&["down"]);
-    ci.logged("nothing was handed over, because the members refuse this node");
+    let down = text(&ci.ask(&["down"]).stderr);
+    assert!(down.contains("A member refuses it"), "{down}");
 }
 
 /// One ephemeral machine writes, claims and ends. A third of them are killed.

@@ -402,14 +402,16 @@ impl<'a> Service<'a> {
     /// Makes `down` fail, unless the mesh has excluded the node and so wants nothing from it.
     async fn report_failed_handover(&self, why: &str) {
         let problems = self.mesh.recent_health().await.map(|it| it.problems).unwrap_or_default();
-        let is_excluded = |it: &Problem| matches!(it, Problem::Refused(_) | Problem::Removed);
-        if problems.iter().any(is_excluded) && !problems.contains(&Problem::Frozen) {
-            let event = "nothing was handed over, because the members refuse this node";
-            self.log.warn(event, &[("help", problems::IF_REFUSED.into())]);
-        } else {
-            self.log.warn(why, &[("help", former_member::START_AGAIN.into())]);
-            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(why));
+        if problems.contains(&Problem::Removed) {
+            return self.log.warn("nothing was handed over, because this node was removed", &[]);
         }
+        // A refusal may end, so it does not prove a removal.
+        let why = match problems.iter().any(|it| matches!(it, Problem::Refused(_))) {
+            true => format!("{why}. A member refuses it; {}", problems::IF_REFUSED),
+            false => why.into(),
+        };
+        self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
+        former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why));
     }
 
     /// Stops the node, which remains a member unless it is ephemeral.

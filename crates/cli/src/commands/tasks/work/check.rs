@@ -1,5 +1,5 @@
-//! Runs `--check`, which has to pass for a result to count. A check that no result can pass ends
-//! the worker, because it would use up the attempts of all tasks.
+//! Runs `--check`, which has to pass for a result to count. A check that cannot run ends the
+//! worker, because it would use up the attempts of all tasks.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -14,7 +14,7 @@ use crate::failure::{Code, Failure};
 use crate::supervisor::slot::Slot;
 use crate::supervisor::{self, End, Stream};
 
-/// How much of the end of its output is compared.
+/// How much of the end of its output is kept.
 const MAX_OUTPUT: usize = 16 << 10;
 /// The exit codes of a shell that cannot execute, or cannot find, a program.
 const NOT_RUN: [i32; 2] = [126, 127];
@@ -44,12 +44,6 @@ impl Run {
         self.status.code().is_some_and(|code| NOT_RUN.contains(&code))
             || start.any(|line| WRONG_USAGE.iter().any(|words| line.contains(words)))
     }
-
-    /// Digits are ignored, because tools print times.
-    fn is_like(&self, other: &Run) -> bool {
-        let [own, others] = [self, other].map(|run| run.output.replace(char::is_numeric, ""));
-        self.status == other.status && (own == others || other.is_wrong_usage())
-    }
 }
 
 /// Refuses a script that the shell cannot parse.
@@ -73,36 +67,38 @@ impl Attempt<'_> {
         let Some(script) = &self.shared.work.options.check else {
             return Ok(Outcome::Done(result));
         };
-        let streak = &self.shared.failures.check;
+        let has_passed = &self.shared.failures.check_has_passed;
         self.logs.append(Stream::Stderr, format!("[check] {script}\n").as_bytes());
         let run = match self.run_check(slot, script, tree).await? {
             Ok(run) => run,
             Err(outcome) => return Ok(outcome),
         };
         if run.status.success() {
-            streak.has_passed.set(true);
+            has_passed.set(true);
             return Ok(Outcome::Done(result));
         }
         let failed = self.check_failed(&run.status.to_string());
-        let what = match streak.fail(self.task.number) {
-            _ if run.is_wrong_usage() && !streak.has_passed.get() => "cannot run",
-            true => "has failed for each task so far",
-            false => return Ok(failed),
-        };
+        // A check that names its task may run for the others.
+        if has_passed.get() || !run.is_wrong_usage() || script.contains("KNHK_TASK") {
+            return Ok(failed);
+        }
         if let Some(tree) = tree {
             if let Err(outcome) = self.step(tree.reset()).await {
                 return outcome;
             }
             self.logs.append(Stream::Stderr, b"[check] again, without the change of the task\n");
             match self.run_check(slot, script, Some(tree)).await? {
-                Ok(unchanged) if run.is_like(&unchanged) => {}
+                Ok(unchanged) if unchanged.status == run.status && unchanged.is_wrong_usage() => {}
                 Ok(_) => return Ok(failed),
                 Err(outcome) => return Ok(outcome),
             }
         }
         let also = if tree.is_some() { ", also without the task's change" } else { "" };
-        let message =
-            format!("the check `{script}` {what}{also} ({}) {}", run.status, brief(&run.output));
+        let message = format!(
+            "the check `{script}` cannot run{also} ({}) {}",
+            run.status,
+            brief(&run.output)
+        );
         let place = if tree.is_some() { " in a new clone" } else { "" };
         let help = format!(
             "try the command of --check{place}, and start the worker again; {} waits, and this \

@@ -8,7 +8,7 @@ const SUSPECT_COUNT: usize = 3;
 
 #[derive(Default)]
 pub(super) struct Failures {
-    pub(super) check: Streak,
+    pub(super) check_has_passed: Cell<bool>,
     /// The agent was denied a tool, and changed nothing.
     pub(super) denial: Streak,
     /// The tasks at which the model has failed once while it answered another prompt.

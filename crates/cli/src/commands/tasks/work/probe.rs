@@ -17,6 +17,8 @@ use crate::supervisor::{End, Stream};
 const PROMPT: &str = "This is a test of the connection. Use no tool, and answer only: ok";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_STDERR: usize = 4 << 10;
+/// The most tasks that are remembered for an error of the server.
+const MAX_SUSPECTS: usize = 4_096;
 
 impl Attempt<'_> {
     /// Corrects the `outcome` of an agent's command. Fails if the task is not at fault.
@@ -31,7 +33,10 @@ impl Attempt<'_> {
             return Ok(outcome);
         }
         let (outages, number) = (&self.shared.failures.outages, self.task.number);
-        let was_suspect = outages.borrow_mut().remove(&number);
+        let was_suspect = outages.borrow().contains(&number);
+        if outages.borrow().len() >= MAX_SUSPECTS {
+            outages.borrow_mut().clear();
+        }
         if let Some(cause) = transcript.outage() {
             match self.probe(slot, folder, transcript.client).await {
                 Ok(Some(stopped)) => return Ok(stopped),
