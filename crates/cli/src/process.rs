@@ -54,9 +54,30 @@ pub(crate) fn block_on_node_runtime<T>(
     let mut builder = Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        if cores <= 4 {
+            return block_on_beside_one_worker(Box::pin(work));
+        }
         builder.worker_threads(cores.div_ceil(4));
     }
     run(builder, Box::pin(work), "raise the limit of threads (ulimit -u)")
+}
+
+/// Runs `work` on this thread, where it may block, and its tasks on another one. A single worker
+/// needs no work stealing, and tokio's scheduler without it costs less for each wake-up.
+fn block_on_beside_one_worker<T>(
+    work: LocalBoxFuture<'_, Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let help = "raise the limits of threads and open files (ulimit -u -n)";
+    let failed = |error: std::io::Error| Failure::new(Local::Runtime, &error, help);
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let handle = runtime.handle().clone();
+    let (_running, ended) = oneshot::channel::<()>();
+    let worker = move || {
+        let _ = runtime.block_on(ended);
+        runtime.shutdown_background();
+    };
+    std::thread::Builder::new().name("knhk-mesh-node".into()).spawn(worker).map_err(failed)?;
+    handle.block_on(work)
 }
 
 /// Runs `work` on this thread, which starts faster.
