@@ -64,7 +64,7 @@ $(A2A_TOOLS)/installed: labs/a2a/requirements.txt labs/a2a/package.json
 a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and through the mesh, and times a call; BINARY, CASES, TIMED=1.
 	cp labs/a2a/*.mjs $(A2A_TOOLS)
 	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
-		$(or $(CASES),a2a a2a_relayed a2a_time) --jobs 1 $(NETWORKS_ARGS)
+		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
 
 s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
 	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3

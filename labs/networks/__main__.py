@@ -22,7 +22,8 @@ from .lab import CASES, Finding, Lab, Stop
 CASE_TIMEOUT = 600
 FINDINGS = "findings.json"
 # The cases that need further programs, and run only if they are named.
-ON_REQUEST = ["a2a", "a2a_relayed", "a2a_time", "agents", "nginx", "s3", "traefik", "unit"]
+ON_REQUEST = ["a2a", "a2a_relayed", "a2a_round_trips", "a2a_time"]
+ON_REQUEST += ["agents", "nginx", "s3", "traefik", "unit"]
 
 
 def parse() -> argparse.Namespace:

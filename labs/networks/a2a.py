@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import statistics
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -110,9 +111,33 @@ def a2a_relayed(lab: Lab) -> None:
     compare(lab, random_ports=True, wanted_path="relayed")
 
 
+def median_ms(lab: Lab, machine: Machine, url: str, count: int) -> float:
+    return float(output(lab, machine, [*program("python", "timing"), url, str(count)]))
+
+
 @case
 def a2a_time(lab: Lab) -> None:
-    """A call adds one round trip; with TIMED=1, also at most 2 ms."""
+    """With TIMED=1, a call adds at most 2 ms where a round trip takes no time."""
+    # A `Line` forwards in user space, so its own round trip would count as that of the nodes.
+    lab.public(lab.vm)
+    lab.behind_routers(random_ports=False)
+    lab.start()
+    expect_path(lab, "direct")
+    direct_url, url = serve(lab, "javascript")
+    ways = [(lab.office, direct_url), (lab.home, url)]
+    # The first calls give the server's compiler time.
+    for way in ways:
+        median_ms(lab, *way, 1000)
+    pairs = [[median_ms(lab, *way, 100) for way in ways] for _ in range(9)]
+    added = statistics.median(forwarded - direct for direct, forwarded in pairs)
+    record(lab, direct_ms=statistics.median(direct for direct, _ in pairs), added_ms=added)
+    is_slow = os.environ.get("TIMED") == "1" and added > MAX_ADDED_MS
+    lab.note(f"added_ms({added:.2f})", "call", f"more than {MAX_ADDED_MS}" if is_slow else None)
+
+
+@case
+def a2a_round_trips(lab: Lab) -> None:
+    """A call adds one round trip."""
     lab.public(lab.vm)
     lines = []
     for machine, network in (lab.home, "192.168.1."), (lab.office, "10.20.0."):
@@ -122,18 +147,10 @@ def a2a_time(lab: Lab) -> None:
         hide_behind(router)
     lab.start()
     expect_path(lab, "direct")
-    direct_url, url = serve(lab, "javascript")
-
-    def median_ms(machine: Machine, target: str, count: int) -> float:
-        return float(output(lab, machine, [*program("python", "timing"), target, str(count)]))
-
-    # The first calls give the server's compiler time.
-    median_ms(lab.office, direct_url, 2000)
-    direct, near = median_ms(lab.office, direct_url, 500), median_ms(lab.home, url, 500)
+    _, url = serve(lab, "javascript")
+    near = median_ms(lab, lab.home, url, 500)
     for line in lines:
         line.shape(path(round_trip_ms=ROUND_TRIP_MS))
-    added, trips = near - direct, (median_ms(lab.home, url, 30) - near) / ROUND_TRIP_MS
-    record(lab, direct_ms=direct, added_ms=added, added_round_trips=trips)
+    trips = (median_ms(lab, lab.home, url, 30) - near) / ROUND_TRIP_MS
+    record(lab, added_round_trips=trips)
     lab.note(f"added_round_trips({trips:.2f})", "call", None if trips < 1.5 else "more than one")
-    is_slow = os.environ.get("TIMED") == "1" and added > MAX_ADDED_MS
-    lab.note(f"added_ms({added:.2f})", "call", f"more than {MAX_ADDED_MS}" if is_slow else None)
