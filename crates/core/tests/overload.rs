@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_core::config::{Config, Settings};
+use knhk_mesh_core::config::{Config, Detect, Settings};
 use knhk_mesh_core::crdt::ValueKind;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, ScopeId};
@@ -40,7 +40,7 @@ fn at(ms: u64) -> Now {
 
 #[test]
 fn an_overloaded_node_dials_only_its_aggregator_and_only_after_it_has_caught_up() {
-    let settings = Settings::new(Config::default()).unwrap();
+    let settings = Settings::new(Config { detect: Detect::Thrifty, ..Config::default() }).unwrap();
     let region = settings.region.clone();
     let restored = Restored { new_key: true, ..Restored::default() };
     let key = Box::new(Keypair::from_secret(&[1; 32]));
