@@ -273,6 +273,12 @@ impl Denial {
         self.admin().into_iter().flat_map(chain)
     }
 
+    /// Whether the operator or an admin signed it, for ever.
+    #[must_use]
+    pub fn is_exclusion(&self) -> bool {
+        self.is_for_ever() && !self.is_of_itself()
+    }
+
     /// Whether the operator signed it, for ever. No other denial changes its effect.
     #[must_use]
     pub fn is_final(&self) -> bool {

@@ -72,7 +72,7 @@ impl Node {
     /// Whether the state has freezes, denials or passes by admins, or passes with a list of rights.
     /// Only protocol version 3 accepts these.
     #[must_use]
-    pub fn holds_acts_of_admins(&self) -> bool {
+    pub fn has_version_3_state(&self) -> bool {
         let store = self.store(Scope::Mesh);
         let mut passes = store.authors().filter_map(|author| self.pass_of(author));
         store.denials().any(|denial| denial.admin().is_some())
@@ -145,7 +145,7 @@ impl Node {
         gossip.note_changes(&mut context, &[entry]);
         gossip.push(&mut context, &Message::Denial(denial.clone()), via);
         self.store_denial(denial, &revoked, &freezes, sink);
-        let excludes = denial.is_for_ever() && !denial.is_of_itself();
+        let excludes = denial.is_exclusion();
         if !void_before {
             self.make_void(denial, sink);
         } else if excludes && !was_final {

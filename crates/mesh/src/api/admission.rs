@@ -89,9 +89,9 @@ impl Mesh {
         }
         let own = self.handle().read(|view| {
             let is_gone = view.node.presence(&view.node.id()) == Some(Presence::Gone);
-            (view.trust(), is_gone, view.node.holds_acts_of_admins())
+            (view.trust(), is_gone, view.node.has_version_3_state())
         });
-        let (trust, is_gone, has_acts_of_v3) = own.await.ok_or(AdmissionError::Stopped)?;
+        let (trust, is_gone, has_version_3_state) = own.await.ok_or(AdmissionError::Stopped)?;
         let addresses =
             self.handle().invitation_addresses().await.ok_or(AdmissionError::Stopped)?;
         if is_gone {
@@ -143,7 +143,10 @@ impl Mesh {
         let has_group_of_admin = self.inner.leaders.context.has_group_of_admin();
         if !rights.is_all() {
             made.mark_limited();
-        } else if needs_version_3 || has_acts_of_v3 || has_group_of_admin || pass.needs_version_3()
+        } else if needs_version_3
+            || has_version_3_state
+            || has_group_of_admin
+            || pass.needs_version_3()
         {
             made.require_version_3(role == Role::Admin);
         }
@@ -207,9 +210,9 @@ impl Mesh {
     /// [`AdmissionError`]; they may be open again after a restart.
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
-        let ended = std::mem::take(&mut trust.lock().invitations);
+        let ended = trust.lock().invitations.end_all();
         trust.save_invitations().await?;
-        Ok(ended != Invitations::default())
+        Ok(ended)
     }
 
     /// The denials by the operator and by admins that this node knows.

@@ -24,7 +24,8 @@ pub(crate) const FILE: &str = "invitations";
 const SEALED: u32 = 2;
 /// Format 3 adds rights. It is written only while an invitation has some.
 const FORMAT: u32 = 3;
-/// The maximum number of open invitations. A further one evicts the one that expires first.
+/// The maximum number of open invitations. A further one evicts the one that expires first, and a
+/// standing one only if there is no other.
 const MAX_OPEN: usize = 256;
 /// The highest limit on the uses of an invitation.
 pub const MAX_USES: u32 = 1_000;
@@ -66,6 +67,9 @@ struct Open {
     ephemeral: bool,
     admin: bool,
     rights: Rights,
+    /// Whether the entry only counts the uses of a standing invitation. Removing it would not end
+    /// that invitation, but reset its count.
+    standing: bool,
     /// The nodes that used it, if uses are counted.
     used_by: BTreeSet<NodeId>,
 }
@@ -129,11 +133,12 @@ impl Invitations {
 
     /// Adds an invitation that expires at `until`.
     pub fn add(&mut self, secret: &[u8; 16], grant: Grant, until: WallMs) {
-        self.insert(id(secret), grant, until);
+        self.insert(id(secret), grant, until, false);
     }
 
-    fn insert(&mut self, id: [u8; 32], grant: Grant, until: WallMs) {
-        let first = self.0.iter().min_by_key(|(_, open)| open.until).map(|(id, _)| *id);
+    fn insert(&mut self, id: [u8; 32], grant: Grant, until: WallMs, standing: bool) {
+        let first =
+            self.0.iter().min_by_key(|(_, open)| (open.standing, open.until)).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
         }
@@ -141,8 +146,18 @@ impl Invitations {
         let may_lead = may_lead || inviter;
         let used_by = BTreeSet::new();
         let (ephemeral, admin, rights) = (false, false, Rights::all());
-        let open =
-            Open { until, uses, region, inviter, may_lead, ephemeral, admin, rights, used_by };
+        let open = Open {
+            until,
+            uses,
+            region,
+            inviter,
+            may_lead,
+            ephemeral,
+            admin,
+            rights,
+            standing,
+            used_by,
+        };
         self.0.insert(id, open);
     }
 
@@ -167,10 +182,17 @@ impl Invitations {
         }
     }
 
+    /// Ends all invitations except the standing ones. Returns whether there were any.
+    pub fn end_all(&mut self) -> bool {
+        let before = self.0.len();
+        self.0.retain(|_, open| open.standing);
+        self.0.len() < before
+    }
+
     /// Makes the invitations that expire after `since` expire `by_ms` earlier. Returns whether
     /// there were any.
     pub(crate) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
-        let later = self.0.values_mut().filter(|open| open.until > since);
+        let later = self.0.values_mut().filter(|open| !open.standing && open.until > since);
         later.map(|open| open.until.0 = open.until.0.saturating_sub(by_ms)).count() > 0
     }
 
@@ -193,7 +215,7 @@ impl Invitations {
         now: WallMs,
     ) -> Result<(), InvitationRefused> {
         if !self.0.contains_key(&id.0) {
-            self.insert(id.0, Grant { uses: Some(uses), ..Grant::default() }, until);
+            self.insert(id.0, Grant { uses: Some(uses), ..Grant::default() }, until, true);
         }
         self.count(&id.0, node, now).map(drop)
     }
@@ -231,8 +253,13 @@ impl Invitations {
             w.bytes(id).u64(open.until.0).u32(open.uses.unwrap_or(0));
             let [inviter, no_lead, ephemeral, admin] =
                 [open.inviter, !open.may_lead, open.ephemeral, open.admin].map(u8::from);
-            let limited = u8::from(!open.rights.is_all());
-            w.u8(inviter | no_lead << 1 | ephemeral << 2 | admin << 3 | limited << 4);
+            let [limited, standing] = [!open.rights.is_all(), open.standing].map(u8::from);
+            w.u8(inviter
+                | no_lead << 1
+                | ephemeral << 2
+                | admin << 3
+                | limited << 4
+                | standing << 5);
             if !open.rights.is_all() {
                 w.bytes(&open.rights.encode());
             }
@@ -258,6 +285,7 @@ impl Invitations {
             let may_lead = flags & 2 == 0;
             let ephemeral = flags & 4 != 0;
             let admin = flags & 8 != 0;
+            let standing = flags & 32 != 0;
             let rights = if flags & 16 == 0 { Rights::all() } else { Rights::read(&mut r)? };
             let region = usize::from(r.u8()?).min(Pass::MAX_REGION);
             let region = core::str::from_utf8(r.take(region)?).map_err(|_| Refused::Malformed)?;
@@ -266,7 +294,18 @@ impl Invitations {
             let used_by = (0..count).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
             all.insert(
                 id,
-                Open { until, uses, region, inviter, may_lead, ephemeral, admin, rights, used_by },
+                Open {
+                    until,
+                    uses,
+                    region,
+                    inviter,
+                    may_lead,
+                    ephemeral,
+                    admin,
+                    rights,
+                    standing,
+                    used_by,
+                },
             );
         }
         Ok(Invitations(all))
@@ -363,6 +402,20 @@ mod tests {
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
         assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
         assert_eq!(all.count_standing(terms, node(1), NOW), Ok(()));
+    }
+
+    #[test]
+    fn a_used_up_standing_invitation_stays_so_when_others_end_or_the_clock_is_set_back() {
+        let (mut all, terms) = (Invitations::default(), (node(9), 1, WallMs(NOW.0 + 5)));
+        all.count_standing(terms, node(1), NOW).unwrap();
+        let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
+        assert!(!all.set_back(NOW, 5));
+        for number in 0..MAX_OPEN as u128 {
+            all.add(&number.to_le_bytes(), Grant::default(), WallMs(NOW.0 + 10));
+        }
+        assert!(all.end_all());
+        assert!(!all.end_all());
+        assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
     }
 
     #[test]
