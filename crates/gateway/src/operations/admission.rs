@@ -1,22 +1,23 @@
 //! `/v1/invitations` makes invitations. `/v1/denials` has the nodes that were denied or forgotten.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::body::Bytes;
 use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
-use knhk_mesh::{Host, Rights};
+use knhk_mesh::identity::Keypair;
+use knhk_mesh::{Rights, key_file};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::contacts::{MAX_HOSTS, parse_hosts};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 
-/// The most hosts that an invitation has the node dial.
-const MAX_HOSTS: usize = 16;
 /// What to do if outdated members keep an admin from acting.
-pub(super) const BESIDE_OUTDATED: &str = "upgrade these machines, retire those that are gone, or \
-                                          name a copy of operator.key: --key FILE";
+pub(super) const OUTDATED_HELP: &str = "upgrade these machines, retire those that are gone, or \
+                                        name a copy of operator.key: --key FILE";
 
 /// What an invitation grants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -183,12 +184,7 @@ operation! {
 async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
     let rights = grant.rights()?;
     let WholeGrant { grant, ephemeral, admin, via, .. } = grant;
-    if via.len() > MAX_HOSTS {
-        let message = format!("there are more than {MAX_HOSTS} hosts");
-        return Err(Error::with_code(Code::Usage, message, "name fewer"));
-    }
-    let hosts: Result<Vec<Host>, _> = via.iter().map(|host| host.parse()).collect();
-    let hosts = hosts.map_err(|why| Error::with_code(Code::Usage, why, "correct the host"))?;
+    let hosts = parse_hosts(&via)?;
     let Grant { uses, within_ms, region, inviter, no_lead } = grant;
     let defaults = admission::Grant::default();
     let within = within_ms.map_or(defaults.within, Duration::from_millis);
@@ -326,11 +322,17 @@ async fn list_denials(wanted: ListDenials, call: Call) -> Result<Vec<Excluded>, 
     let all = call.node.denials().await?;
     let one = |denial: &Denial| {
         let up_to = (!denial.is_for_ever()).then_some(denial.up_to.0);
-        let by = denial.admin().map(|pass| pass.terms().node.to_string());
+        let by = denial.signer().map(|admin| admin.to_string());
         Excluded { node: denial.node.to_string(), at_ms: denial.at.0, up_to, by }
     };
     let page = (wanted.limit, wanted.after.as_deref());
     call.answer.page(all.iter().map(one).collect(), page, |one| Vec::from(&*one.node))
+}
+
+/// Reads the operator's key, if the request names its file.
+pub(super) fn load_operator_key(file: Option<PathBuf>) -> Result<Option<Keypair>, Error> {
+    let key = file.map(|file| key_file::load(&file)).transpose();
+    key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))
 }
 
 pub(super) fn failed(error: &AdmissionError) -> Error {
@@ -354,7 +356,7 @@ pub(super) fn failed(error: &AdmissionError) -> Error {
             "the admin that signed this was excluded",
             "nothing was changed",
         ),
-        AdmissionError::Version(_) => failed(Code::Conflict, BESIDE_OUTDATED),
+        AdmissionError::Version(_) => failed(Code::Conflict, OUTDATED_HELP),
         AdmissionError::Io { .. } | AdmissionError::NotStored(_) => {
             failed(Code::NotStored, "check the disk of the node")
         }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use knhk_mesh::VersionError;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::leaders::{
     self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, ObstacleKind,
 };
-use knhk_mesh::{VersionError, key_file};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -386,9 +386,7 @@ async fn start_leaders(
         return Err(Error::with_code(Code::Denied, message, "run the command on another node"));
     }
     let Founding { recover, key } = how;
-    let key = key.map(|file| key_file::load(&file)).transpose();
-    let key =
-        key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
+    let key = super::admission::load_operator_key(key)?;
     let founded = match recover {
         true => call.node.recover_leaders(key.as_ref()).await,
         false => call.node.init_leaders(key.as_ref()).await,
@@ -413,7 +411,7 @@ async fn start_leaders(
                 Code::Denied,
                 "run the command on an admin, or name a copy of operator.key: --key FILE",
             ),
-            FoundError::Version(_) => (Code::Conflict, super::admission::BESIDE_OUTDATED),
+            FoundError::Version(_) => (Code::Conflict, super::admission::OUTDATED_HELP),
             FoundError::Retired => {
                 (Code::Denied, "nothing was changed. Run the command on a member, or join again")
             }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 
-const MAX_HOSTS: usize = 16;
+/// The most hosts that one request has the node dial.
+pub(super) const MAX_HOSTS: usize = 16;
 
 /// Hosts at which members may be.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -45,11 +46,15 @@ async fn add_contacts(
     AddContacts { contacts }: AddContacts,
     call: Call,
 ) -> Result<Contacts, Error> {
-    if contacts.hosts.len() > MAX_HOSTS {
+    call.node.look_at(parse_hosts(&contacts.hosts)?);
+    Ok(contacts)
+}
+
+pub(super) fn parse_hosts(hosts: &[String]) -> Result<Vec<Host>, Error> {
+    if hosts.len() > MAX_HOSTS {
         let message = format!("there are more than {MAX_HOSTS} hosts");
         return Err(Error::with_code(Code::Usage, message, "name fewer"));
     }
-    let hosts: Result<Vec<Host>, _> = contacts.hosts.iter().map(|host| host.parse()).collect();
-    call.node.look_at(hosts.map_err(|why| Error::with_code(Code::Usage, why, "correct the host"))?);
-    Ok(contacts)
+    let hosts: Result<Vec<Host>, _> = hosts.iter().map(|host| host.parse()).collect();
+    hosts.map_err(|why| Error::with_code(Code::Usage, why, "correct the host"))
 }

@@ -23,7 +23,7 @@ use crate::types::NAME;
 /// The skill that marks the agent of an exposed server.
 pub const SERVER_SKILL: &str = "exposed-http";
 
-/// What the index takes of an agent.
+/// The limits of an agent in the index.
 const MAX_SKILLS: usize = 16;
 const MAX_SKILL_BYTES: usize = 64;
 const MAX_NOTE_BYTES: usize = 256;

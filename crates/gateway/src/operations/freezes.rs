@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use knhk_mesh::{FreezeError, key_file};
+use knhk_mesh::FreezeError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -69,9 +69,7 @@ async fn freeze(Freeze { name, freezing }: Freeze, call: Call) -> Result<Frozen,
         // It names a file of the node's machine.
         call.may.socket()?;
     }
-    let key = key.map(|file| key_file::load(&file)).transpose();
-    let key =
-        key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
+    let key = super::admission::load_operator_key(key)?;
     let (id, author) = super::life::author(&call.node, &name).await?;
     let inviter = call.node.inviters().await?.contains(&id);
     let changed = match frozen {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{
-    FindError, Handover, LeaveError, Mesh, NotRetired, RetireError, Stopped, WriteError, key_file,
+    FindError, Handover, LeaveError, Mesh, NotRetired, RetireError, Stopped, WriteError,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -167,9 +167,7 @@ async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Er
         let message = "a member with limited rights cannot retire others";
         return Err(Error::with_code(Code::Denied, message, help));
     }
-    let key = key.map(|file| key_file::load(&file)).transpose();
-    let key =
-        key.map_err(|error| Error::with_code(Code::Usage, error, "name a copy of operator.key"))?;
+    let key = super::admission::load_operator_key(key)?;
     let (id, author) = author(&call.node, &node).await?;
     let new = call.node.retire(id, key).await.map_err(|error| {
         let (code, help) = match error {

@@ -1,11 +1,10 @@
 //! `/v1/nodes`: the other nodes of the mesh, as this one sees them.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::status::{self, Blame, Refused, Standing};
-use knhk_mesh::{FindError, LinkInfo, MemberStatus, Rights, Stopped, Versions};
+use knhk_mesh::{FindError, LinkInfo, MemberStatus, Stopped};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -66,14 +65,13 @@ pub struct PeerRow {
     pub path: Path,
 }
 
-impl PeerRow {
-    fn new(
-        peer: Peer,
-        versions: &Versions,
-        paths: &BTreeMap<NodeId, Path>,
-        (admins, frozen): (&[NodeId], &[NodeId]),
-        limited: &BTreeMap<NodeId, Rights>,
-    ) -> Self {
+/// Adds the version, the rights and the path to each peer.
+async fn rows(call: &Call, peers: Vec<Peer>) -> Result<Vec<PeerRow>, Error> {
+    let versions = call.node.versions().await?;
+    let paths = paths::of(&call.node).await?;
+    let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
+    let limited = call.node.limited_members().await?;
+    let row = |peer: Peer| {
         let id: Option<NodeId> = peer.node.parse().ok();
         let member = id.and_then(|id| versions.members.get(&id));
         PeerRow {
@@ -86,7 +84,8 @@ impl PeerRow {
             rights: id.and_then(|id| limited.get(&id)?.texts()),
             path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
         }
-    }
+    };
+    Ok(peers.into_iter().map(row).collect())
 }
 
 /// The explanation of a peer's reputation.
@@ -176,12 +175,7 @@ async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error
     let peers = peers(&call, wanted.explain).await?;
     let page = (wanted.limit, wanted.after.as_deref());
     let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
-    let versions = call.node.versions().await?;
-    let paths = paths::of(&call.node).await?;
-    let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
-    let limited = call.node.limited_members().await?;
-    let row = |peer| PeerRow::new(peer, &versions, &paths, (&admins, &frozen), &limited);
-    Ok(peers.into_iter().map(row).collect())
+    rows(&call, peers).await
 }
 
 operation! {
@@ -217,12 +211,7 @@ async fn get_node(
     let text = id.to_string();
     let listed = peers(&call, explain).await?.into_iter().find(|peer| peer.node == text);
     let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
-    let versions = call.node.versions().await?;
-    let paths = paths::of(&call.node).await?;
-    let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
-    let limited = call.node.limited_members().await?;
-    let row = |peer| PeerRow::new(peer, &versions, &paths, (&admins, &frozen), &limited);
-    listed.or(gone).map(row).ok_or_else(|| {
+    rows(&call, Vec::from_iter(listed.or(gone))).await?.pop().ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)
     })
