@@ -328,8 +328,8 @@ impl Gossip {
         if session.expects > 1 {
             self.sessions.note_complete(context.store.len());
         }
-        // A peer must not keep the only session by asking again at once. The coin stops two nodes
-        // with backlogs from taking turns without end.
+        // A peer must not keep the only session by asking again at once. The random choice stops
+        // two nodes with backlogs from taking turns without end.
         if !session.mine && self.sessions.backlog.is_some() && context.rng.below(2) == 0 {
             self.continue_backlog(context);
         }

@@ -1,6 +1,5 @@
-//! The archive: signed records that this replica has dropped on the word of another node, and that
-//! come back if that word is taken back (ADR 0095). These are the records that an erasure names,
-//! and those of a node that an admin has denied.
+//! The archive: signed records that this replica has dropped because of another node's erasure or
+//! an admin's denial. They are restored if that erasure or denial ceases to count (ADR 0095).
 //!
 //! The archive is local and in no digest. So each replica counts the seven days by its own clock,
 //! which a backdated erasure cannot shorten, and replicas still agree at once. One replica with a

@@ -48,15 +48,15 @@ pub(super) fn contested(store: &Store, me: &NodeId, now: Now) -> Vec<EntryIx> {
     entries
 }
 
-/// What an own value still matters for.
+/// Whether readers see a value of this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum Visibility {
     /// Readers see it.
     Shown,
     /// Readers would see it if other nodes were frozen or denied.
     HiddenByOthers,
-    /// The node's own records hide it.
-    None,
+    /// The node's own records hide it, or the mesh does not retain hidden values yet.
+    Obsolete,
 }
 
 /// The timers and the pending work of garbage collection in one scope.
@@ -111,11 +111,11 @@ impl ScopeWriter {
                 }
                 continue;
             }
-            match self.use_of(ctx, slot, &own, &mut reads) {
-                Use::Shown => continue,
-                Use::HiddenByOthers if self.slots.retain(slot, now.wall) < RETENTION => {}
-                Use::HiddenByOthers => self.tidy.hidden.push(slot),
-                Use::None => {
+            match self.visibility(ctx, slot, &own, &mut reads) {
+                Visibility::Shown => continue,
+                Visibility::HiddenByOthers if self.slots.retain(slot, now.wall) < RETENTION => {}
+                Visibility::HiddenByOthers => self.tidy.hidden.push(slot),
+                Visibility::Obsolete => {
                     self.slots.set_end(slot, Some(HIDDEN));
                     self.tidy.hidden.push(slot);
                 }
@@ -130,22 +130,22 @@ impl ScopeWriter {
         }
     }
 
-    fn use_of(
+    fn visibility(
         &self,
         ctx: SlotContext<'_>,
         slot: SlotId,
         own: &LiveRecord<'_>,
         reads: &mut usize,
-    ) -> Use {
+    ) -> Visibility {
         let is_erased = is_erased(ctx, slot, own);
         let (_, mut records) = self.records_about(ctx, own.subject().as_slice());
         *reads += records.len();
         if !is_erased && is_needed(own, &records, ctx.now.wall) {
-            return Use::Shown;
+            return Visibility::Shown;
         }
         records.retain(|live| live.author == ctx.me);
         let is_retained = ctx.retains && is_needed(own, &records, ctx.now.wall);
-        if is_retained { Use::HiddenByOthers } else { Use::None }
+        if is_retained { Visibility::HiddenByOthers } else { Visibility::Obsolete }
     }
 
     /// Replaces the record in `slot` with one that has no value.
@@ -194,12 +194,12 @@ impl ScopeWriter {
             };
             // The slot may have another record by now.
             let own = self.own_record(ctx, slot).filter(|own| own.shows(ctx.now.wall));
-            let is_over = match own.map(|own| self.use_of(ctx, slot, &own, &mut reads)) {
-                Some(Use::None) => true,
-                Some(Use::HiddenByOthers) => {
+            let is_over = match own.map(|own| self.visibility(ctx, slot, &own, &mut reads)) {
+                Some(Visibility::Obsolete) => true,
+                Some(Visibility::HiddenByOthers) => {
                     self.slots.retain(slot, ctx.now.wall) >= RETENTION && is_time_confirmed
                 }
-                Some(Use::Shown) | None => false,
+                Some(Visibility::Shown) | None => false,
             };
             if is_over {
                 self.drop_value(ctx, slot);

@@ -202,7 +202,7 @@ fn sign(
             (&*trust.keypair, Some(pass.ok_or(FreezeError::NotAllowed)?))
         }
     };
-    if store.denial_of(&node).is_some_and(|it| it.is_for_ever() && !it.is_of_itself()) {
+    if store.denial_of(&node).is_some_and(|it| it.is_exclusion()) {
         return Err(FreezeError::Denied(node));
     }
     let held = store.freeze_of(&node);

@@ -37,16 +37,8 @@ pub(super) struct Copying {
 
 impl Blobs {
     /// Begins a copy, unless it is under way. Returns its state, or `None` if there are too many.
+    /// The copy counts against `share`.
     pub(super) fn begin_copy(
-        self: &Arc<Self>,
-        content: Content,
-        asker: Option<NodeId>,
-    ) -> Option<watch::Receiver<Reply>> {
-        self.begin_copy_for(content, asker, None)
-    }
-
-    /// Does the same as [`Blobs::begin_copy`] for a copy that counts against `share`.
-    pub(super) fn begin_copy_for(
         self: &Arc<Self>,
         content: Content,
         asker: Option<NodeId>,

@@ -302,7 +302,7 @@ impl Repair {
             return;
         }
         if !item.is_whole {
-            if self.blobs.begin_copy(content, None).is_some() {
+            if self.blobs.begin_copy(content, None, None).is_some() {
                 self.retry_at.insert(content, Instant::now() + RETRY_DELAY);
             }
             return;

@@ -110,7 +110,7 @@ impl Blobs {
             let named = key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner));
             (is_leaving, named, !content.of_task || may_store_for_tasks(view.node, &asker))
         });
-        let (is_leaving, named, has_share) = lookup.await?;
+        let (is_leaving, named, may_store) = lookup.await?;
         if is_leaving {
             return Some(Reply::Declined(Declined::Leaving));
         }
@@ -119,11 +119,11 @@ impl Blobs {
         if store.keep(&content) {
             return Some(Reply::Kept);
         }
-        if !has_share {
+        if !may_store {
             return Some(Reply::Declined(Declined::Quota));
         }
         self.note_shares(store).await?;
-        let Some(mut state) = self.begin_copy_for(content, Some(asker), share) else {
+        let Some(mut state) = self.begin_copy(content, Some(asker), share) else {
             return Some(Reply::Later);
         };
         let has_ended = |state: &Reply| !matches!(state, Reply::Copying(_));

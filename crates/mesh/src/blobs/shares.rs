@@ -67,7 +67,9 @@ impl Blobs {
         let (_, epoch) = store.items();
         let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
         blocking(move || {
-            let Some(evicted) = store.reserve_beside(content, share, &hidden) else { return false };
+            let Some(evicted) = store.reserve_evicting(content, share, &hidden) else {
+                return false;
+            };
             for content in &evicted {
                 store.remove(content, epoch);
             }

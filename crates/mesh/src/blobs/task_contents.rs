@@ -196,7 +196,7 @@ impl Blobs {
         for content in store.incomplete_task_contents() {
             let is_in_use =
                 self.lock().tasks.contents.get(&content).and_then(|tracked| tracked.is_in_use);
-            if is_in_use == Some(true) && self.begin_copy(content, None).is_none() {
+            if is_in_use == Some(true) && self.begin_copy(content, None, None).is_none() {
                 break;
             }
         }

@@ -5,8 +5,9 @@
 //!   the founder's ─names─► a voter's ─names─► a voter's      the last of this chain is the anchor
 //! ```
 //!
-//! The own log and the answer of a voter vouch too. If a link of the chain may be lost, the newest
-//! announcement counts, because claims would stop for ever otherwise.
+//! A node also trusts the voters in its own log, and an announcement that a voter sends it. If the
+//! chain may have a gap, the newest announcement counts, because claims would stop for ever
+//! otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,10 +24,10 @@ use crate::protocol::{Announcement, GroupId, NodeKey, SeatState, VoterId};
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
 
-/// The newest announcement of a group for which somebody has vouched.
+/// The newest announcement of a group that this node trusts.
 pub(super) struct Anchor {
     last: Announcement,
-    told_by: NodeKey,
+    sender: NodeKey,
     /// False if the chain begins with an announcement that was merely the first to arrive.
     is_rooted: bool,
 }
@@ -43,7 +44,7 @@ impl Anchor {
     fn first(records: &[Announcement]) -> Option<Anchor> {
         let of_founder = records.iter().find(|it| it.group.was_founded_by(it.leader));
         let last = of_founder.or(records.last())?.clone();
-        Some(Anchor { told_by: last.leader, last, is_rooted: of_founder.is_some() })
+        Some(Anchor { sender: last.leader, last, is_rooted: of_founder.is_some() })
     }
 
     fn advance(&mut self, records: &[Announcement], in_own_log: &[NodeKey]) {
@@ -51,7 +52,7 @@ impl Anchor {
             if *next > self.last
                 && (self.last.names(next.leader) || in_own_log.contains(&next.leader))
             {
-                (self.last, self.told_by) = (next.clone(), next.leader);
+                (self.last, self.sender) = (next.clone(), next.leader);
             }
         }
     }
@@ -101,26 +102,26 @@ impl Context {
         self.anchor_at(new, self.me);
     }
 
-    /// Follows an announcement that `teller` has sent. Within a group, only its voters are heard.
-    pub(super) async fn learn_from(&self, teller: NodeKey, new: Announcement) {
+    /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
+    pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
         let known = self.announced(&new.group.region).filter(|known| known.group == new.group);
         let leader = NodeId(new.leader);
         let is_void =
-            move |node: &Node| node.is_excluded(&leader) || node.is_retired(&NodeId(teller));
-        if known.is_none_or(|known| known < new && known.names(teller))
+            move |node: &Node| node.is_excluded(&leader) || node.is_retired(&NodeId(sender));
+        if known.is_none_or(|known| known < new && known.names(sender))
             && self.handle.read_now(move |view| is_void(view.node)).await == Some(false)
         {
-            self.anchor_at(new, teller);
+            self.anchor_at(new, sender);
         }
     }
 
-    fn anchor_at(&self, last: Announcement, told_by: NodeKey) {
+    fn anchor_at(&self, last: Announcement, sender: NodeKey) {
         let mut anchors = lock(&self.anchors);
         let region = last.group.region.clone();
         let is_news = anchors.get(&region).map_or(anchors.len() < MAX_GROUPS, |it| it.last < last);
         if is_news && self.accepts(&last.group) {
             self.publish(&last);
-            anchors.insert(region, Anchor { last, told_by, is_rooted: true });
+            anchors.insert(region, Anchor { last, sender, is_rooted: true });
         }
     }
 
@@ -142,7 +143,7 @@ impl Context {
     /// Follows the announcements in the records. Returns whether one is newer than its anchor.
     pub(super) async fn read_announcements(&self) -> bool {
         let mut sources: Vec<NodeKey> =
-            lock(&self.anchors).values().flat_map(|it| [it.told_by, it.last.leader]).collect();
+            lock(&self.anchors).values().flat_map(|it| [it.sender, it.last.leader]).collect();
         let read = self.handle.read(move |view| {
             sources.retain(|source| view.node.is_excluded(&NodeId(*source)));
             let all = records(view.node);
@@ -169,10 +170,11 @@ impl Context {
             if let Some(newest) = unvouched {
                 has_unvouched = true;
                 let lost = self.lost_seats(&anchored);
-                if !self.may_lack_link(anchored, lost.clone(), newest.leader).await {
+                if !self.chain_may_have_gap(anchored, lost.clone(), newest.leader).await {
                     unvouched = None;
                 } else if !lost.is_empty() {
-                    // Nobody asks these voters again, so the reason would be forgotten.
+                    // This node stops asking the old voters now, and would forget that they have
+                    // lost their logs. So the anchor moves too.
                     self.anchor_at(newest.clone(), newest.leader);
                 }
             }
@@ -202,8 +204,7 @@ impl Context {
             it.advance(records, &in_own_log);
         });
         let holds = |known: &Anchor| {
-            let is_void =
-                excluded.contains(&known.told_by) || excluded.contains(&known.last.leader);
+            let is_void = excluded.contains(&known.sender) || excluded.contains(&known.last.leader);
             known.last.group > group
                 || (known.last.group == group && !is_void && (known.is_rooted || !first.is_rooted))
         };
@@ -227,7 +228,7 @@ impl Context {
 
     /// Whether `author` may have become a voter after `known` although no record shows it: the
     /// records of a voter are gone, or no majority is left that would tell.
-    async fn may_lack_link(
+    async fn chain_may_have_gap(
         &self,
         known: Announcement,
         lost: Vec<VoterId>,

@@ -58,7 +58,7 @@ impl Context {
         }
     }
 
-    /// Those of `own` that the leaders of `region` lack, or that are further than theirs.
+    /// The tasks in `own` that the leaders of `region` lack, or have in an earlier state.
     pub(super) async fn missing_tasks(
         &self,
         region: &str,
@@ -177,7 +177,7 @@ impl Context {
             }
             let op = TaskOp::DoneFor(left.saturating_sub(age).max(Duration::from_secs(1)));
             match self.act_v2(name.clone(), holder.clone(), op).await {
-                // Version 1 has only one time.
+                // Protocol version 1 keeps every done claim for a fixed time.
                 Err(ClaimError::Version(VersionError::Outdated { .. })) => {
                     act(Action::Done).await?;
                 }

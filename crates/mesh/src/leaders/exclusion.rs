@@ -17,7 +17,7 @@ const MAX_EXCLUDED: usize = 2_048;
 
 fn excluded(node: &Node) -> Excluded {
     let mut denials: Vec<_> = node.store(Scope::Mesh).denials().collect();
-    denials.retain(|it| it.is_for_ever() && !it.is_of_itself() && node.is_excluded(&it.node));
+    denials.retain(|it| it.is_exclusion() && node.is_excluded(&it.node));
     denials.sort_by_key(|it| Reverse(it.at));
     let denied = denials.into_iter().map(|it| {
         (it.node.0, if it.is_final() { Exclusion::Final } else { Exclusion::Reversible })

@@ -170,7 +170,7 @@ impl Leaders {
         }
         let newest = self.newest_copy(scope, &offers).await?;
         let holder = newest.as_ref().map(|(_, holder)| *holder);
-        if let Some(member) = self.voter_that_knows_more(scope, holder, &offers.unreached).await {
+        if let Some(member) = self.voter_with_unsent_log(scope, holder, &offers.unreached).await {
             return Err(FoundError::LogElsewhere { member });
         }
         let epoch = self.last_epoch().unwrap_or(0).saturating_add(1);
@@ -182,10 +182,10 @@ impl Leaders {
         Ok(recovery)
     }
 
-    /// Unless the `holder` of the newest copy is a voter: the name of one that runs, and is among
-    /// the `unreached`. A release before protocol version 3 offers no copy, and deletes its log
+    /// The name of a running voter among the `unreached`; `None` if the `holder` of the newest copy
+    /// is a voter itself. A release before protocol version 3 offers no copy, and deletes its log
     /// when it hears of a new group.
-    async fn voter_that_knows_more(
+    async fn voter_with_unsent_log(
         &self,
         scope: Scope,
         holder: Option<NodeKey>,
@@ -239,7 +239,8 @@ impl Leaders {
         if epoch > 0 {
             table.start_fences(&group);
         }
-        let (source, as_of_ms) = self.complete(&mut table, &group.region, holder).await?;
+        let (source, as_of_ms) =
+            self.fall_back_on_backup(&mut table, &group.region, holder).await?;
         let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
         let (founded_ms, last_added_ms) = (context.clock.now().0, table.tasks.last_added_ms());
         let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
@@ -255,7 +256,7 @@ impl Leaders {
 
     /// Falls back on the backup if `table` is no copy from `holder`. Returns where the claims of
     /// `region` come from, and the time of the backup or 0.
-    async fn complete(
+    async fn fall_back_on_backup(
         &self,
         table: &mut Table,
         region: &str,

@@ -32,7 +32,7 @@ const LAG_WHILE_ADVANCING: u32 = 4;
 #[derive(Default)]
 pub(super) struct LearnerState {
     /// Those that are not about to become voters. They get no heartbeats, so a laptop stays quiet.
-    pub(super) standing: Mutex<BTreeSet<VoterId>>,
+    pub(super) passive: Mutex<BTreeSet<VoterId>>,
     pub(super) in_sync: watch::Sender<BTreeSet<VoterId>>,
     announced: Mutex<Learners>,
     /// Set if this node has founded the group.
@@ -73,7 +73,7 @@ impl Voter {
 
     /// Whether the member with this id gets heartbeats.
     pub(super) fn needs_heartbeats(&self, id: VoterId) -> bool {
-        !lock(&self.learners.standing).contains(&id)
+        !lock(&self.learners.passive).contains(&id)
             || self.members().voter_ids().any(|voter| voter == id)
     }
 

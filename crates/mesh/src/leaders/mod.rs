@@ -457,13 +457,13 @@ impl Leaders {
             && members.log_id().is_some_and(|own| own.index >= known.index);
         // The log of a learner that was asleep may be the only one that a recovery finds.
         let Learners { in_sync, behind, .. } = &known.trailer.learners;
-        let is_spare_copy = !voter.is_voter()
+        let is_needed_copy = !voter.is_voter()
             && (known.voters.len() + in_sync.len() < learners::COPIES
                 || in_sync.iter().chain(behind).any(|node| *node == self.context.me));
         let is_replaced = known.group == owner.group
             && known.voters.iter().all(|(id, _)| *id != owner.id)
             && !may_be_needed
-            && !is_spare_copy
+            && !is_needed_copy
             && voter.silence_of_leader() >= RETIRE_AFTER;
         if is_replaced || known.group > owner.group {
             self.stop_voter(scope, &mut tasks).await;

@@ -86,7 +86,7 @@ impl Reconfigurer {
     async fn check(&mut self) -> Option<()> {
         self.settle().await?;
         let (mut all, max) = self.candidates().await?;
-        let held_back = self.voter.hold_back(&mut all).await?;
+        let deferred = self.voter.defer_other_regions(&mut all).await?;
         self.find_new_logs(&mut all).await;
         self.rearrange(&mut all, max, false).await;
         self.settle().await?;
@@ -95,7 +95,7 @@ impl Reconfigurer {
             return Some(());
         }
         self.place_learners(&all).await;
-        all.extend(held_back);
+        all.extend(deferred);
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
         self.forget_moved_tasks().await;
@@ -135,7 +135,7 @@ impl Reconfigurer {
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
         let (mut all, max) = self.candidates().await?;
-        self.voter.hold_back(&mut all).await?;
+        self.voter.defer_other_regions(&mut all).await?;
         let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
         if is_seated(&self.voter) {
             let state = if for_good { State::Gone } else { State::Stopping };
@@ -345,7 +345,7 @@ impl Reconfigurer {
             let context = Arc::clone(&self.voter.context);
             let extend_timeouts = || is_hand_over.then(|| context.begin_hand_over());
             extend_timeouts();
-            lock(&self.voter.learners.standing).retain(|id| !wanted.contains_key(id));
+            lock(&self.voter.learners.passive).retain(|id| !wanted.contains_key(id));
             let added = self.change(ChangeMembers::AddNodes(wanted.clone())).await?;
             self.until_caught_up(&wanted, &old, added).await?;
             extend_timeouts();

@@ -50,12 +50,12 @@ impl Voter {
             let may_found = |id: NodeId| {
                 node.may_lead(&id) && !is_gone(node, id.0) && reaches(view, id.0) != Some(false)
             };
-            let is_spread = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
+            let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
             let has_founder = node.settings().region == region || there.any(may_found);
-            (is_spread, has_founder, reads_version(node, sender, 3))
+            (spans_regions, has_founder, reads_version(node, sender, 3))
         });
-        let (is_spread, has_founder, reads_refusal) = read.await.ok_or(None)?;
-        if !is_spread && !self.spans_regions.load(Relaxed) {
+        let (spans_regions, has_founder, reads_refusal) = read.await.ok_or(None)?;
+        if !spans_regions && !self.spans_regions.load(Relaxed) {
             return Ok(());
         }
         if !has_founder {
@@ -69,21 +69,24 @@ impl Voter {
 
     /// Removes the candidates of other regions from `all` while the log has tasks of this one.
     /// Returns those that it has removed.
-    pub(super) async fn hold_back(&self, all: &mut Vec<Candidate>) -> Option<Vec<Candidate>> {
+    pub(super) async fn defer_other_regions(
+        &self,
+        all: &mut Vec<Candidate>,
+    ) -> Option<Vec<Candidate>> {
         let own = self.context.node.region.clone();
         let is_foreign = |it: &Candidate| it.region != own;
         // The region is empty if the member's record is missing.
-        let is_spread = all.iter().any(|it| is_foreign(it) && !it.region.is_empty());
+        let spans_regions = all.iter().any(|it| is_foreign(it) && !it.region.is_empty());
         if !self.log.owner.group.region.is_empty() {
             return Some(Vec::new());
         }
-        if is_spread && !self.spans_regions.swap(true, Relaxed) {
+        if spans_regions && !self.spans_regions.swap(true, Relaxed) {
             // Tasks that were admitted before are in the table after this.
             self.propose(Command::Tick).await;
         }
         let (has_own, has_any, until, saved) = {
             let state = self.log.state();
-            let Some(until) = state.regional_entries_until().filter(|_| is_spread) else {
+            let Some(until) = state.regional_entries_until().filter(|_| spans_regions) else {
                 return Some(Vec::new());
             };
             let tasks = &state.table.tasks;
@@ -91,12 +94,12 @@ impl Voter {
             (tasks.has_region(&own), tasks.has_regional(), until, saved)
         };
         let (members, region) = (self.members(), own.clone());
-        let has_left = self
+        let is_stored_outside = self
             .context
             .handle
             .read(move |view| members.nodes().any(|(_, key)| is_outside(view.node, *key, &region)));
         // An older release has stored them elsewhere already, and they may never move.
-        if has_left.await? || (has_any && !has_own) {
+        if is_stored_outside.await? || (has_any && !has_own) {
             return Some(Vec::new());
         }
         if !has_any && saved < Some(until) {

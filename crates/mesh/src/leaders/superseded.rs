@@ -102,7 +102,7 @@ impl Leaders {
                     || self.compare(scope, &copy).await.is_some()
                 {
                     compared[scope as usize] = Some(copy.position);
-                    self.delete_if_spare(scope, &copy).await;
+                    self.delete_if_redundant(scope, &copy).await;
                 }
             }
             let report = self.folder.as_ref().filter(|_| self.unmerged().is_some());
@@ -176,12 +176,12 @@ impl Leaders {
     }
 
     /// Until the new group is on a second machine, a further recovery may need `copy`.
-    async fn delete_if_spare(&self, scope: Scope, copy: &Arc<LogCopy>) -> Option<()> {
+    async fn delete_if_redundant(&self, scope: Scope, copy: &Arc<LogCopy>) -> Option<()> {
         let _tasks = self.tasks[scope as usize].lock().await;
         let known = self.context.announced(self.context.region_of(scope))?;
-        let is_spare = known.voters.len() + known.trailer.learners.in_sync.len() > 1
+        let is_redundant = known.voters.len() + known.trailer.learners.in_sync.len() > 1
             || self.voter(scope).is_some_and(|voter| voter.log.state().table.is_open);
-        if is_spare && Arc::ptr_eq(copy, &self.superseded_copy(scope)?) {
+        if is_redundant && Arc::ptr_eq(copy, &self.superseded_copy(scope)?) {
             lock(&self.superseded.copies)[scope as usize] = None;
             let path = self.folder.as_ref()?.join(FILES[scope as usize]);
             let removed = blocking(move || std::fs::remove_file(path)).await;

@@ -53,7 +53,7 @@ const PROBE_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 /// The most agents whose unread messages a peer is told.
-const MAX_TOLD_AGENTS: usize = 256;
+const MAX_REPORTED_AGENTS: usize = 256;
 
 /// The labels of the members. There may be thousands, so they are computed only if one is needed.
 type Names<'a> =
@@ -127,7 +127,7 @@ impl Monitor {
     pub(crate) async fn usage(self: &Arc<Self>, handle: &NodeHandle) -> Option<Usage> {
         let quotas = self.health(handle).await?.quotas.into_iter();
         let quotas = quotas.map(|it| (it.kind.name().into(), it.used as u64, it.limit as u64));
-        let unread = handle.unread_counts().await?.into_iter().take(MAX_TOLD_AGENTS);
+        let unread = handle.unread_counts().await?.into_iter().take(MAX_REPORTED_AGENTS);
         Some((quotas.collect(), unread.map(|(agent, count)| (agent, count as u64)).collect()))
     }
 

@@ -86,7 +86,7 @@ pub(crate) async fn become_member(
     let membership = match (stored, invitation) {
         // A new invitation replaces a pass that has ended.
         (Some(stored), None) => Some(unless_ended(stored, options, keypair).await?),
-        (Some(stored), Some(new)) if keeps(&stored, &new, options, own)? => Some(stored),
+        (Some(stored), Some(new)) if keeps_pass(&stored, &new, options, own)? => Some(stored),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
@@ -137,7 +137,7 @@ pub(crate) async fn become_member(
 }
 
 /// Whether a member keeps its `stored` pass although it was given an `invitation`.
-fn keeps(
+fn keeps_pass(
     stored: &Membership,
     invitation: &Invitation,
     options: &MeshBuilder,

@@ -19,8 +19,7 @@ impl Trust {
     /// may have changed.
     pub fn is_excluded(&self, node: &NodeId) -> bool {
         let state = self.lock();
-        let excludes = |denial: &Denial| denial.is_for_ever() && !denial.is_of_itself();
-        state.denials.get(node).is_some_and(excludes) || state.frozen.contains_key(node)
+        state.denials.get(node).is_some_and(Denial::is_exclusion) || state.frozen.contains_key(node)
     }
 
     /// Sets the freeze or unfreeze of `node` that is in force in the node's state.

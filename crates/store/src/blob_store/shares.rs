@@ -96,14 +96,14 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Reserves `content` for `share` as if the `spare` blobs were not here. Returns those that the
-    /// caller has to remove to stay within the space for replicas: first the owner's, then the
+    /// Reserves `content` for `share` as if the `evictable` blobs were not here. Returns those that
+    /// the caller has to remove to stay within the space for replicas: first the owner's, then the
     /// others, each in their order. Returns `None` if it does not fit, or is reserved already.
-    pub fn reserve_beside(
+    pub fn reserve_evicting(
         &self,
         content: Content,
         share: Share,
-        spare: &[Content],
+        evictable: &[Content],
     ) -> Option<Vec<Content>> {
         let mut state = self.lock();
         let known = state.items.get(&content).copied();
@@ -111,10 +111,11 @@ impl BlobStore {
             return None;
         }
         let is_own = |item: &Item| item.share.is_some_and(|it| it.owner == share.owner);
-        let spare = spare.iter().filter(|it| **it != content);
-        let mut spare = Vec::from_iter(spare.filter_map(|it| Some((*it, *state.items.get(it)?))));
-        spare.sort_by_key(|(_, item)| !is_own(item));
-        // Each of these pairs has bytes, and blobs of the same kind as the new one.
+        let evictable = evictable.iter().filter(|it| **it != content);
+        let mut evictable =
+            Vec::from_iter(evictable.filter_map(|it| Some((*it, *state.items.get(it)?))));
+        evictable.sort_by_key(|(_, item)| !is_own(item));
+        // Each pair below is `[bytes, number of blobs of the same kind as the new one]`.
         let size = |(other, item): &(Content, Item)| {
             [item.charged, u64::from(other.of_task == content.of_task)]
         };
@@ -125,7 +126,7 @@ impl BlobStore {
         let mut own = [usage.bytes + content.size, usage.items[usize::from(content.of_task)] + 1];
         let mut needed = all;
         let partial = known.map(|item| (content, item));
-        for blob in partial.iter().chain(&spare) {
+        for blob in partial.iter().chain(&evictable) {
             subtract(&mut needed, size(blob));
             subtract(&mut own, if is_own(&blob.1) { size(blob) } else { [0; 2] });
         }
@@ -134,7 +135,7 @@ impl BlobStore {
         }
         subtract(&mut all, partial.as_ref().map_or([0; 2], size));
         let mut evicted = Vec::new();
-        for blob in &spare {
+        for blob in &evictable {
             if (0..2).any(|at| all[at] > capacity[at] && size(blob)[at] > 0) {
                 subtract(&mut all, size(blob));
                 evicted.push(blob.0);
@@ -199,18 +200,20 @@ mod tests {
 
     #[test]
     fn spare_blobs_count_against_no_share_and_go_only_when_the_store_is_full() {
-        let (folder, spare) = (tempfile::tempdir().unwrap(), [content(1, 400), content(2, 200)]);
+        let (folder, evictable) =
+            (tempfile::tempdir().unwrap(), [content(1, 400), content(2, 200)]);
         let evicted = |size| {
             let store = BlobStore::new(folder.path(), 1_000);
-            store.reserve(spare[0], share(1, 2)).unwrap();
-            store.reserve(spare[1], share(2, 2)).unwrap();
-            let evicted = store.reserve_beside(content(3, size), share(2, 3).unwrap(), &spare);
+            store.reserve(evictable[0], share(1, 2)).unwrap();
+            store.reserve(evictable[1], share(2, 2)).unwrap();
+            let evicted =
+                store.reserve_evicting(content(3, size), share(2, 3).unwrap(), &evictable);
             assert_eq!(store.reserve(content(3, size), share(2, 3)).is_ok(), evicted.is_some());
             evicted
         };
         assert_eq!(evicted(300), Some(vec![]));
-        assert_eq!(evicted(500), Some(vec![spare[1]]));
-        assert_eq!(evicted(675), Some(vec![spare[1], spare[0]]));
+        assert_eq!(evicted(500), Some(vec![evictable[1]]));
+        assert_eq!(evicted(675), Some(vec![evictable[1], evictable[0]]));
         assert_eq!(evicted(676), None);
     }
 

@@ -18,7 +18,7 @@ use crate::protocol::{NodeKey, VoterId};
 /// How often a learner in sync is asked whether it still has its log.
 const CONFIRM_EVERY: Duration = Duration::from_secs(20);
 /// A member that could not join comes after all others for this long.
-const FAILURE_COUNTS: Duration = Duration::from_secs(60);
+const FAILURE_PENALTY: Duration = Duration::from_secs(60);
 /// A single copy is a problem once a member that could keep another has been here for this long.
 const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 
@@ -57,7 +57,7 @@ impl Reconfigurer {
                 wanted.insert(id, node);
             }
         }
-        *lock(&voter.learners.standing) = wanted.keys().copied().collect();
+        *lock(&voter.learners.passive) = wanted.keys().copied().collect();
         let unwanted = present.keys().copied().filter(|id| !wanted.contains_key(id));
         let unwanted = BTreeSet::from_iter(unwanted);
         if !unwanted.is_empty() {
@@ -76,7 +76,7 @@ impl Reconfigurer {
         present: &BTreeMap<VoterId, NodeKey>,
     ) -> Vec<&'a Candidate> {
         let (context, asked) = (&self.voter.context, &mut self.placement.asked);
-        asked.retain(|_, (at, _)| at.elapsed() < FAILURE_COUNTS);
+        asked.retain(|_, (at, _)| at.elapsed() < FAILURE_PENALTY);
         let is_learner = |c: &Candidate| present.values().any(|node| *node == c.node);
         // Members without a link are not dialled, because any number of them may be asleep.
         let is_available =

@@ -84,7 +84,7 @@ impl Visit<'_> {
             let Some(Datagram::Forward(to, packet)) = Datagram::decode(&whole) else { continue };
             let mut state = self.relays.lock();
             let next = state.hops.get(&to).filter(|_| to == self.inviter).cloned();
-            let is_paid = state.guest_budget.pays(MAX_PACKET, BUDGET, Instant::now());
+            let is_paid = state.guest_budget.try_charge(MAX_PACKET, BUDGET, Instant::now());
             drop(state);
             if is_paid {
                 self.relays.pass_on(&self.hop, next, packet);

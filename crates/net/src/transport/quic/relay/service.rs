@@ -42,7 +42,7 @@ impl Budget {
     }
 
     /// Takes `price` tokens if they are available.
-    pub(super) fn pays(&mut self, price: usize, per_second: u64, now: Instant) -> bool {
+    pub(super) fn try_charge(&mut self, price: usize, per_second: u64, now: Instant) -> bool {
         let cost = |tokens| time_for(tokens, per_second);
         if let Some(initial) = self.initial.take() {
             self.bucket.charge(self.bucket.full_at(), BURST.saturating_sub(cost(initial)));
@@ -71,7 +71,7 @@ impl Account {
 
     /// Charges a packet to this member and to the `total` of all `members`, each of which has
     /// `budget` bytes a second at most. Returns whether it may pass.
-    fn pays(
+    fn try_charge(
         &mut self,
         price: usize,
         total: &mut Budget,
@@ -79,14 +79,14 @@ impl Account {
         now: Instant,
     ) -> bool {
         let all = budget.saturating_mul(TOTAL_BUDGETS);
-        if !self.bytes.pays(price, budget, now) {
+        if !self.bytes.try_charge(price, budget, now) {
             return false;
         }
-        let is_guaranteed = self.share.pays(price, all / members.max(1) as u64, now);
+        let is_guaranteed = self.share.try_charge(price, all / members.max(1) as u64, now);
         if is_guaranteed {
             total.bucket.charge(now, time_for(price as u64, all));
         }
-        is_guaranteed || total.pays(price, all, now)
+        is_guaranteed || total.try_charge(price, all, now)
     }
 }
 
@@ -99,7 +99,7 @@ impl Relays {
         let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
         let next = next.filter(|_| to != from.node).cloned();
         let (price, limits) = (packet.len().max(MIN_PACKET_COST), (budget, state.hops.len()));
-        let is_paid = account.pays(price, &mut state.total, limits, Instant::now());
+        let is_paid = account.try_charge(price, &mut state.total, limits, Instant::now());
         drop(state);
         if is_paid {
             self.pass_on(from, next, packet);
@@ -132,7 +132,7 @@ impl Relays {
         let found = state.settings.budget().and_then(|_| state.hops.get(&node)).cloned();
         drop(state);
         if let Some(link) = found.as_ref().and_then(|hop| hop.link.as_ref())
-            && account.seeks.pays(1, SEEKS_PER_SECOND, Instant::now())
+            && account.seeks.try_charge(1, SEEKS_PER_SECOND, Instant::now())
         {
             from.send(Datagram::Found(node, (link.path() == Path::Direct).then(|| link.addr())));
         }
@@ -146,7 +146,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_budget_holds_its_rate_however_often_it_is_asked_and_saves_a_quarter_of_a_second() {
         let (mut budget, start) = (Budget::new(0), Instant::now());
-        let mut pays = |micros| budget.pays(100, 10_000, start + Duration::from_micros(micros));
+        let mut pays =
+            |micros| budget.try_charge(100, 10_000, start + Duration::from_micros(micros));
         assert_eq!((0..=1_000_000).step_by(10).filter(|at| pays(*at)).count(), 100);
         assert_eq!((0..100).filter(|_| pays(60_000_000)).count(), 25);
     }
@@ -162,8 +163,9 @@ mod tests {
                 let now = start + Duration::from_millis(ms);
                 for (n, (account, passed)) in members.iter_mut().enumerate() {
                     let sends = n < flooders || (n == 19 && ms % 100 == 0);
-                    *passed +=
-                        u64::from(sends && account.pays(1_000, &mut total, (BUDGET, 20), now));
+                    *passed += u64::from(
+                        sends && account.try_charge(1_000, &mut total, (BUDGET, 20), now),
+                    );
                 }
             }
             members.map(|(_, passed)| passed)
