@@ -114,7 +114,7 @@ operation! {
 
 async fn get_ready(_: GetReady, call: Call) -> Result<Ready, Error> {
     let health = call.node.health().await?;
-    let problems = Problem::causes(&health.problems);
+    let problems: Vec<_> = health.problems.iter().map(Problem::from).collect();
     if health.is_ready() {
         return Ok(Ready { health: Health::from(&health), problems });
     }

@@ -257,7 +257,7 @@ async fn state_of(
     };
     Ok(Status {
         name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
-        problems: Problem::causes(&health.problems),
+        problems: health.problems.iter().map(Problem::from).collect(),
         others: other_members.into_iter().map(Member::from).collect(),
         node: status.node.to_string(),
         incarnation: status.incarnation.0,

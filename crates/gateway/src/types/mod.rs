@@ -44,15 +44,6 @@ pub struct Problem {
     pub message: String,
 }
 
-impl Problem {
-    /// Leaves out that a refused node reaches no leaders, because these must not be recovered.
-    pub(crate) fn causes(all: &[knhk_mesh::Problem]) -> Vec<Self> {
-        let is_refused = all.iter().any(|it| matches!(it, knhk_mesh::Problem::Refused(_)));
-        let symptom = is_refused.then(|| knhk_mesh::Problem::NoMajority.name());
-        all.iter().filter(|it| Some(it.name()) != symptom).map(Problem::from).collect()
-    }
-}
-
 impl From<&knhk_mesh::Problem> for Problem {
     fn from(problem: &knhk_mesh::Problem) -> Self {
         Problem { code: problem.name().into(), message: problem.to_string() }

@@ -31,9 +31,24 @@ pub(super) fn explain(
     {
         problems.retain(|problem| !lacks_leader(problem));
     }
-    if !matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
-        return;
+    if matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
+        replace_symptoms(view, status, leaders, names, problems);
     }
+    // The leaders of a refused node are not lost, and must not be recovered. This comes last,
+    // because the refusal may itself be a symptom.
+    if problems.iter().any(|it| matches!(it, Problem::Refused(_))) {
+        problems.retain(|problem| !lacks_leader(problem));
+    }
+}
+
+/// Looks for a wrong clock, an expired pass and a restored data folder.
+fn replace_symptoms(
+    view: &NodeView<'_>,
+    status: &Status,
+    leaders: &Leaders,
+    names: &Names<'_>,
+    problems: &mut Vec<Problem>,
+) {
     let trust = view.trust();
     let (mut doubts, is_confirmed) = {
         let doubts = trust.doubts();

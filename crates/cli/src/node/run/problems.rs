@@ -22,11 +22,8 @@ impl Problems {
     /// Logs only problems that persist for two checks, so that an election causes no warning.
     pub(super) fn log(&mut self, log: Log, now: &[Problem]) {
         let mut before = std::mem::take(&mut self.0);
-        let is_refusal = |problem: &Problem| matches!(problem, Problem::Refused(_));
-        // The leaders of a refused node are not lost, and must not be recovered.
-        let symptom = now.iter().any(is_refusal).then(|| Problem::NoMajority.name());
-        for problem in now.iter().filter(|problem| Some(problem.name()) != symptom) {
-            let help = is_refusal(problem).then_some(IF_REFUSED);
+        for problem in now {
+            let help = matches!(problem, Problem::Refused(_)).then_some(IF_REFUSED);
             let key = (problem.name(), problem.subject().to_owned());
             let known = before.remove(&key);
             match known {

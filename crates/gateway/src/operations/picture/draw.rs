@@ -84,7 +84,7 @@ pub(super) fn picture(survey: &Survey) -> Picture {
         copies: survey.copies.iter().cloned().map(Into::into).collect(),
         links: links(&places),
         updates: updates(&places),
-        problems: Problem::causes(&survey.problems),
+        problems: survey.problems.iter().map(Problem::from).collect(),
         faults: survey.faults.clone(),
     }
 }
