@@ -20,13 +20,16 @@ use crate::{mcp, output};
 
 /// The commands by their job, the everyday ones first.
 const GROUPS: [(&str, &str); 9] = [
-    ("Start a mesh and look at it", "up join down invite status peers page fleet"),
-    ("Connect agents", "mcp setup hook token agents attach detach expose reach report aggregate"),
+    ("Start a mesh and look at it", "up join down invite status peers page"),
+    ("Divide work", "task work reserve claim claims reopen leaders"),
+    ("Connect agents", "setup mcp agents token expose reach attach detach report aggregate hook"),
     ("Send messages", "send ask inbox reply sent pub sub"),
     ("Share values", "get set del list watch incr add remove file"),
-    ("Divide work", "task work reserve claim claims reopen leaders"),
     ("Remove machines", "leave retire changes freeze unfreeze forget deny denied"),
-    ("Operate nodes", "doctor ping digest service run config backup restore keygen cert genesis"),
+    (
+        "Operate nodes",
+        "doctor service backup restore fleet run config ping digest keygen cert genesis",
+    ),
     ("Try and measure", "dev chaos sim"),
     ("Get help", "help completions man"),
 ];
