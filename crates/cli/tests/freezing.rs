@@ -1,7 +1,9 @@
 //! `freeze` and `unfreeze`, with real processes.
 #![cfg(unix)]
 
-use knhk_mesh_testkit::{Folder, Node, command, text, until};
+use std::process::Stdio;
+
+use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
 use serde_json::json;
 
 #[test]
@@ -36,4 +38,9 @@ fn a_frozen_node_is_named_everywhere_and_comes_back_by_itself() {
     assert_eq!(ada.tell(&["get", "plan"]).trim(), "bad");
     until("a write", || ci.ask(&["set", "plan", "better"]).status.success().then_some(()));
     shows(&ada, "better");
+
+    let mut freeze = ada.command(&["freeze", "ci", "--key", "/dev/stdin"]);
+    let freeze = freeze.stdin(Stdio::piped()).stdout(Stdio::piped()).start();
+    freeze.write(&std::fs::read(folder.path("ada/operator.key")).unwrap()).unwrap();
+    assert!(text(&freeze.finish().stdout).starts_with("ci is frozen."), "the key is in a pipe");
 }

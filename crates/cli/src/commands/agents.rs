@@ -15,6 +15,7 @@ use crate::control::link::Link;
 use crate::control::waking::CANNOT_BE_WOKEN;
 use crate::failure::Failure;
 use crate::flags::{ConnectionFlags, duration, millis};
+use crate::output::table::table;
 use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
 
@@ -226,14 +227,4 @@ fn list(Found { total, agents, unanswered, .. }: Found) -> String {
         text += &format!("{unanswered} nodes did not answer\n");
     }
     text
-}
-
-pub(super) fn table(heads: [&str; 5], rows: impl Iterator<Item = [String; 5]>) -> String {
-    let rows: Vec<_> = [heads.map(String::from)].into_iter().chain(rows).collect();
-    let widths = [0, 1, 2, 3, 4].map(|i| rows.iter().map(|row| row[i].len()).max().unwrap_or(0));
-    let line = |row: &[String; 5]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}  "));
-        format!("{}\n", cells.collect::<String>().trim_end())
-    };
-    rows.iter().map(line).collect()
 }

@@ -7,13 +7,13 @@ use knhk_mesh::parse_duration;
 use knhk_mesh_gateway::changes::{MadeChange, MadeChanges};
 use knhk_mesh_gateway::operations::ListChanges;
 
-use super::agents::table;
 use super::show;
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::{ConnectionFlags, millis};
 use crate::output::eprint;
 use crate::output::formatting::{age, counted, shown};
+use crate::output::table::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct Changes {

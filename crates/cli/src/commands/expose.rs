@@ -17,7 +17,7 @@ use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::allow_open_files;
 
-/// Each call of `reach` takes two files.
+/// Each call of `reach` takes two file descriptors.
 const OPEN_FILES: u64 = 4_096;
 
 #[derive(Debug, Subcommand)]

@@ -15,6 +15,7 @@ use knhk_mesh_gateway::operations::{self, GetStatus};
 use serde_json::json;
 
 use super::{bytes_of, until_interrupted};
+use crate::control::OPERATOR_FILE;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{ConnectionFlags, MemberRights};
@@ -22,7 +23,6 @@ use crate::node::run::entry;
 use crate::operator::{key, keygen};
 use crate::output::{eprint, stdout};
 
-const OPERATOR_FILE: &str = "operator.key";
 /// The subfolder that holds one secret for each permanent node, and nothing else.
 const NODES: &str = "nodes";
 

@@ -14,7 +14,9 @@ use knhk_mesh_gateway::operations::freezes::{Freezing, Frozen};
 use knhk_mesh_gateway::operations::{self, DenyNode, GetAuthor, GetNode, GetStatus, ListDenials};
 use knhk_mesh_gateway::{Denied, Excluded, Grant, Status, WholeGrant, WholeInvited};
 
-use super::{absolute_path, print_json, show, until_interrupted, without_controls};
+use super::key_path::KeyPath;
+use super::{print_json, show, until_interrupted, without_controls};
+use crate::control::OPERATOR_FILE;
 use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
@@ -104,9 +106,6 @@ pub(crate) struct Freeze {
     /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Accepted as by `deny`; this command deletes nothing, and does not ask
-    #[arg(long, hide = true)]
-    yes: bool,
     #[command(flatten)]
     connection: ConnectionFlags,
 }
@@ -229,7 +228,7 @@ async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let Status { name, .. } = link.call(GetStatus::new()).await?.status;
     // Handing over files has no time limit. The node gives up by itself if no member takes them.
     link.connection.timeout = options.connection.timeout.or(Some(Duration::MAX));
-    let has_key = link.socket.with_file_name("operator.key").exists();
+    let has_key = link.socket.with_file_name(OPERATOR_FILE).exists();
     let key = if has_key { " The mesh still needs the operator.key in its folder." } else { "" };
     let question = format!("{name} leaves the mesh for good. What it wrote stays.{key} Go on?");
     confirm(&question, options.yes)?;
@@ -280,7 +279,8 @@ fn left(left: &Left) -> String {
 }
 
 async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
-    let key = options.key.as_deref().map(absolute_path).transpose()?;
+    let for_node = options.key.as_deref().map(KeyPath::of).transpose()?;
+    let key = for_node.as_ref().map(|key| key.path.clone());
     let request = operations::Retire::new(Retirement::new(&options.node, key));
     show(&Link::to(&with_default_timeout(&options.connection))?, request, json, retired).await
 }
@@ -299,9 +299,10 @@ fn retired(retired: Retired) -> String {
 
 async fn freeze(options: &Freeze, frozen: bool, json: bool) -> Result<(), Failure> {
     let link = Link::to(&options.connection)?;
-    let own_key = link.socket.with_file_name("operator.key");
+    let own_key = link.socket.with_file_name(OPERATOR_FILE);
     let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
-    let key = key.map(|file| absolute_path(file)).transpose()?;
+    let for_node = key.map(|file| KeyPath::of(file)).transpose()?;
+    let key = for_node.as_ref().map(|key| key.path.clone());
     let request = operations::Freeze::new(&options.node, Freezing::new(frozen, key));
     show(&link, request, json, frozen_in_words).await
 }
@@ -331,7 +332,7 @@ fn frozen_in_words(answer: Frozen) -> String {
 /// Signs a denial, for ever or up to now. The node says which mesh it is for.
 async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
     let link = Link::to(&options.connection)?;
-    let own_key = link.socket.with_file_name("operator.key");
+    let own_key = link.socket.with_file_name(OPERATOR_FILE);
     let whole = link.call(GetStatus::new()).await?;
     let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
     if key.is_none() && !whole.admin {

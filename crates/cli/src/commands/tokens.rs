@@ -11,12 +11,12 @@ use knhk_mesh::{in_words, parse_duration};
 use knhk_mesh_gateway::operations::{CreateToken, ListTokens, RevokeToken};
 use knhk_mesh_gateway::tokens::{CreatedToken, NewToken, TokenInfo};
 
-use super::agents::table;
 use super::show;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::{AgentRights, ConnectionFlags, millis};
-use crate::output::formatting::{age, seconds_until};
+use crate::output::formatting::{age, rights_in_words, seconds_until};
+use crate::output::table::table;
 use crate::output::terminal::escaped_json;
 use crate::output::{eprint, stdout};
 
@@ -121,7 +121,11 @@ fn write_secret(file: &Path, secret: &str) -> io::Result<()> {
 /// Only the secret goes to standard output, so that a script can capture it.
 fn created(CreatedToken { token, url, info, .. }: CreatedToken) -> String {
     let TokenInfo { id, agent, .. } = &info;
-    eprint(&format!("token {id} of {agent}: {}; ends {}\n", rights(&info), end(&info)));
+    eprint(&format!(
+        "token {id} of {agent}: {}; ends {}\n",
+        rights_in_words(&info.rights),
+        end(&info)
+    ));
     eprint(&url.map_or_else(
         || "this node has no port on loopback, and its log says why\n".into(),
         |url| format!("use it at {url}; without --http-port, the port changes at each start\n"),
@@ -134,13 +138,15 @@ fn listed(all: &[TokenInfo]) -> String {
         return String::new();
     }
     let row = |one: &TokenInfo| {
-        [one.id.clone(), one.agent.clone(), age(one.created_ms), end(one), rights(one)]
+        [
+            one.id.clone(),
+            one.agent.clone(),
+            age(one.created_ms),
+            end(one),
+            rights_in_words(&one.rights),
+        ]
     };
     table(["ID", "AGENT", "AGE", "ENDS", "RIGHTS"], all.iter().map(row))
-}
-
-fn rights(token: &TokenInfo) -> String {
-    if token.rights.is_empty() { "read only".into() } else { token.rights.join(", ") }
 }
 
 fn end(token: &TokenInfo) -> String {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use clap::ValueEnum;
 use serde_json::{Map, Value};
 
 /// Without the project's settings, Claude Code does not load this file either.
@@ -12,10 +13,12 @@ const READ_INSTRUCTIONS: &str = "--append-system-prompt=The instructions of this
 /// The settings that allow or restrict, and name no program of the project.
 const RULES: [&str; 2] = ["permissions", "sandbox"];
 
-/// A coding agent that a worker can run.
-#[derive(Clone, Copy, Debug)]
+/// A coding agent that `setup` can connect, and that a worker can run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Client {
+    /// Claude Code
     Claude,
+    /// Codex
     Codex,
 }
 

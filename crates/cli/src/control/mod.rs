@@ -3,7 +3,7 @@
 
 pub(crate) mod claimant;
 pub(crate) mod client_process;
-mod coding_client;
+pub(crate) mod coding_client;
 pub(crate) mod former_member;
 mod git_format;
 pub(crate) mod git_task;
@@ -33,6 +33,9 @@ use knhk_mesh_gateway::{Client, Error};
 
 use crate::failure::{Code, Failure};
 use service_mark::ServiceMark;
+
+/// The file with the operator's key, in the folder of a founder or of a fleet.
+pub(crate) const OPERATOR_FILE: &str = "operator.key";
 
 /// Connects to the node whose socket is at `path`.
 pub(crate) async fn connect(path: &Path) -> Result<Client, Failure> {

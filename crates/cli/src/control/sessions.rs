@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claimant::random_nonce;
 use super::client_process;
+use super::link::Link;
 
 /// How often `mcp` reads the events of hooks. It also reads them before each call.
 pub(crate) const EVENT_INTERVAL: Duration = Duration::from_millis(300);
@@ -27,6 +28,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVERS: &str = ".servers";
 const STARTED: &str = "started";
 
+/// The content of a lock file: which client has started the process, and where.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Started {
     /// The process id of the client.
@@ -38,7 +40,7 @@ pub(crate) struct Started {
 }
 
 impl Started {
-    /// That of this process, whose client has the name `client`.
+    /// Describes this process, whose client has the name `client`.
     pub(crate) fn here(client: &str, conversation: Option<String>) -> Started {
         let folder = std::env::current_dir().unwrap_or_default();
         Started { client: client_process::of_server(client), folder, conversation }
@@ -53,7 +55,7 @@ impl Started {
         serde_json::from_str(&text_file::read(file).ok()?).ok()
     }
 
-    /// That of `file`, if a running process of `client` has locked it.
+    /// Reads `file`, if a running process of `client` has locked it.
     fn of_running(file: &Path, client: u32) -> Option<Started> {
         Started::read(file).filter(|started| started.client == client && is_locked(file))
     }
@@ -73,9 +75,9 @@ pub(crate) enum Event {
     SubagentEnded { subagent: String },
 }
 
-/// The folder with the files of the sessions at the node with this socket and number.
-pub(crate) fn folder(socket: &Path, number: usize) -> PathBuf {
-    socket.with_extension("agents").join(number.to_string())
+/// The folder with the files of the sessions at the node of `link`.
+pub(crate) fn folder(link: &Link) -> PathBuf {
+    link.socket.with_extension("agents").join(link.connection.number.to_string())
 }
 
 /// Agent names are case-sensitive, and file names may not be, so a capital gets a `+` before it.
@@ -115,10 +117,10 @@ pub(crate) fn set_subagent_paths(
     fs::rename(new, file)
 }
 
-/// Whether a running session has locked `file`.
+/// Whether a running process has locked `file`.
 pub(crate) fn is_locked(file: &Path) -> bool {
     let Ok(file) = File::open(file) else { return false };
-    // Only an exclusive lock also detects the shared one of `--keep-holdings`.
+    // Only an exclusive lock also detects a shared one, as of `--keep-holdings` or a waiter.
     matches!(file.try_lock(), Err(TryLockError::WouldBlock))
 }
 

@@ -28,7 +28,8 @@ const NAME: &str = "control.sock";
 const LOCK_RETRIES: usize = 5;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) fn variable(name: &str) -> Option<PathBuf> {
+/// The path in an environment variable, unless that is empty.
+pub(crate) fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 

@@ -1,7 +1,7 @@
 //! Whether a coding agent can be woken. The hook that waits for its mail holds a shared lock on a
 //! file beside that of the session, and `mcp` reports an agent without such a waiter (ADR 0104).
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use knhk_mesh::storage::text_file;
 use super::claimant::random_nonce;
 use super::client_process;
 use super::link::Link;
-use super::sessions::state_file;
+use super::sessions::{is_locked, state_file};
 
-/// How the note of such an agent begins. The web page looks for these words too.
+/// The start of the note of an agent without a waiter. The web page matches it too.
 pub(crate) const CANNOT_BE_WOKEN: &str = "cannot be woken";
 /// The shortest time between two wake-ups of an agent, each of which costs a turn of its model.
 pub(crate) const MIN_WAKE_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,8 +56,7 @@ pub(crate) fn dismiss(sessions: &Path, agent: &str) {
 }
 
 pub(crate) fn has_waiter(sessions: &Path, agent: &str) -> bool {
-    File::open(state_file(sessions, agent, "waiter"))
-        .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    is_locked(&state_file(sessions, agent, "waiter"))
 }
 
 /// How long ago `agent` was last told of mail.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
-pub(crate) use super::coding_client::Client;
+use super::coding_client::Client;
 use crate::failure::{Code, Failure};
 use crate::flags::{duration, millis};
 

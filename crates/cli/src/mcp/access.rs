@@ -33,7 +33,7 @@ impl Needs {
     }
 
     pub(super) fn is_met_by_token(self, rights: &Rights) -> bool {
-        self.is_met_by_pass(rights) && (matches!(self, Needs::Look) || !only_looks(rights))
+        self.is_met_by_pass(rights) && (matches!(self, Needs::Look) || !is_read_only(rights))
     }
 
     pub(super) fn is_met_by_pass(self, rights: &Rights) -> bool {
@@ -47,7 +47,7 @@ impl Needs {
     }
 }
 
-fn only_looks(rights: &Rights) -> bool {
+fn is_read_only(rights: &Rights) -> bool {
     !rights.is_all() && rights.iter().next().is_none()
 }
 
@@ -89,8 +89,8 @@ impl Access {
     }
 
     /// Whether the agent can change nothing, not even attach itself.
-    pub(super) fn only_looks(&self) -> bool {
-        only_looks(&self.own)
+    pub(super) fn is_read_only(&self) -> bool {
+        is_read_only(&self.own)
     }
 
     pub(super) async fn close(&self) {

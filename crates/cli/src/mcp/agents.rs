@@ -73,7 +73,7 @@ async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer 
 /// The address of this agent. The list of agents has the one that others can use even if two nodes
 /// have the same name.
 async fn address(session: &Session) -> Result<String, Failure> {
-    if session.access.only_looks() {
+    if session.access.is_read_only() {
         let node = session.link.call(GetStatus::new()).await?.status.name;
         return Ok(format!("{}@{node}", session.name));
     }

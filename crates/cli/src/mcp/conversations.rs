@@ -134,7 +134,7 @@ impl Conversations {
             ended.close(SHUTDOWN_TIMEOUT).await;
         } else if let Some(session) = all.iter().find(|one| one.conversation().is_none()) {
             // Claude Code goes on with a new conversation, under the same name.
-            let _ = timeout(SHUTDOWN_TIMEOUT, session.let_go()).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, session.release_holdings()).await;
         }
     }
 

@@ -198,7 +198,7 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
         }
         return Ok(page.into_answer("files"));
     }
-    if session.access.only_looks() {
+    if session.access.is_read_only() {
         let message = "this agent can only look, so it cannot save files";
         return Err(Failure::new(Code::Denied, &message, "leave out `path` to list them"));
     }

@@ -58,9 +58,9 @@ impl Kept {
         Kept { file: sessions::state_file(registry, agent, "holdings"), merged: Mutex::default() }
     }
 
-    /// Waits until no other call of this agent changes its claims or paths. The turn lasts until
+    /// Waits until no other call of this agent changes its claims or paths. The lock lasts until
     /// the file is dropped.
-    pub(super) async fn turn(&self, within: Duration) -> Result<File, Failure> {
+    pub(super) async fn lock_claims(&self, within: Duration) -> Result<File, Failure> {
         self.lock_beside("turn", Instant::now() + within).await
     }
 

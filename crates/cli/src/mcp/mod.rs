@@ -178,7 +178,7 @@ struct Server {
 }
 
 impl Server {
-    fn meet(&self, client: Option<Implementation>) {
+    fn set_client(&self, client: Option<Implementation>) {
         if let Some(client) = client {
             self.conversations.client.get_or_init(|| client.name);
         }
@@ -197,7 +197,7 @@ impl Server {
     /// Opens a session early, so that others find the agent before its first tool call. If that
     /// fails, each call tries again and returns the error, as clients hide what a server prints.
     async fn open_early(&self, client: Option<Implementation>) {
-        self.meet(client);
+        self.set_client(client);
         let _ = self.conversations.find(&mut Caller::default()).await;
     }
 
@@ -214,7 +214,7 @@ impl Server {
         let wrong = |why| Failure::new(Code::Usage, &why, "correct the call, and repeat it");
         let arguments = request.arguments.unwrap_or_default().into();
         let handler = (tool.prepare)(arguments).map_err(wrong)?;
-        self.meet(context.client_info());
+        self.set_client(context.client_info());
         let mut caller = Caller::of(&context.meta);
         let (session, is_announced) = self.conversations.find(&mut caller).await?;
         let advice = session.restarts.as_ref().and_then(|restarts| restarts.record_call());
@@ -228,11 +228,11 @@ impl Server {
             true => session.link.connection.request_timeout(),
             false => SHORT_MERGE_TIMEOUT,
         };
-        let mut turn = None;
+        let mut claims_lock = None;
         let answering = async {
             node::restart_if_stopped(&session.link.socket).await?;
             if let Some(kept) = session.kept.as_ref().filter(|_| tool.needs.is_for_claiming()) {
-                turn = Some(kept.turn(within).await?);
+                claims_lock = Some(kept.lock_claims(within).await?);
             }
             match session.merge_kept(true, within).await {
                 Ok(()) => handler(call).await,
@@ -259,10 +259,10 @@ impl Server {
             session.undo.run(&context.id, &session).await;
         }
         if session.is_closed() {
-            session.let_go().await;
+            session.release_holdings().await;
         }
         let stored = session.merge_kept(false, within).await;
-        drop(turn);
+        drop(claims_lock);
         let mut answer = answer.unwrap_or_else(|why| json!({ "error": why.to_json() }));
         if let Err(why) = stored {
             answer["holdings_error"] = why.to_json();

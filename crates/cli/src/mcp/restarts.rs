@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::sessions;
 
 /// An earlier start counts for this long.
-const MEMORY: Duration = Duration::from_secs(600);
+const MAX_AGE: Duration = Duration::from_secs(600);
 /// After so many processes in a row with at most one call, the next one gives the advice.
 const SUSPICIOUS_STARTS: u32 = 2;
 
@@ -34,7 +34,7 @@ impl Restarts {
         let file = sessions::state_file(registry, agent, "restarts");
         let read = || -> Option<History> {
             let age = fs::metadata(&file).ok()?.modified().ok()?.elapsed().ok()?;
-            serde_json::from_str(&text_file::read(&file).ok()?).ok().filter(|_| age < MEMORY)
+            serde_json::from_str(&text_file::read(&file).ok()?).ok().filter(|_| age < MAX_AGE)
         };
         let before = read().unwrap_or_default();
         let restarts = Restarts { file, before, calls: AtomicUsize::new(0) };

@@ -69,7 +69,7 @@ pub(super) struct Session {
     pub(super) registry: PathBuf,
     /// Only with `--keep-holdings`.
     pub(super) kept: Option<Kept>,
-    /// Only without it.
+    /// Only without `--keep-holdings`.
     pub(super) restarts: Option<Restarts>,
     /// The name of the client.
     client: String,
@@ -91,7 +91,8 @@ impl Session {
         let socket = node::find_or_start(&options.connection).await?;
         let folder = std::env::current_dir().unwrap_or_default();
         let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
-        let registry = sessions::folder(&socket, options.connection.number);
+        let owner = Link::at(socket, &options.connection);
+        let registry = sessions::folder(&owner);
         let keeps = options.keep_holdings;
         let locked = free_name(&registry, &wanted, taken, keeps).await.map_err(|error| {
             let message = format!("{}: {error}", registry.display());
@@ -103,7 +104,6 @@ impl Session {
         })?;
         // If this fails, the only effect is that the hook does not find the agent.
         let _ = Started::here(client, None).write(&lock);
-        let owner = Link::at(socket, &options.connection);
         let (access, link) = Access::open(owner, &name, rights.clone()).await?;
         let session = Arc::new(Session {
             link,
@@ -131,7 +131,7 @@ impl Session {
             background: Mutex::default(),
             lock_of_name: lock,
         });
-        if !session.access.only_looks() {
+        if !session.access.is_read_only() {
             session.attach().await?;
             session.background.lock().await.spawn(boxed(Arc::clone(&session).keep_alive()));
         }
@@ -187,7 +187,7 @@ impl Session {
     }
 
     /// Frees what the session holds, unless `--keep-holdings` keeps it.
-    pub(super) async fn let_go(&self) {
+    pub(super) async fn release_holdings(&self) {
         if self.kept.is_none() {
             let Session { claims, tasks, paths, .. } = self;
             tokio::join!(claims.release_all(), tasks.give_all_back(), paths.release_all());
@@ -197,7 +197,7 @@ impl Session {
         }
     }
 
-    /// Lets go of what it holds, marks the agent as asleep, and frees its name. If a request fails
+    /// Releases what it holds, marks the agent as asleep, and frees its name. If a request fails
     /// or takes too long, the leases expire, and the last messages are delivered again.
     pub(super) async fn close(&self, within: Duration) {
         self.is_closed.send_replace(true);
@@ -213,7 +213,7 @@ impl Session {
             let _ = self.set_state(AgentState::Asleep, String::new()).await;
         };
         let closing = async {
-            tokio::join!(asleep, self.let_go());
+            tokio::join!(asleep, self.release_holdings());
             self.access.close().await;
         };
         let _ = timeout(within, closing).await;
@@ -253,7 +253,7 @@ impl Session {
     /// Adds notices of unread mail and lost leases to a result, because a model sees nothing but
     /// tool results.
     pub(super) async fn add_notices(&self, owner: &Owner, answer: &mut Json) {
-        if self.access.only_looks() {
+        if self.access.is_read_only() {
             return;
         }
         if let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await {

@@ -271,7 +271,7 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
     answer
 }
 
-/// No name has brackets.
+/// Who has signed a task. No name can be mistaken for the default, which has brackets.
 fn author(task: &Task) -> &str {
     task.author.as_deref().unwrap_or("(unsigned)")
 }

@@ -3,6 +3,7 @@
 pub(crate) mod formatting;
 pub(crate) mod pipe;
 pub(crate) mod stdout;
+pub(crate) mod table;
 pub(crate) mod terminal;
 
 use std::io::{self, IsTerminal, Write};

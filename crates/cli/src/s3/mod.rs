@@ -40,6 +40,7 @@ pub(crate) use {
     schedule::Schedule,
 };
 
+use crate::control::OPERATOR_FILE;
 use crate::failure::{Code, Failure};
 
 /// The first bytes of an encrypted backup.
@@ -105,7 +106,7 @@ pub(crate) const MOVE_OPERATOR_KEY: &str = "make an admin with `knhk-mesh invite
 
 /// Whether the backups of the node in `folder` contain the operator's key.
 pub(crate) fn has_operator_key(folder: &Path) -> bool {
-    folder.join("operator.key").exists()
+    folder.join(OPERATOR_FILE).exists()
 }
 
 /// Whether `file` is an encrypted backup, as `backup` uploads them.

@@ -1,7 +1,6 @@
 //! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
-mod key_path;
 mod recover;
 
 use std::path::PathBuf;
@@ -12,13 +11,13 @@ use knhk_mesh::in_words;
 use knhk_mesh_gateway::claims::{Claim, Founding, Group};
 use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, ReopenClaim, StartLeaders};
 
+use super::key_path::KeyPath;
 use super::{show, until_interrupted};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::eprint;
 use crate::process::block_on;
-use key_path::KeyPath;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
     twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \

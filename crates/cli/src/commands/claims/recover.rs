@@ -13,6 +13,7 @@ use crate::commands::without_controls;
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::{InScope, ScopeFlag};
+use crate::output::formatting::counted;
 use crate::output::stdout;
 
 /// The default of `--timeout`. The newest copy may have to come over a slow line.
@@ -28,7 +29,7 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
         ScopeFlag::Mesh => status.copies.first(),
         ScopeFlag::Region => status.copies.last(),
     };
-    // A node of an older release tells nothing.
+    // A node of an older release does not report its copies.
     let recovery = copies.and_then(|copies| copies.recovery.as_ref());
     let all: Vec<Group> = without_controls(&all)?;
     if !json {
@@ -46,9 +47,8 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
 fn kept(recovery: &Recovery) -> String {
     let Recovery { tasks, done_tasks, held_claims, done_claims, unreached, .. } = recovery;
     let from = recovery.from.as_deref().unwrap_or_default();
-    let count = |all: u64, noun: &str, done: &u64| {
-        format!("{all} {noun}{} ({done} done)", if all == 1 { "" } else { "s" })
-    };
+    let count =
+        |all: u64, noun: &str, done: &u64| format!("{} ({done} done)", counted(all as usize, noun));
     let tasks = count(*tasks, "task", done_tasks);
     let claims = count(held_claims + done_claims, "claim", done_claims);
     let first = match &recovery.source[..] {

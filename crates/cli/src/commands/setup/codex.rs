@@ -32,8 +32,8 @@ const SOCKET: &str = "app-server-control/app-server-control.sock";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection to the daemon. It has to be short, because the daemon may subscribe its clients to
-/// new conversations, which then stay loaded.
+/// A connection to the daemon. It has to be short-lived, because the daemon may subscribe its
+/// clients to new conversations, which then stay loaded.
 struct Daemon {
     socket: WebSocketStream<UnixStream>,
     pid: Option<u32>,
@@ -166,7 +166,7 @@ impl Watcher<'_> {
         if daemon.pid != Some(self.pid) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let sessions = sessions::folder(&self.link.socket, self.link.connection.number);
+        let sessions = sessions::folder(self.link);
         let loaded = daemon.loaded().await?;
         for (conversation, is_window) in self.is_window.extract_if(|id, _| !loaded.contains(id)) {
             if is_window {
@@ -204,7 +204,7 @@ impl Watcher<'_> {
         Ok(())
     }
 
-    /// Subagents have a parent, and the conversations that find a title are ephemeral.
+    /// Subagents have a parent, and the conversations that generate a title are ephemeral.
     fn has_window(&self, thread: &Json) -> bool {
         let folder = thread["cwd"].as_str().and_then(|cwd| Path::new(cwd).canonicalize().ok());
         folder.as_deref() == Some(self.folder)

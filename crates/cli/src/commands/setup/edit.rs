@@ -40,7 +40,7 @@ impl Edit {
                 return new.map_or(Ok(false), taken);
             }
             Some(old) if !is_plain(old) => {
-                let client = client.name();
+                let client = client.program();
                 self.notes.push(format!(
                     "the server {SERVER} has settings of your own, so it stays as it is; `{client} \
                      mcp remove {SERVER}` removes it"

@@ -133,7 +133,7 @@ impl Run<'_> {
     /// The node, and the folder of its sessions.
     fn node(&self) -> Option<(Link, PathBuf)> {
         let link = Link::to(&self.hook.connection).ok()?;
-        let sessions = sessions::folder(&link.socket, link.connection.number);
+        let sessions = sessions::folder(&link);
         Some((link, sessions))
     }
 

@@ -30,7 +30,7 @@ pub(super) struct Mailbox {
 
 /// Mail of which the agent has not been told.
 pub(super) struct News {
-    /// What to tell it, which has no word of a sender.
+    /// The prompt for the agent. It quotes no message, because senders are not trusted.
     pub(super) text: String,
     /// Identifies what the inbox holds.
     mark: String,
@@ -38,7 +38,7 @@ pub(super) struct News {
 
 impl Mailbox {
     pub(super) fn new(link: Link, agent: &str) -> Mailbox {
-        let sessions = sessions::folder(&link.socket, link.connection.number);
+        let sessions = sessions::folder(&link);
         let [told, failed] =
             ["told", "failed"].map(|it| sessions::state_file(&sessions, agent, it));
         let link = link.for_agent(Some(agent.into()));

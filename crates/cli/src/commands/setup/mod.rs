@@ -14,10 +14,12 @@ mod toml;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use super::absolute_path;
+use crate::control::coding_client::Client;
+use crate::control::socket::variable;
 use crate::failure::{Code, Failure, Local};
 use crate::output::terminal::escaped_lines;
 use crate::output::{ask, eprint, stdout};
@@ -48,22 +50,7 @@ pub(crate) enum Command {
     Hook(hook::Hook),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-enum Client {
-    /// Claude Code
-    Claude,
-    /// Codex
-    Codex,
-}
-
 impl Client {
-    const fn name(self) -> &'static str {
-        match self {
-            Client::Claude => "claude",
-            Client::Codex => "codex",
-        }
-    }
-
     /// The files with its servers and with its hooks.
     fn files(self) -> Option<[PathBuf; 2]> {
         Some(match (self, variable("CLAUDE_CONFIG_DIR")) {
@@ -109,12 +96,8 @@ impl Client {
     /// Whether `hook`, an entry of the settings, runs `knhk-mesh hook`.
     fn owns_hook(self, hook: &Json) -> bool {
         let line = hook["command"].as_str().unwrap_or_default();
-        line.contains("knhk-mesh") && line.contains(&format!(" hook {}", self.name()))
+        line.contains("knhk-mesh") && line.contains(&format!(" hook {}", self.program()))
     }
-}
-
-fn variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 fn codex_home() -> Option<PathBuf> {
@@ -189,7 +172,7 @@ impl Setup {
         let folder = folder.map(|folder| folder.display().to_string());
         let node: Vec<_> = folder.iter().flat_map(|folder| ["--data-dir", folder]).collect();
         let line =
-            shlex::try_join([&[&*program, "hook", self.client.name()][..], &node[..]].concat());
+            shlex::try_join([&[&*program, "hook", self.client.program()][..], &node[..]].concat());
         let line = line.map_err(|error| Failure::new(Code::Usage, &error, "use another folder"))?;
         let args = [&["mcp"][..], &node[..]].concat();
         let mut server = json!({ "command": program, "args": args });
@@ -229,7 +212,7 @@ impl Setup {
             Client::Claude => (json::is_approved(&hooks.edit.text), &mut hooks),
             Client::Codex => (toml::is_approved(&servers.edit.text), &mut servers),
         };
-        let name = client.name();
+        let name = client.program();
         let question = format!(
             "An agent that mail wakes stops at each question for permission. With the tools of \
              the mesh,\nit can send messages and files of its project to other members.\nLet \

@@ -43,7 +43,7 @@ pub(super) fn check(
     }
     let conflicts = block_on_current_thread(async {
         let link = Link::to(connection)?;
-        let agent = agent(&sessions::folder(&link.socket, connection.number));
+        let agent = agent(&sessions::folder(&link));
         let reading = conflicts(&link, agent.as_deref(), input.agent_id.as_ref(), &wanted);
         let limit = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
         timeout(limit, reading).await.map_err(|_| {
@@ -130,7 +130,7 @@ async fn conflicts(
     // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
     let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
         .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
-    let registry = sessions::folder(&link.socket, link.connection.number);
+    let registry = sessions::folder(link);
     let subagents = agent.map(|it| sessions::subagent_paths(&registry, it)).unwrap_or_default();
     let other_holder = |claim: &Claim| {
         let holder = escaped(&claim.holder);

@@ -177,7 +177,7 @@ async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Fail
         format!("forgot {}\n", counted(cleared.removed as usize, "task"))
     })
     .await?;
-    // One that stays is an empty file in a cache.
+    // A marker that cannot be removed is harmless: an empty file in the cache.
     markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
     Ok(())
 }

@@ -12,12 +12,13 @@ use serde_json::json;
 
 use super::git::view::{self, View};
 use super::read::OneTask;
-use super::table::{aligned, author, payload, worker};
+use super::table::{author, payload, worker};
 use super::{SCOPE, warn};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
 use crate::output::formatting::{age, counted};
+use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 

@@ -4,28 +4,15 @@ use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
 use crate::output::formatting::line_of;
+use crate::output::table::{GAP, aligned};
 use crate::output::terminal::escaped;
 
-/// A longer cell does not widen its column.
-const MAX_COLUMN_WIDTH: usize = 120;
 /// The minimum width of a body and of a result on a narrow terminal.
 const MIN_TEXT_WIDTH: usize = 12;
-const GAP: &str = "  ";
 const ELLIPSIS: &str = "...";
 
 fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
     rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
-}
-
-/// Aligns the columns.
-pub(super) fn aligned<const N: usize>(rows: &[[String; N]]) -> String {
-    let widths: [usize; N] =
-        std::array::from_fn(|column| width(rows, column).min(MAX_COLUMN_WIDTH));
-    let line = |row: &[String; N]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}{GAP}"));
-        format!("{}\n", cells.collect::<String>().trim_end())
-    };
-    rows.iter().map(line).collect()
 }
 
 pub(super) fn keep_start(text: &str, max_chars: usize) -> String {
@@ -52,7 +39,7 @@ pub(super) fn payload(data: Option<&Data>, file: Option<&str>) -> Option<String>
 /// Who has signed a task.
 pub(super) fn author(task: &Task) -> String {
     let otherwise = if task.rejected.as_deref() == Some("task") { "rejected" } else { "unsigned" };
-    // No name has brackets.
+    // The brackets tell this from a name, which cannot have any.
     task.author.clone().unwrap_or_else(|| format!("({otherwise})"))
 }
 

@@ -7,8 +7,8 @@
 //! The unit calls `run`, which never founds a mesh and logs no secret. It gives it `node.yaml`, or
 //! the options that `run` had when it last started the node.
 
-mod init;
 mod launchd;
+mod manager;
 pub(crate) mod marking;
 mod plist;
 mod systemd;
@@ -36,7 +36,7 @@ use crate::flags::ScopeFlag;
 use crate::node::{down, log, node_yaml};
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
-use init::Init;
+use manager::Manager;
 use worker::Worker;
 
 /// Options of `service`.
@@ -135,7 +135,7 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
 
 impl Target {
     fn node(&self) -> Result<Node, Failure> {
-        let manager = if self.system { Init::System } else { Init::User };
+        let manager = if self.system { Manager::System } else { Manager::User };
         Ok(Node { folder: data_folder(self.data_dir.as_deref())?, manager })
     }
 }
@@ -151,11 +151,11 @@ fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
 /// Lists the units for `folder` of both managers.
 fn status(folder: &Path, json: bool) -> Result<(), Failure> {
     let (mut units, mut lines) = (Vec::new(), Vec::new());
-    for manager in [Init::User, Init::System] {
+    for manager in [Manager::User, Manager::System] {
         let node = manager.find(folder).map(|file| (None, file));
         let workers = manager.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
         for (queue, file) in node.into_iter().chain(workers) {
-            let (unit, state) = (init::name(&file), manager.state(&file));
+            let (unit, state) = (manager::name(&file), manager.state(&file));
             let what = queue.as_ref().map_or("node".into(), |queue| format!("worker of {queue}"));
             lines.push(format!("{what}: {state}, {}", file.display()));
             units.push(json!({ "unit": unit, "file": file, "queue": queue, "state": state }));
@@ -187,7 +187,7 @@ struct Startup {
 
 struct Node {
     folder: PathBuf,
-    manager: Init,
+    manager: Manager,
 }
 
 impl Node {
@@ -251,7 +251,7 @@ impl Node {
     /// The uid and the gid with which a unit of the system runs.
     fn owner(&self) -> Result<Option<(u32, u32)>, Failure> {
         let folder = self.folder.metadata().map_err(|error| failed(&error))?;
-        Ok((self.manager == Init::System).then(|| (folder.uid(), folder.gid())))
+        Ok((self.manager == Manager::System).then(|| (folder.uid(), folder.gid())))
     }
 
     fn owner_name(&self) -> Result<Option<String>, Failure> {
@@ -266,11 +266,11 @@ impl Node {
         let is_own = self.folder.metadata().map_or(true, |folder| folder.uid() == user.as_raw());
         let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
         let (message, help) = match self.manager {
-            Init::System if !user.is_root() => {
+            Manager::System if !user.is_root() => {
                 ("only root changes units of the system", for_system)
             }
-            Init::User if !is_own => ("the folder belongs to another user", for_system),
-            Init::User if Init::System.find(&self.folder).is_some() => {
+            Manager::User if !is_own => ("the folder belongs to another user", for_system),
+            Manager::User if Manager::System.find(&self.folder).is_some() => {
                 ("this node has a unit of the system", for_system)
             }
             _ => return self.manager.check(),
@@ -283,14 +283,14 @@ impl Node {
         self.check("install")?;
         let before = ServiceMark::read(&self.folder);
         let has_other = |mark: &ServiceMark| {
-            mark.unit.is_some() && mark.start.starts_with(Init::User.command())
+            mark.unit.is_some() && mark.start.starts_with(Manager::User.command())
         };
-        if self.manager == Init::System && before.as_ref().is_some_and(has_other) {
+        if self.manager == Manager::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
             return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
         }
         let file = self.file()?;
-        let name = init::name(&file);
+        let name = manager::name(&file);
         let is_new = !file.exists();
         let socket = socket::in_folder(&self.folder);
         let was_running = !running::has_ended(&socket);
@@ -324,7 +324,7 @@ impl Node {
             let how = if launchd::is_used() { "to that file" } else { "with `systemctl edit`" };
             said += &format!("\nThe unit lacks HTTPS_PROXY. If the node needs it, add it {how}.");
         }
-        if launchd::is_used() && self.manager == Init::User {
+        if launchd::is_used() && self.manager == Manager::User {
             said +=
                 "\nmacOS may keep it from the local network; `knhk-mesh doctor` checks its links.";
         }
@@ -343,7 +343,7 @@ impl Node {
     fn startup(&self) -> Startup {
         let user = rustix::process::getuid().as_raw().to_string();
         let is_launchd = launchd::is_used();
-        if self.manager == Init::System || (!is_launchd && systemd::linger(&user).is_ok()) {
+        if self.manager == Manager::System || (!is_launchd && systemd::linger(&user).is_ok()) {
             return Startup { at_boot: true, to_do: None, when: "It starts at boot.".into() };
         }
         if is_launchd {
@@ -364,12 +364,12 @@ impl Node {
         if launchd::is_used() {
             return format!("tail {}", shell_quote(&self.log_file(queue).display()));
         }
-        let whose = if self.manager == Init::User { " --user" } else { "" };
+        let whose = if self.manager == Manager::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
     }
 
     fn enable(&self, file: &Path, text: &str) -> io::Result<()> {
-        let name = init::name(file);
+        let name = manager::name(file);
         self.manager.enable(file, text)?;
         // From here on, no agent starts the node while it is stopped.
         let start = self.manager.start_command(file);
@@ -385,14 +385,14 @@ impl Node {
         before: Option<Option<ServiceMark>>,
         was_running: bool,
     ) -> Failure {
-        let name = init::name(file);
+        let name = manager::name(file);
         let mut help = format!("`{}` may say why", self.log_command(&name, None));
         if let Some(before) = before {
             self.manager.discard(file);
             let _ = ServiceMark::write(before.as_ref(), &self.folder);
             help.push_str(". The unit was removed again");
             let is_stopped = || running::has_ended(&socket::in_folder(&self.folder));
-            if was_running && is_stopped() && before.is_none() && self.manager == Init::User {
+            if was_running && is_stopped() && before.is_none() && self.manager == Manager::User {
                 let _ = self.detach();
             }
             if is_stopped() {
@@ -417,7 +417,7 @@ impl Node {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.manager.find(&self.folder);
         let workers: Vec<_> = self.manager.workers(&self.folder).into_values().collect();
-        if file.is_some() || !workers.is_empty() || Init::System.find(&self.folder).is_some() {
+        if file.is_some() || !workers.is_empty() || Manager::System.find(&self.folder).is_some() {
             self.check("uninstall")?;
         }
         // Somebody may have removed the unit by hand, which leaves the mark.
@@ -434,7 +434,7 @@ impl Node {
         let mut said: Vec<_> = workers
             .iter()
             .map(|worker| {
-                format!("The worker {} is stopped, and its unit is removed.", init::name(worker))
+                format!("The worker {} is stopped, and its unit is removed.", manager::name(worker))
             })
             .collect();
         let mut start = None;

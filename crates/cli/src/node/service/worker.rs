@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use knhk_mesh::config::is_name;
 use serde_json::json;
 
-use super::init::{self, Init};
+use super::manager::{self, Manager};
 use super::tool::is_executable;
 use super::{Node, Startup, failed, launchd, plist, unit};
+use crate::control::coding_client::Client;
 use crate::control::known_folders;
-use crate::control::work_options::{Client, WorkOptions};
+use crate::control::work_options::WorkOptions;
 use crate::failure::{Code, Failure};
 use crate::flags::ScopeFlag;
 use crate::output::terminal::escaped_lines;
@@ -84,7 +85,7 @@ impl Worker<'_> {
             words,
             folder,
             queue: self.queue,
-            node_unit: &init::name(&self.node.file()?),
+            node_unit: &manager::name(&self.node.file()?),
             directory: &directory,
             path,
             stop_timeout,
@@ -112,7 +113,7 @@ impl Worker<'_> {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));
         }
         let file = self.file()?;
-        let (name, is_new) = (init::name(&file), !file.exists());
+        let (name, is_new) = (manager::name(&file), !file.exists());
         let started = manager.enable(&file, &text).and_then(|()| manager.restart(&file));
         if let Err(error) = started {
             if is_new {
@@ -122,7 +123,7 @@ impl Worker<'_> {
         }
         let Startup { at_boot, to_do, when } = self.node.startup();
         let has_node = manager.find(folder).is_some();
-        let system = if *manager == Init::System { " --system" } else { "" };
+        let system = if *manager == Manager::System { " --system" } else { "" };
         let for_node = format!("knhk-mesh service install{system} {}", self.node.flag());
         if json {
             let to_do = to_do.or((!has_node).then_some(for_node));

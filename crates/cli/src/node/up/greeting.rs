@@ -9,14 +9,12 @@ use knhk_mesh::config_file::NodeConfig;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
+use crate::control::OPERATOR_FILE;
 use crate::control::service_mark::ServiceMark;
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::output::formatting::rights_in_words;
 use crate::output::stdout;
-
-/// The file with the operator's key, in the data folder of the node that founded the mesh.
-const OPERATOR_FILE: &str = "operator.key";
 
 /// The node, as the one line of JSON describes it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

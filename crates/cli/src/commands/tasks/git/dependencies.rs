@@ -26,7 +26,7 @@ pub(crate) async fn obtain(
     repository.obtain(link, base).await?;
     drop(lock);
     let mut all = Vec::new();
-    for (earlier, git) in super::among(find(link, queue, task).await?) {
+    for (earlier, git) in super::only_git_tasks(find(link, queue, task).await?) {
         let result = import(repository, link, &earlier, &git).await.map_err(|mut why| {
             why.message = format!("the dependency {}: {why}", earlier.id);
             why
@@ -53,7 +53,7 @@ pub(super) async fn import(
 
 /// Whether `result.start` is nothing but `base` merged with accepted results of the dependencies.
 /// The worker names it, and must not hide a change in it.
-pub(super) async fn is_start(
+pub(super) async fn is_valid_start(
     repository: &Repository,
     link: &Link,
     (queue, task): (&str, &Task),
@@ -61,7 +61,7 @@ pub(super) async fn is_start(
     GitResult { start, commit, .. }: &GitResult,
 ) -> bool {
     let mut accepted = Vec::new();
-    for (earlier, _) in super::among(find(link, queue, task).await.unwrap_or_default()) {
+    for (earlier, _) in super::only_git_tasks(find(link, queue, task).await.unwrap_or_default()) {
         let bytes = Payload::of(&earlier, Purpose::Result).load(link).await.unwrap_or_default();
         accepted.extend(GitResult::decode(&bytes).map(|(result, _)| result.commit));
     }

@@ -17,6 +17,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::InScope;
 use crate::output::formatting::counted;
 use crate::output::stdout;
+use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
 
 const MAX_PROMPT_CHARS: usize = 60;
@@ -60,7 +61,7 @@ pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Re
         tasks.push(link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?);
     }
     let (done, others): (Vec<_>, Vec<_>) =
-        super::among(tasks).into_iter().partition(|(task, _)| task.state == "done");
+        super::only_git_tasks(tasks).into_iter().partition(|(task, _)| task.state == "done");
     if done.is_empty() && others.is_empty() {
         let message = format!("found no task in the queue {queue} that was added with --git");
         return Err(Failure::new(
@@ -107,7 +108,7 @@ async fn fetch(
 ) -> Result<Fetched, Failure> {
     let result = dependencies::import(repository, link, task, git).await?;
     let is_verified = result.start == git.base
-        || dependencies::is_start(repository, link, (queue, task), &git.base, &result).await;
+        || dependencies::is_valid_start(repository, link, (queue, task), &git.base, &result).await;
     let start = if is_verified { &result.start } else { &git.base };
     let size = repository.git(&NUMSTAT).arguments([&**start, &*result.commit]).size().await?;
     let branch = branch(queue, &task.id);
@@ -154,7 +155,7 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
             table::keep_start(&prompt, MAX_PROMPT_CHARS),
         ]
     };
-    stdout::print(&table::aligned(&all.iter().map(row).collect::<Vec<_>>()))
+    stdout::print(&aligned(&all.iter().map(row).collect::<Vec<_>>()))
 }
 
 /// This is the user's own push: it has the terminal and the hooks, and is never forced.

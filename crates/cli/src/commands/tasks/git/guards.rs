@@ -49,7 +49,8 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
     let done = tasks.iter().filter(|task| task.state == "done" && !lacks_branch(task));
     let markers = done.map(marker).collect::<Result<Vec<_>, _>>()?;
     let unfetched = markers.iter().filter(|file| !file.exists()).count();
-    // One may finish before the request arrives, or need the result of a dependency.
+    // A held task may finish before the queue is cleared, and a waiting one may need the result
+    // of its dependency.
     let is_open =
         |task: &&Task| task.state == "held" || (task.state == "waiting" && !task.after.is_empty());
     let (message, first) = match (unfetched, tasks.iter().filter(is_open).count()) {

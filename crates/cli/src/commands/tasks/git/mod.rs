@@ -43,6 +43,6 @@ pub(super) async fn prompt(link: &Link, task: &GitTask) -> Result<Vec<u8>, Failu
 }
 
 /// The git tasks among `tasks`.
-fn among(tasks: Vec<Task>) -> Vec<(Task, GitTask)> {
+fn only_git_tasks(tasks: Vec<Task>) -> Vec<(Task, GitTask)> {
     tasks.into_iter().filter_map(|task| GitTask::of(&task).map(|git| (task, git))).collect()
 }

@@ -21,7 +21,7 @@ use crate::supervisor::slot::Slot;
 use crate::supervisor::{End, Request, Stream};
 
 /// Hooks are off, because `core.hooksPath` may name a folder of the worktree, which another machine
-/// has filled. The rest keeps git from starting daemons, and from acting on the user's habits.
+/// has filled. The rest keeps git from starting daemons, and from using rerere or submodules.
 const SETTINGS: [&str; 6] = [
     "core.hooksPath=/dev/null",
     "core.fsmonitor=false",
@@ -73,7 +73,7 @@ impl Repository {
                 own.set(&format!("GIT_{role}_EMAIL"), "knhk-mesh@localhost");
             }
         }
-        // What is not writable would fail every task.
+        // Fail now if the clone or the cache is not writable, and not at every task.
         drop((own.lock().await?, own.scratch()?));
         scratch::sweep(&super::cache("worktrees")?);
         Ok(own)
@@ -219,7 +219,7 @@ impl Git<'_> {
     pub(super) async fn size(self) -> Result<Size, Failure> {
         let mut size = Size::default();
         for line in self.text().await?.lines() {
-            // A binary file has hyphens.
+            // For a binary file, git prints hyphens instead of counts.
             let mut counts = line.split('\t').map(|count| count.parse().unwrap_or(0));
             size.files += 1;
             size.insertions += counts.next().unwrap_or(0);

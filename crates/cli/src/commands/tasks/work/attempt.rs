@@ -61,7 +61,7 @@ pub(super) struct Attempt<'a> {
     pub(super) logs: Logs<'a>,
     lease: Held,
     /// Its worktree, which is removed after the outcome is reported.
-    pub(super) place: Cell<Option<Scratch>>,
+    pub(super) scratch: Cell<Option<Scratch>>,
     /// The tools for which its agent had no permission.
     pub(super) denied: RefCell<Vec<String>>,
 }
@@ -76,8 +76,8 @@ impl<'a> Attempt<'a> {
         let limit = Instant::now() + Duration::from_millis(task.limit_ms);
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
         let lease = worker.hold(&task.id, task.fence);
-        let (place, denied) = Default::default();
-        Attempt { shared, worker, task, limit, logs, lease, place, denied }
+        let (scratch, denied) = Default::default();
+        Attempt { shared, worker, task, limit, logs, lease, scratch, denied }
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
@@ -98,8 +98,8 @@ impl<'a> Attempt<'a> {
             self.logs.append(Stream::Stderr, format!("knhk-mesh: given back: {why}\n").as_bytes());
             self.give_back().await;
         }
-        if let Some(place) = self.place.take() {
-            self.shared.remove(place).await;
+        if let Some(scratch) = self.scratch.take() {
+            self.shared.remove(scratch).await;
         }
         self.print(line?).await
     }
@@ -168,13 +168,13 @@ impl<'a> Attempt<'a> {
             Ok((arguments, input)) => (self.request(&command[0], arguments, worktree), input),
             Err(why) => return Ok(Outcome::Failed(why.into())),
         };
-        let (mut result, enough) = (Vec::new(), Notify::new());
+        let (mut result, stop_early) = (Vec::new(), Notify::new());
         let output = async |stream, bytes: &[u8]| {
             if let (Stream::Stdout, Some(transcript)) = (stream, transcript) {
                 let mut transcript = transcript.borrow_mut();
                 self.logs.append(stream, transcript.push(bytes).as_bytes());
                 if transcript.is_stuck {
-                    enough.notify_one();
+                    stop_early.notify_one();
                 }
                 return;
             }
@@ -184,30 +184,30 @@ impl<'a> Attempt<'a> {
                 Stream::Stderr if transcript.is_some() => {}
                 Stream::Stderr => self.shared.stderr.write(bytes).await,
                 Stream::Stdout if result.len() <= MAX_PAYLOAD => result.extend(bytes),
-                Stream::Stdout => enough.notify_one(),
+                Stream::Stdout => stop_early.notify_one(),
             }
         };
-        match self.supervise(slot, &request, input, &enough, output).await? {
+        match self.supervise(slot, &request, input, &stop_early, output).await? {
             Ok(end) => self.outcome_of(end, result, hint).await,
             Err(outcome) => Ok(outcome),
         }
     }
 
-    /// Runs a command until it ends, or `enough` is notified. The inner error is the outcome of an
-    /// attempt that was stopped meanwhile.
+    /// Runs a command until it ends, or `stop_early` is notified. The inner error is the outcome
+    /// of an attempt that was stopped meanwhile.
     pub(super) async fn supervise(
         &self,
         slot: &mut Slot,
         request: &Request,
         input: Vec<u8>,
-        enough: &Notify,
+        stop_early: &Notify,
         output: impl AsyncFnMut(Stream, &[u8]),
     ) -> Result<Result<End, Outcome>, Failure> {
         let stopped = Cell::new(None);
         let stop = async {
             tokio::select! {
                 outcome = self.until_stopped() => stopped.set(Some(outcome)),
-                () = enough.notified() => {}
+                () = stop_early.notified() => {}
             }
         };
         let streaming = async {

@@ -83,7 +83,7 @@ impl Attempt<'_> {
             return Ok(failed);
         }
         if let Some(tree) = tree {
-            if let Err(outcome) = self.step(tree.reset()).await {
+            if let Err(outcome) = self.git_step(tree.reset()).await {
                 return outcome;
             }
             self.logs.append(Stream::Stderr, b"[check] again, without the change of the task\n");

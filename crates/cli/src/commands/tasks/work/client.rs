@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::control::coding_client::Client;
 use crate::control::git_task::Tokens;
-use crate::control::work_options::Client;
 use crate::failure::{Failure, Local};
 
 /// A longer line is skipped. It is the output of a tool.

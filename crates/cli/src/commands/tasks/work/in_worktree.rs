@@ -45,7 +45,7 @@ impl Attempt<'_> {
                 false => "it has no commit for a worktree: add it with `task add --git`".into(),
             }));
         };
-        let place = repository.scratch()?;
+        let scratch = repository.scratch()?;
         let link = &self.shared.link;
         let preparing = async {
             let which = (self.worker.queue.as_str(), self.task);
@@ -54,19 +54,20 @@ impl Attempt<'_> {
                 Ok((git::prompt(link, &task).await?, earlier))
             };
             let (prompt, earlier) = self.shared.retry(obtain).await?;
-            Ok((prompt, Worktree::add(repository, &place, &task.base, &earlier).await?))
+            Ok((prompt, Worktree::add(repository, &scratch, &task.base, &earlier).await?))
         };
-        let outcome = match self.step(preparing).await {
+        let outcome = match self.git_step(preparing).await {
             Ok((prompt, tree)) => self.work_in(slot, &tree, prompt).await,
             Err(outcome) => outcome,
         };
-        detach_agents(link, &place.folder).await;
-        self.place.set(Some(place));
+        detach_agents(link, &scratch.folder).await;
+        self.scratch.set(Some(scratch));
         outcome
     }
 
-    /// Runs a step beside the command. Its error is how the attempt ends.
-    pub(super) async fn step<T>(
+    /// Runs a git operation unless the attempt is stopped. On failure, it returns `Err(Ok(_))`
+    /// with the outcome to report, or `Err(Err(_))` if this worker is at fault.
+    pub(super) async fn git_step<T>(
         &self,
         step: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Result<Outcome, Failure>> {
@@ -108,7 +109,7 @@ impl Attempt<'_> {
         let outcome = match &transcript {
             Some(transcript) => {
                 self.denied.replace(transcript.denied.clone());
-                self.judge(slot, tree.folder, transcript, outcome).await?
+                self.attribute_failure(slot, tree.folder, transcript, outcome).await?
             }
             None => outcome,
         };
@@ -128,7 +129,7 @@ impl Attempt<'_> {
             tree.result(commit, end_of(&message, MAX_MESSAGE), tokens, &denied).await.map(Some)
         };
         let denials = &self.shared.failures.denial;
-        match self.step(committing).await {
+        match self.git_step(committing).await {
             Ok(Some(result)) => {
                 denials.has_passed.set(true);
                 // What the check builds is no part of the result.
@@ -167,7 +168,7 @@ fn no_change(words: &str, denied: &[String]) -> String {
 
 /// Detaches the agents whose MCP sessions ran in `folder`. They would be listed as asleep for ever.
 async fn detach_agents(link: &Link, folder: &Path) {
-    let sessions = sessions::folder(&link.socket, link.connection.number);
+    let sessions = sessions::folder(link);
     for name in sessions::take_ended_in(&sessions, folder) {
         // It may not be attached.
         let _ = link.call(DetachAgent::new(name)).await;

@@ -261,9 +261,9 @@ impl Shared {
     }
 
     /// Removes a worktree in the background.
-    async fn remove(&self, place: Scratch) {
+    async fn remove(&self, scratch: Scratch) {
         let permit = Arc::clone(&self.removals).acquire_owned().await;
-        drop(spawn_blocking(move || drop((place, permit))));
+        drop(spawn_blocking(move || drop((scratch, permit))));
     }
 
     /// Says why a job pauses, and waits. With `--until-empty`, an empty queue ends the pause.

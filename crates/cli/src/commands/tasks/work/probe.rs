@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::attempt::{Attempt, Outcome};
 use super::client::{Transcript, brief};
-use crate::control::work_options::Client;
+use crate::control::coding_client::Client;
 use crate::failure::{Failure, Local};
 use crate::supervisor::slot::Slot;
 use crate::supervisor::{End, Stream};
@@ -22,7 +22,7 @@ const MAX_SUSPECTS: usize = 4_096;
 
 impl Attempt<'_> {
     /// Corrects the `outcome` of an agent's command. Fails if the task is not at fault.
-    pub(super) async fn judge(
+    pub(super) async fn attribute_failure(
         &self,
         slot: &mut Slot,
         folder: &Path,
@@ -73,7 +73,7 @@ impl Attempt<'_> {
         let command = &self.shared.work.command;
         let request = self.request(&command[0], command[1..].to_vec(), Some(folder));
         let mut transcript = Transcript::new(client, self.limit.into_std());
-        let (mut stderr, enough) = (Vec::new(), Notify::new());
+        let (mut stderr, stop_early) = (Vec::new(), Notify::new());
         let output = async |stream: Stream, bytes: &[u8]| {
             if stream == Stream::Stdout {
                 transcript.push(bytes);
@@ -81,17 +81,18 @@ impl Attempt<'_> {
                 stderr.extend_from_slice(bytes);
             }
             if transcript.has_begun || transcript.is_stuck {
-                enough.notify_one();
+                stop_early.notify_one();
             }
         };
         let timer = async {
-            // To reach the limit would cost an attempt.
+            // The probe ends before the time limit of the task, which would cost an attempt.
             sleep(TIMEOUT.min((self.limit - Instant::now()) / 2)).await;
-            enough.notify_one();
+            stop_early.notify_one();
             std::future::pending().await
         };
+        let running = Box::pin(self.supervise(slot, &request, PROMPT.into(), &stop_early, output));
         let end = tokio::select! {
-            end = Box::pin(self.supervise(slot, &request, PROMPT.into(), &enough, output)) => end?,
+            end = running => end?,
             never = timer => never,
         };
         let end = match end {

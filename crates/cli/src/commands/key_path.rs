@@ -9,7 +9,7 @@ use std::process::Command;
 use knhk_mesh::storage::text_file;
 use tempfile::TempDir;
 
-use crate::commands::absolute_path;
+use super::absolute_path;
 use crate::failure::{Code, Failure};
 
 /// A path that is valid in other processes of this user, until it is dropped.

@@ -17,21 +17,21 @@ use crate::failure::Failure;
 const MAX_SUFFIX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Init {
+pub(super) enum Manager {
     User,
     System,
 }
 
-impl Init {
+impl Manager {
     /// Its domain, if this machine has launchd.
     pub(super) fn launchd(self) -> Option<Launchd> {
-        launchd::is_used().then_some(Launchd { is_system: self == Init::System })
+        launchd::is_used().then_some(Launchd { is_system: self == Manager::System })
     }
 
     const fn systemd(self) -> Systemd {
         match self {
-            Init::User => Systemd::User,
-            Init::System => Systemd::System,
+            Manager::User => Systemd::User,
+            Manager::System => Systemd::System,
         }
     }
 
