@@ -184,7 +184,7 @@ impl ServerUrl {
                 *link = new;
             }
         }
-        // They cover the addresses.
+        // The signatures cover the old addresses, so they would no longer verify.
         card.remove("signatures");
         Ok(())
     }

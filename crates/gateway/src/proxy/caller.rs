@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{
     AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, PROBE, SERVER, STREAM_PATH, ServerUrl,
-    exchange, holding, remove_headers, retarget, set, text,
+    exchange, remove_headers, retarget, set, text, with_guard,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Origin};
@@ -66,7 +66,7 @@ pub(crate) async fn call(
     let response = exchange(Box::new(io), request).await;
     let response =
         response.map_err(|_| failed(status.error().unwrap_or(StreamError::Lost), true))?;
-    rewrite(holding(response, status), card, base.trim_end_matches('/')).await
+    rewrite(with_guard(response, status), card, base.trim_end_matches('/')).await
 }
 
 /// Checks the token and the pass, and returns the node in the name of the calling agent.

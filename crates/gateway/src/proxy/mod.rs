@@ -33,14 +33,14 @@ use crate::error::{Code, Error};
 pub(crate) use addresses::ServerUrl;
 pub use reach::Forwarder;
 
-/// The path of the node's interface that an address and the path at the server follow.
+/// The prefix of `/v1/call/ADDRESS/PATH`.
 pub(crate) const CALL_PATH: &str = "/v1/call/";
 /// What precedes the path at the server on a stream, since that path may be empty.
 const STREAM_PATH: &str = "/call";
 
 /// All headers that begin with this belong to the mesh, and pass neither to nor from a server.
 const OWN_PREFIX: &str = "knhk-mesh-";
-/// From a client: what the server gets as `Authorization`, which is the node's own header.
+/// From a client: the server's `Authorization`, since that header carries the node's token.
 const AUTHORIZATION: &str = "knhk-mesh-authorization";
 /// From a client: the agent that calls, and the number of its node in `knhk-mesh dev`.
 const AGENT: &str = "knhk-mesh-agent";
@@ -137,18 +137,19 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 /// response is dropped.
 async fn exchange(io: Box<dyn Io>, request: Request<Body>) -> hyper::Result<Response> {
     let mut builder = http1::Builder::new();
-    let handshake = builder.max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(ReadsOn(io)));
+    let handshake =
+        builder.max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(StallOnWriteError(io)));
     let (mut sender, connection) = handshake.await?;
     let mut task = JoinSet::new();
     task.spawn(connection);
     let mut response = sender.send_request(request).await?;
     remove_hop_by_hop(response.headers_mut());
     *response.version_mut() = Version::HTTP_11;
-    Ok(holding(response.map(Body::new), task))
+    Ok(with_guard(response.map(Body::new), task))
 }
 
 /// Keeps `guard` until the body of `response` is dropped.
-fn holding(response: Response, guard: impl Send + 'static) -> Response {
+fn with_guard(response: Response, guard: impl Send + 'static) -> Response {
     response.map(|body| {
         Body::new(body.map_err(move |error| {
             let _held = &guard;
@@ -179,13 +180,13 @@ pub(crate) fn failure(error: Error) -> Response {
 
 /// A connection on which a failed write stalls. A server may answer and close before it has read
 /// the whole request, and hyper would drop that answer. Reading reports the end in any case.
-struct ReadsOn(Box<dyn Io>);
+struct StallOnWriteError(Box<dyn Io>);
 
 fn stall_on_error<T>(result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
     if matches!(result, Poll::Ready(Err(_))) { Poll::Pending } else { result }
 }
 
-impl AsyncRead for ReadsOn {
+impl AsyncRead for StallOnWriteError {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -195,7 +196,7 @@ impl AsyncRead for ReadsOn {
     }
 }
 
-impl AsyncWrite for ReadsOn {
+impl AsyncWrite for StallOnWriteError {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -37,7 +37,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// resets the connection, and an early response can get lost.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The way to an exposed server, through a node of this machine.
+/// Forwards requests to an exposed server, through a node of this machine.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Forwarder {
@@ -53,9 +53,9 @@ pub struct Forwarder {
     pub token: Option<String>,
 }
 
-/// What a request to the port has to show.
-struct Gate {
-    reach: Forwarder,
+/// The local port, and the secret with which the path of each request has to begin.
+struct Endpoint {
+    forwarder: Forwarder,
     port: u16,
     secret: String,
 }
@@ -87,7 +87,7 @@ impl Forwarder {
         let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
         let secret = data_encoding::HEXLOWER.encode(&secret);
         let url = format!("http://127.0.0.1:{port}/{secret}/");
-        Ok((url, serve(listener, Arc::new(Gate { reach: self, port, secret }))))
+        Ok((url, serve(listener, Arc::new(Endpoint { forwarder: self, port, secret }))))
     }
 
     /// Sends `request` for the path `rest` to the node, with one further header.
@@ -123,7 +123,7 @@ impl Forwarder {
     }
 }
 
-fn serve(listener: TcpListener, gate: Arc<Gate>) -> BoxFuture<'static, ()> {
+fn serve(listener: TcpListener, endpoint: Arc<Endpoint>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut connections = JoinSet::new();
         loop {
@@ -132,14 +132,16 @@ fn serve(listener: TcpListener, gate: Arc<Gate>) -> BoxFuture<'static, ()> {
                 connections.join_next().await;
             }
             match listener.accept().await {
-                Ok((socket, _)) => drop(connections.spawn(Arc::clone(&gate).serve_client(socket))),
+                Ok((socket, _)) => {
+                    drop(connections.spawn(Arc::clone(&endpoint).serve_client(socket)));
+                }
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             }
         }
     })
 }
 
-impl Gate {
+impl Endpoint {
     async fn serve_client(self: Arc<Self>, mut socket: TcpStream) {
         // A failure only delays events.
         let _ = socket.set_nodelay(true);
@@ -167,6 +169,6 @@ impl Gate {
             let message = "the path does not begin with the secret";
             return Err(Error::with_code(Code::NoSuchPath, message, help));
         }
-        self.reach.call(request, rest, (BASE, &format!("http://{host}/{secret}"))).await
+        self.forwarder.call(request, rest, (BASE, &format!("http://{host}/{secret}"))).await
     }
 }

@@ -101,7 +101,7 @@ impl Served {
     /// The file cannot be read. All else is served, but no agent token works or can be made.
     pub fn keep_tokens_in(&mut self, file: &Path) -> Result<(), Error> {
         self.tokens = Arc::new(Tokens::load(file));
-        self.tokens.problem.clone().map_or(Ok(()), Err)
+        self.tokens.check_file()
     }
 
     /// Lets the clients of the socket ask for the address on loopback and its token.

@@ -1,5 +1,5 @@
-//! The further tokens of the web page (ADR 0106). Each is made when the owner of the node first
-//! asks for it, is never stored, and ends with the process.
+//! The tokens of `page --read-only` and `page --allow-freeze` (ADR 0106). Each is made when the
+//! owner of the node first asks for it, is never stored, and ends with the process.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,14 +9,20 @@ use subtle::ConstantTimeEq;
 
 use crate::error::{Code, Error};
 
+/// `prefix` and 32 random hexadecimal digits.
+pub(super) fn new_secret(prefix: &str) -> Result<String, Error> {
+    let random = fresh_id().map_err(|why| Error::with_code(Code::Failed, why, "try again"))?;
+    Ok(format!("{prefix}{}", HEXLOWER.encode(&random)))
+}
+
 /// A secret that does not exist until it is asked for.
 #[derive(Clone, Default)]
 pub(crate) struct LazySecret(Arc<OnceLock<String>>);
 
 impl LazySecret {
     pub(crate) fn get(&self, prefix: &str) -> Result<String, Error> {
-        let random = fresh_id().map_err(|why| Error::with_code(Code::Failed, why, "try again"))?;
-        Ok(self.0.get_or_init(|| format!("{prefix}{}", HEXLOWER.encode(&random))).clone())
+        let secret = new_secret(prefix)?;
+        Ok(self.0.get_or_init(|| secret).clone())
     }
 
     pub(crate) fn is(&self, given: &str) -> bool {

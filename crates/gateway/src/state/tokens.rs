@@ -2,20 +2,18 @@
 //! line of JSON for each.
 
 use std::collections::HashMap;
-use std::fmt::Display;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use knhk_mesh::Rights;
-use knhk_mesh::key_file::fresh_id;
 use knhk_mesh::storage::text_file::{self, Condition};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::LazySecret;
+use super::page_tokens::{LazySecret, new_secret};
 use crate::error::{Code, Error};
 
 /// Every agent token begins with this, and goes on with 32 hexadecimal digits.
@@ -143,7 +141,7 @@ pub(crate) struct Tokens {
     /// The secret of the page's token without rights, which is neither stored nor listed.
     pub(crate) read_only: LazySecret,
     /// Why the file cannot be read. Then no token counts, and the file is left as it is.
-    pub(crate) problem: Option<Error>,
+    problem: Option<Error>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -167,7 +165,7 @@ impl Tokens {
         }
     }
 
-    fn check_file(&self) -> Result<(), Error> {
+    pub(super) fn check_file(&self) -> Result<(), Error> {
         self.problem.clone().map_or(Ok(()), Err)
     }
 
@@ -220,8 +218,7 @@ impl Tokens {
             let help = "end some with `knhk-mesh token revoke`, and give new ones a --ttl";
             return Err(Error::with_code(Code::QuotaExceeded, message, help));
         }
-        let random = fresh_id().map_err(|why| Error::with_code(Code::Failed, why, "try again"))?;
-        let secret = format!("{AGENT_TOKEN_PREFIX}{}", HEXLOWER.encode(&random));
+        let secret = new_secret(AGENT_TOKEN_PREFIX)?;
         let created_ms = now_ms();
         let token = Arc::new(AgentToken {
             hash: hash_of(&secret),
@@ -280,13 +277,10 @@ impl Tokens {
 
 /// Reads the file. An error completes a sentence that begins with its name.
 fn read(file: &Path) -> Result<ByHash, String> {
-    let failed = |why: &dyn Display| format!("cannot be read: {why}");
-    let mut text = String::new();
-    match std::fs::File::open(file) {
+    let text = match text_file::read_up_to(file, MAX_FILE_BYTES) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(ByHash::new()),
-        opened => opened.and_then(|file| file.take(MAX_FILE_BYTES).read_to_string(&mut text)),
-    }
-    .map_err(|why| failed(&why))?;
+        read => read.map_err(|why| format!("cannot be read: {why}"))?,
+    };
     let damaged = || "is damaged, or was edited".to_owned();
     match text_file::condition(text.as_bytes()) {
         Condition::Intact => {}
