@@ -1,7 +1,7 @@
 // The agents with what they hold, and the claims.
 
 import { reopenButton } from "./actions.js";
-import { useGet, useStatus } from "./api.js";
+import { useGet } from "./api.js";
 import { html } from "./dom.js";
 import { duration, number } from "./format.js";
 import { useUsage } from "./machines.js";
@@ -20,7 +20,7 @@ import {
     select,
     table,
 } from "./widgets.js";
-import { SCOPES, useBothScopes } from "./work.js";
+import { useBothScopes, useWorkers } from "./work.js";
 
 const MAX_ROWS = 100;
 const MAX_HELD = 5;
@@ -31,13 +31,8 @@ const STATES = ["waiting", "working", "starting", "idle", "asleep"];
 const CANNOT_BE_WOKEN = /^cannot be woken;? ?/;
 
 function useClaims(prefix) {
-    const both = SCOPES.map((scope) =>
-        useGet("claims", { scope, prefix, limit: 1000 }, { every: 3000 }),
-    );
-    const all = both.flatMap((one, i) =>
-        (one.data ?? []).map((it) => ({ ...it, scope: SCOPES[i] })),
-    );
-    return { data: both[0].data && all, error: both[0].error ?? both[1].error };
+    const both = useBothScopes("claims", { every: 3000 }, { prefix, limit: 1000 });
+    return { data: both.data, error: both.error ?? both.regionError };
 }
 
 function holdings({ address }, workers, claims) {
@@ -55,8 +50,7 @@ function holdings({ address }, workers, claims) {
 }
 
 function agentTable(agents) {
-    const hasVersion3 = useStatus().data?.mesh_version >= 3;
-    const workers = (hasVersion3 && useBothScopes("workers", { every: 3000 }).data) || [];
+    const workers = useWorkers() ?? [];
     const claims = useClaims().data ?? [];
     const nodes = [...new Set(agents.map((agent) => agent.node))].sort().slice(0, MAX_ASKED);
     const unread = new Map(nodes.map((node) => [node, useUsage(node).data?.unread]));
@@ -77,7 +71,7 @@ function agentTable(agents) {
     const sorted = agents.toSorted(
         (a, b) => rank(a) - rank(b) || a.address.localeCompare(b.address),
     );
-    const ifEmpty = "No agents to list. `knhk-mesh setup` connects your coding agents.";
+    const ifEmpty = "No agents to list. `knhk-mesh setup claude` or `setup codex` connects one.";
     return table(
         ["Agent", "State", "Holds", "Unread mail", "Note or skills"],
         sorted.map(row),

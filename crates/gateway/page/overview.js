@@ -34,6 +34,7 @@ import {
     useAudited,
     useBothScopes,
     useFailures,
+    useWorkers,
     versionOf,
 } from "./work.js";
 
@@ -44,7 +45,7 @@ const FIRST_STEPS = {
     "Add a task": "knhk-mesh task add demo hello",
     "Start a worker": "knhk-mesh work demo -- tr a-z A-Z",
     "Invite another machine": "knhk-mesh invite",
-    "Connect your coding agents": "knhk-mesh setup",
+    "Connect a coding agent: claude or codex": "knhk-mesh setup claude",
 };
 
 const firstSteps = () =>
@@ -127,8 +128,7 @@ export function overview({ query }) {
     const listed = useBothScopes("queues", { every: 1000 });
     const { data: status } = useStatus();
     const rank = (queue) => (openOf(queue) ? 0 : queue.failed ? 1 : 2);
-    const hasVersion3 = status?.mesh_version >= 3;
-    const workers = hasVersion3 ? useBothScopes("workers", { every: 3000 }).data : undefined;
+    const workers = useWorkers();
     const queues = useAudited(listed.data ?? []).sort((a, b) => rank(a) - rank(b));
     const from = Math.max(0, Math.min(Number(query.from) || 0, queues.length - 1));
     const [shown, to] = [queues.slice(from, from + QUEUES_PER_PAGE), from + QUEUES_PER_PAGE];

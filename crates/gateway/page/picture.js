@@ -5,9 +5,9 @@ import { clip, count, isIndirect, sum, words } from "./format.js";
 
 // The animation is slowed down, because an update crosses a link too fast to be seen.
 const HOP_MS = 650;
-const MOST_DOTS = 100;
+const MAX_DOTS = 100;
 const GOLDEN_ANGLE = Math.PI * (3 - Math.sqrt(5));
-const calm = matchMedia("(prefers-reduced-motion: reduce)");
+const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 const compact = new Intl.NumberFormat("en", { notation: "compact" }).format;
 
 let points = [];
@@ -68,7 +68,7 @@ function mark(state, x, y, r) {
 
 // The nodes of a region. A state that occurs gets at least one dot.
 function dots(counts, { x, y, r }) {
-    const share = Math.min(1, MOST_DOTS / sum(counts));
+    const share = Math.min(1, MAX_DOTS / sum(counts));
     const states = Object.entries(counts).flatMap(([s, n]) => Array(Math.ceil(n * share)).fill(s));
     const unit = (r * 0.86) / Math.sqrt(states.length);
     return states.map((state, i) => {
@@ -162,7 +162,7 @@ export function replay({ updates }) {
 
     const hops = Object.entries(update.came_from).map(([to, from]) => [from, Number(to)]);
     const deepest = Math.max(1, ...hops.map(([, to]) => depth(update, to)));
-    const duration = calm.matches ? 0 : Math.min(HOP_MS, (4 * HOP_MS) / deepest);
+    const duration = reducedMotion.matches ? 0 : Math.min(HOP_MS, (4 * HOP_MS) / deepest);
     const { x, y, r } = points[update.origin];
     const wave = svg("g", {}, svg("circle", { cx: x, cy: y, r: r + 6 }));
     $("wave").replaceChildren(wave);

@@ -1,7 +1,7 @@
 // One queue: its progress, its last hour, its failures, and its tasks.
 
 import { addButton, retryAllButton, taskButton } from "./actions.js";
-import { encode, get, use, useGet, useStatus } from "./api.js";
+import { encode, get, use, useGet } from "./api.js";
 import { hourChart, progressBar, timeline } from "./charts.js";
 import { html } from "./dom.js";
 import { count, number, plain } from "./format.js";
@@ -31,8 +31,8 @@ import {
     totalOf,
     useActivity,
     useAudited,
-    useBothScopes,
     useFailures,
+    useWorkers,
     versionOf,
 } from "./work.js";
 
@@ -157,8 +157,7 @@ export function queueView({ parts: [, name], query: { scope, state, text, cause,
     if (!counted.data || counted.error) return [head, loaded(counted)];
     const [queue] = useAudited([{ ...counted.data, scope }]);
     const [activity, failures] = [useActivity(queue), useFailures(queue)];
-    const hasVersion3 = useStatus().data?.mesh_version >= 3;
-    const workers = hasVersion3 ? useBothScopes("workers", { every: 3000 }).data : undefined;
+    const workers = useWorkers();
     const { rate, left } = paceOf(queue, activity.data);
     const [total, filter] = [totalOf(queue), { scope, state, text, cause, after }];
     return [

@@ -1,11 +1,11 @@
 // What the views of queues and tasks know about the work: counts, rates, bodies and results.
 
-import { encode, get, use, useGet } from "./api.js";
+import { encode, get, use, useGet, useStatus } from "./api.js";
 import { clip, count, duration, lastLine, number, preview } from "./format.js";
 
 export const STATES = ["done", "failed", "cancelled", "held", "waiting"];
 // The mesh is the default scope.
-export const SCOPES = [undefined, "region"];
+const SCOPES = [undefined, "region"];
 export const GIT_RESULT = '{"knhk_mesh_git_result":1,';
 const GIT_TASK = '{"knhk_mesh_git_task":1,';
 // Attempts before a longer gap belong to an earlier job, and do not count for the rate.
@@ -18,12 +18,18 @@ export const openOf = (queue) => queue.waiting + queue.held;
 export const versionOf = (queue) => STATES.map((state) => queue[state]).join();
 
 // Joins the lists of both scopes.
-export function useBothScopes(path, options) {
-    const both = SCOPES.map((scope) => useGet(path, { scope }, options));
+export function useBothScopes(path, options, query = {}) {
+    const both = SCOPES.map((scope) => useGet(path, { scope, ...query }, options));
     const data = both.flatMap((one, i) =>
         (one.data ?? []).map((it) => ({ ...it, scope: SCOPES[i] })),
     );
     return { data: both[0].data && data, error: both[0].error, regionError: both[1].error };
+}
+
+// The workers of all queues, if they are known. That needs protocol version 3.
+export function useWorkers() {
+    const hasVersion3 = useStatus().data?.mesh_version >= 3;
+    return hasVersion3 ? useBothScopes("workers", { every: 3000 }).data : undefined;
 }
 
 // The leaders count a result as done without checking its signature. So the page reads the done
