@@ -97,7 +97,7 @@ function post(
     json: { tasks: object[]; check?: true },
     signal?: AbortSignal,
 ): Promise<Wire["Added"][]> {
-    return client.insist("POST", `queues/${escape(queue)}`, { json, signal });
+    return client.askRetrying("POST", `queues/${escape(queue)}`, { json, signal });
 }
 
 export async function addOne(
@@ -145,7 +145,9 @@ export async function addMany(
                 );
             }
             const id = batch === undefined ? options.id : `${batch}-${group.length + 1}`;
-            group.push({ ...common, ...options, id, body: serialize(body) });
+            // An option that is undefined must not override the common one.
+            const own = Object.entries(options).filter(([, value]) => value !== undefined);
+            group.push({ ...common, ...Object.fromEntries(own), id, body: serialize(body) });
             if (isLazy && group.length === MAX_BATCH_TASKS) {
                 await addGroup(client, queue, group.splice(0), added, signal);
             }

@@ -202,12 +202,12 @@ export class Client {
         if (Array.isArray(details.written) && details.written.length > 0) return 0;
         if (STOPPING.includes(code)) return this.settings.reconnect;
         if (STARTING.includes(code) && now() - this.#reconnectedAt < TIMEOUT) return Infinity;
-        // `retry_after_ms` means that capacity returns by itself, which that for streams does not.
+        // Without `retry_after_ms`, as at the limit of streams, waiting frees no capacity.
         return code === "busy" && "retry_after_ms" in details ? TIMEOUT : 0;
     }
 
     /** Sends an idempotent request, and retries it after transient errors such as an election. */
-    async insist<T>(method: string, path: string, request: Request = {}): Promise<T> {
+    async askRetrying<T>(method: string, path: string, request: Request = {}): Promise<T> {
         for (const began = now(); ; await sleep(RETRY, request.signal)) {
             try {
                 return await this.ask<T>(method, path, request);
@@ -218,7 +218,7 @@ export class Client {
     }
 
     /** Repeats a read for a caller that waits for tasks, for as long as the leaders are absent. */
-    async outlast<T>(read: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+    async untilAnswered<T>(read: () => Promise<T>, signal?: AbortSignal): Promise<T> {
         for (let isFirst = true; ; isFirst = false) {
             try {
                 return await read();

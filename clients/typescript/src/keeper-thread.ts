@@ -115,7 +115,7 @@ function drop(id: number, adopted?: Fence): void {
 
 /** Tries the actions until they are through. What is left at the deadline expires. */
 async function giveBack(client: Client, actions: Action[], deadline: AbortSignal): Promise<void> {
-    const insist = async (action: Action): Promise<void> => {
+    const retry = async (action: Action): Promise<void> => {
         while (!client.closing.aborted) {
             try {
                 return void (await perform(client, action));
@@ -128,7 +128,7 @@ async function giveBack(client: Client, actions: Action[], deadline: AbortSignal
         }
     };
     const timedOut = new Promise((resolve) => deadline.addEventListener("abort", resolve));
-    if (!deadline.aborted) await Promise.race([Promise.all(actions.map(insist)), timedOut]);
+    if (!deadline.aborted) await Promise.race([Promise.all(actions.map(retry)), timedOut]);
 }
 
 async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }): Promise<void> {

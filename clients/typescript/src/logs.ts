@@ -132,7 +132,7 @@ export class Follower extends Reader<LogChunk> {
         const attempt = this.#attempt;
         const request = { query: { fence: attempt.fence, ...attempt.offsets }, signal };
         const path = taskPath("logs", this.queue, this.id);
-        const log = toLog(await this.client.insist<Wire["Log"]>("GET", path, request));
+        const log = toLog(await this.client.askRetrying<Wire["Log"]>("GET", path, request));
         [attempt.fence, attempt.hasEnded] = [log.fence, log.ended];
         for (const stream of STREAMS) {
             const [{ data, skipped: offset }, decoder] = [log[stream], attempt.decoders[stream]];
@@ -151,11 +151,11 @@ export class Follower extends Reader<LogChunk> {
             const { fence, hasEnded } = this.#attempt;
             if (fence && !hasEnded) {
                 await sleep(RETRY, signal);
-                await client.outlast(() => this.poll(signal), signal);
+                await client.untilAnswered(() => this.poll(signal), signal);
                 continue;
             }
-            const get = (): Promise<Wire["Task"]> => client.insist("GET", path, { signal });
-            const task = await client.outlast(get, signal);
+            const get = (): Promise<Wire["Task"]> => client.askRetrying("GET", path, { signal });
+            const task = await client.untilAnswered(get, signal);
             const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
             if (later) this.#attempt = begin(later.fence);
             else if (task.state === "waiting" || task.state === "held") await sleep(RETRY, signal);

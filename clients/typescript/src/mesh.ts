@@ -15,7 +15,7 @@ import type { Claim } from "./lease.js";
 import { Follower, taskPath, toLog, type Log, type LogChunk } from "./logs.js";
 import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
-import { known } from "./options.js";
+import { checkOptions } from "./options.js";
 import { inProject } from "./paths.js";
 import { QueueReader } from "./queues.js";
 import type { Session } from "./session.js";
@@ -74,7 +74,7 @@ export class Mesh implements AsyncDisposable {
     }
 
     async #read<T>(path: string, query: Query, options: Abortable): Promise<T> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return this.#client.ask<T>("GET", path, { query, signal });
     }
 
@@ -111,7 +111,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Sets a value. Of two writes, the later one wins. */
     async set(key: Name, value: Input, options: WriteOptions = {}): Promise<void> {
-        known(options, "ttl");
+        checkOptions(options, "ttl");
         await this.#write("PUT", key, serialize(value), options);
     }
 
@@ -123,7 +123,7 @@ export class Mesh implements AsyncDisposable {
         values: Iterable<readonly [Name, Input]> | Record<string, Input>,
         options: WriteOptions = {},
     ): Promise<void> {
-        const { ttl, signal } = known(options, "ttl");
+        const { ttl, signal } = checkOptions(options, "ttl");
         const entries = Symbol.iterator in values ? values : Object.entries(values);
         const request = { query: { ttl_ms: ms(ttl) }, repeat: "keyed", signal } as const;
         await writeMany(this.#client, "keys", entries, request);
@@ -131,13 +131,13 @@ export class Mesh implements AsyncDisposable {
 
     /** Deletes a value of any type, and returns whether there was one. */
     async delete(key: Name, options: Abortable = {}): Promise<boolean> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return Boolean(await ifFound(this.#write("DELETE", key, "", { signal })));
     }
 
     /** Adds to a counter. After `ttl`, all that this node has added stops counting. */
     async incr(key: Name, by: number | bigint = 1, options: WriteOptions = {}): Promise<void> {
-        known(options, "ttl");
+        checkOptions(options, "ttl");
         if (typeof by !== "bigint" && !Number.isSafeInteger(by)) {
             throw new TypeError(
                 "a counter changes by a whole number, which beyond 2^53 is a bigint",
@@ -148,13 +148,13 @@ export class Mesh implements AsyncDisposable {
 
     /** Adds a member to a set. */
     async add(key: Name, member: Name, options: WriteOptions = {}): Promise<void> {
-        known(options, "ttl");
+        checkOptions(options, "ttl");
         await this.#write("POST", key, { add: encode(member) }, options);
     }
 
     /** Removes a member from a set, and returns whether it was there. */
     async remove(key: Name, member: Name, options: Abortable = {}): Promise<boolean> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return Boolean(
             await ifFound(this.#write("POST", key, { remove: encode(member) }, { signal })),
         );
@@ -165,7 +165,7 @@ export class Mesh implements AsyncDisposable {
         prefix = "",
         options: StreamOptions & { existing?: boolean } = {},
     ): Promise<Stream<models.Item>> {
-        known(options, "existing", "onMissed");
+        checkOptions(options, "existing", "onMissed");
         const query = { prefix, existing: options.existing };
         return Events.open(this.#client, "watch", query, toItem, options);
     }
@@ -179,7 +179,7 @@ export class Mesh implements AsyncDisposable {
         source: files.FileSource,
         options: WriteOptions = {},
     ): Promise<models.FileInfo> {
-        const { ttl, signal } = known(options, "ttl");
+        const { ttl, signal } = checkOptions(options, "ttl");
         return files.put(this.#client, name, source, ms(ttl), signal);
     }
 
@@ -189,13 +189,13 @@ export class Mesh implements AsyncDisposable {
         path: string | URL,
         options: Abortable = {},
     ): Promise<models.FileInfo> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return files.get(this.#client, name, path, signal);
     }
 
     /** Yields the bytes of a file, for `for await`, `pipeline` or `buffer` of node:stream/consumers. */
     async *readFile(name: string, options: Abortable = {}): AsyncGenerator<Buffer, void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         yield* files.download(this.#client, await files.lookUp(this.#client, name, signal), signal);
     }
 
@@ -206,7 +206,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Deletes a file at every node, and returns whether there was one. */
     async deleteFile(name: string, options: Abortable = {}): Promise<boolean> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const request = { repeat: "never", signal } as const;
         return Boolean(
             await ifFound(this.#client.send("DELETE", `files/${escape(name)}`, request)),
@@ -225,7 +225,7 @@ export class Mesh implements AsyncDisposable {
         message: Input,
         options: With<{ wait?: boolean }> = {},
     ): Promise<void> {
-        const { wait = true, signal } = known(options, "wait");
+        const { wait = true, signal } = checkOptions(options, "wait");
         const [{ publisher }, body] = [this.#session, serialize(message)];
         if (!wait) return publisher.add(topic, body, signal);
         if (publisher.pending) await publisher.drain(signal);
@@ -241,7 +241,7 @@ export class Mesh implements AsyncDisposable {
      * first error since the last `flush`, whose `details.failed` counts the messages in doubt.
      */
     async flush(options: Abortable = {}): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return this.#session.publisher.flush(signal);
     }
 
@@ -254,7 +254,7 @@ export class Mesh implements AsyncDisposable {
         messages: Iterable<Input>,
         options: Abortable = {},
     ): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         requireList("messages", messages);
         function* entries(): Generator<[string, Input]> {
             for (const message of messages) yield [topic, message];
@@ -271,7 +271,7 @@ export class Mesh implements AsyncDisposable {
         topic: string,
         options: StreamOptions & { since?: Duration } = {},
     ): Promise<Stream<models.Message>> {
-        known(options, "since", "onMissed");
+        checkOptions(options, "since", "onMissed");
         const query = { since_ms: ms(options.since) };
         return Events.open(this.#client, `topics/${escape(topic)}`, query, toMessage, options);
     }
@@ -281,7 +281,7 @@ export class Mesh implements AsyncDisposable {
      * that node has never seen the agent, the message waits for it, and a warning has the nearest name.
      */
     async send(address: string, message: Input, options: Abortable = {}): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const request = { body: serialize(message), repeat: "keyed", signal } as const;
         const path = `mail/${escape(address)}`;
         const { warning } = await this.#client.ask<Wire["Queued"]>("POST", path, request);
@@ -298,7 +298,7 @@ export class Mesh implements AsyncDisposable {
         message: Input,
         options: With<{ timeout?: Duration }> = {},
     ): Promise<models.Letter> {
-        const { timeout = 30_000, signal } = known(options, "timeout");
+        const { timeout = 30_000, signal } = checkOptions(options, "timeout");
         const [waiting, path] = [ms(timeout), `questions/${escape(address)}`];
         const request = {
             body: serialize(message),
@@ -314,7 +314,7 @@ export class Mesh implements AsyncDisposable {
      * warns if the asker has stopped waiting, which must not end a loop that answers all others.
      */
     async reply(letter: models.Letter, message: Input, options: Abortable = {}): Promise<boolean> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         if (!letter.is_question)
             return this.send(letter.reply_to, message, { signal }).then(() => true);
         try {
@@ -333,7 +333,7 @@ export class Mesh implements AsyncDisposable {
      * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
      */
     inbox(options: InboxOptions = {}): Inbox {
-        known(options, "wait");
+        checkOptions(options, "wait");
         return this.#inbox(options);
     }
 
@@ -345,7 +345,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
     async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
-        known(options, "wait");
+        checkOptions(options, "wait");
         const letters = this.#inbox(options, true);
         for await (const letter of letters) {
             // Closing at the same time keeps the node from lending the next letter for long.
@@ -365,7 +365,7 @@ export class Mesh implements AsyncDisposable {
         work: (claim: Claim) => T | Promise<T>,
         options: ClaimOptions = {},
     ): Promise<T> {
-        known(options, "ttl", "wait", "lock", "doneFor");
+        checkOptions(options, "ttl", "wait", "lock", "doneFor");
         return new ClaimLease(this.#session, name, options).run(work);
     }
 
@@ -374,9 +374,9 @@ export class Mesh implements AsyncDisposable {
      * it also frees one that a frozen or denied node holds.
      */
     async reopen(name: string, options: Abortable = {}): Promise<boolean> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const path = `claims/${escape(name)}`;
-        const answer = await this.#client.insist<Wire["Reopened"]>("DELETE", path, { signal });
+        const answer = await this.#client.askRetrying<Wire["Reopened"]>("DELETE", path, { signal });
         if (answer.revoked_fence) {
             const what = `revoked the claim ${name} with the fence ${answer.revoked_fence}`;
             this.#client.warn(`${what}; its holder may still be working`);
@@ -393,7 +393,7 @@ export class Mesh implements AsyncDisposable {
         work: (claim: Claim) => T | Promise<T>,
         options: HoldOptions & { project?: string } = {},
     ): Promise<T> {
-        known(options, "ttl", "wait", "project");
+        checkOptions(options, "ttl", "wait", "project");
         const [found, inside] = await inProject(typeof paths === "string" ? [paths] : paths);
         const project = options.project ?? found;
         return new ClaimLease(this.#session, project, { ...options, lock: true }, inside).run(work);
@@ -410,7 +410,7 @@ export class Mesh implements AsyncDisposable {
         body: Input,
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<string> {
-        known(options, "id", ...TASK_OPTIONS);
+        checkOptions(options, "id", ...TASK_OPTIONS);
         return addOne(this.#client, queue, body, options);
     }
 
@@ -425,7 +425,7 @@ export class Mesh implements AsyncDisposable {
         tasks: Iterable<Input | NewTask> | AsyncIterable<Input | NewTask>,
         options: AddTasksOptions = {},
     ): Promise<string[]> {
-        known(options, "batch", ...TASK_OPTIONS);
+        checkOptions(options, "batch", ...TASK_OPTIONS);
         return addMany(this.#client, queue, tasks, options);
     }
 
@@ -439,7 +439,7 @@ export class Mesh implements AsyncDisposable {
         handler: Handler<T>,
         options: TakeOptions = {},
     ): Promise<T> {
-        known(options, ...TAKE_OPTIONS);
+        checkOptions(options, ...TAKE_OPTIONS);
         return new AttemptLease(this.#session, queue, options).run(handler);
     }
 
@@ -448,14 +448,14 @@ export class Mesh implements AsyncDisposable {
      * fails does not end it. Returns how many tasks it has finished.
      */
     async work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<number> {
-        known(options, ...TAKE_OPTIONS, "concurrency", "drain", "onError");
+        checkOptions(options, ...TAKE_OPTIONS, "concurrency", "drain", "onError");
         this.#client.closing.throwIfAborted();
         return work(this.#session, queue, handler, options);
     }
 
     /** Returns one task with its history, also with a long body or result. */
     async task(queue: string, id: string, options: Abortable = {}): Promise<models.Task> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return new QueueReader(this.#client, queue, signal).task(id);
     }
 
@@ -464,7 +464,7 @@ export class Mesh implements AsyncDisposable {
         queue: string,
         options: With<{ state?: models.TaskState }> = {},
     ): Promise<models.Task[]> {
-        const { state, signal } = known(options, "state");
+        const { state, signal } = checkOptions(options, "state");
         return new QueueReader(this.#client, queue, signal).tasks(state);
     }
 
@@ -476,7 +476,7 @@ export class Mesh implements AsyncDisposable {
         queue: string,
         options: With<{ batch?: string }> = {},
     ): Promise<Map<string, Data>> {
-        const { batch, signal } = known(options, "batch");
+        const { batch, signal } = checkOptions(options, "batch");
         return new QueueReader(this.#client, queue, signal).results(batch);
     }
 
@@ -488,7 +488,7 @@ export class Mesh implements AsyncDisposable {
         queue: string,
         options: With<{ batch?: string }> = {},
     ): Promise<models.Queue> {
-        const { batch, signal } = known(options, "batch");
+        const { batch, signal } = checkOptions(options, "batch");
         const reader = new QueueReader(this.#client, queue, signal);
         return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
     }
@@ -499,9 +499,9 @@ export class Mesh implements AsyncDisposable {
         id: string,
         options: With<{ fence?: models.Fence }> = {},
     ): Promise<Log> {
-        const { fence = 0, signal } = known(options, "fence");
+        const { fence = 0, signal } = checkOptions(options, "fence");
         const path = taskPath("logs", queue, id);
-        return toLog(await this.#client.insist("GET", path, { query: { fence }, signal }));
+        return toLog(await this.#client.askRetrying("GET", path, { query: { fence }, signal }));
     }
 
     /** Opens the output of the last attempt and of later ones, until the task is finished. */
@@ -510,7 +510,7 @@ export class Mesh implements AsyncDisposable {
         id: string,
         options: Abortable = {},
     ): Promise<Stream<LogChunk>> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const follower = new Follower(this.#client, queue, id, signal);
         try {
             await follower.poll(signal);
@@ -523,35 +523,36 @@ export class Mesh implements AsyncDisposable {
 
     /** Returns the workers of one queue or of all, with the tasks that they hold. */
     async workers(queue?: string, options: Abortable = {}): Promise<models.WorkerInfo[]> {
-        const { signal } = known(options);
-        return this.#client.insist("GET", "workers", { query: { queue }, signal });
+        const { signal } = checkOptions(options);
+        return this.#client.askRetrying("GET", "workers", { query: { queue }, signal });
     }
 
     /** Returns the queues. */
     async queues(options: Abortable = {}): Promise<models.Queue[]> {
-        const { signal } = known(options);
-        return this.#client.insist("GET", "queues", { signal });
+        const { signal } = checkOptions(options);
+        return this.#client.askRetrying("GET", "queues", { signal });
     }
 
     /** Gives a failed or cancelled task all its attempts again. */
     async retryTask(queue: string, id: string, options: Abortable = {}): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const request = { json: { action: "retry" }, signal };
-        await this.#client.insist("POST", taskPath("tasks", queue, id), request);
+        await this.#client.askRetrying("POST", taskPath("tasks", queue, id), request);
     }
 
     /** Cancels a task that waits or is held. Those that depend on it fail. */
     async cancelTask(queue: string, id: string, options: Abortable = {}): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const request = { json: { action: "cancel" }, signal };
-        await this.#client.insist("POST", taskPath("tasks", queue, id), request);
+        await this.#client.askRetrying("POST", taskPath("tasks", queue, id), request);
     }
 
     /** Forgets the finished tasks of a queue, and returns how many they were. */
     async clearQueue(queue: string, options: Abortable = {}): Promise<number> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         const path = `queues/${escape(queue)}`;
-        return (await this.#client.insist<Wire["Cleared"]>("DELETE", path, { signal })).removed;
+        return (await this.#client.askRetrying<Wire["Cleared"]>("DELETE", path, { signal }))
+            .removed;
     }
 
     /** Finds agents in the whole mesh. */
@@ -563,13 +564,13 @@ export class Mesh implements AsyncDisposable {
             limit?: number;
         }> = {},
     ): Promise<models.Found> {
-        const { signal, ...query } = known(options, "skill", "state", "region", "limit");
+        const { signal, ...query } = checkOptions(options, "skill", "state", "region", "limit");
         return this.#read("agents", query, { signal });
     }
 
     /** Tells others what this agent does. */
     async setState(state: models.AgentState, note = "", options: Abortable = {}): Promise<void> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         if (!this.#session.agent) {
             throw new MeshError("usage", "the agent has no name", "pass one to `connect`");
         }
@@ -583,7 +584,7 @@ export class Mesh implements AsyncDisposable {
         value: number,
         options: With<{ weight?: number }> = {},
     ): Promise<void> {
-        const { weight = 1, signal } = known(options, "weight");
+        const { weight = 1, signal } = checkOptions(options, "weight");
         await this.#client.send("PUT", `summaries/${escape(key)}`, {
             json: { value, weight },
             signal,
@@ -612,7 +613,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Returns an invitation for `knhk-mesh join`. It is a secret, and needs the node's socket. */
     async invite(options: InviteOptions = {}): Promise<string> {
-        known(options, "allow", "role", "uses", "within", "ephemeral");
+        checkOptions(options, "allow", "role", "uses", "within", "ephemeral");
         const { allow, role, uses, within, ephemeral, signal } = options;
         requireList("allow", allow);
         const roles = role === undefined ? undefined : [role];
@@ -634,7 +635,7 @@ export class Mesh implements AsyncDisposable {
         agent: string,
         options: WriteOptions & { allow?: readonly string[]; roles?: readonly string[] } = {},
     ): Promise<models.CreatedToken> {
-        known(options, "allow", "roles", "ttl");
+        checkOptions(options, "allow", "roles", "ttl");
         const { allow = [], roles = [], ttl, signal } = options;
         requireList("allow", allow);
         requireList("roles", roles);
@@ -652,7 +653,7 @@ export class Mesh implements AsyncDisposable {
 
     /** Ends the token with this id, or all of the agent with this name, and returns them. */
     async revokeToken(name: string, options: Abortable = {}): Promise<models.Token[]> {
-        const { signal } = known(options);
+        const { signal } = checkOptions(options);
         return this.#change("DELETE", `tokens/${escape(name)}`, undefined, signal);
     }
 
@@ -661,7 +662,7 @@ export class Mesh implements AsyncDisposable {
         by: string,
         options: With<{ since?: Date; limit?: number }> = {},
     ): Promise<models.Changes> {
-        const { since, limit, signal } = known(options, "since", "limit");
+        const { since, limit, signal } = checkOptions(options, "since", "limit");
         const query = { since_ms: since?.getTime(), limit };
         const found = await this.#read<Wire["MadeChanges"]>(`changes/${escape(by)}`, query, {
             signal,
@@ -671,13 +672,13 @@ export class Mesh implements AsyncDisposable {
 
     /** Cuts a member off and hides what it did. Returns false if it was frozen already. */
     async freeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
-        known(options, "key");
+        checkOptions(options, "key");
         return this.#setFrozen(node, true, options);
     }
 
     /** Takes back `freeze`. Returns false if the member was not frozen. */
     async unfreeze(node: string, options: FreezeOptions = {}): Promise<boolean> {
-        known(options, "key");
+        checkOptions(options, "key");
         return this.#setFrozen(node, false, options);
     }
 

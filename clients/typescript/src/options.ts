@@ -13,7 +13,7 @@ export function requireOptions(options: unknown, names: readonly string[]): void
 }
 
 /** Returns the options of a call, which may have these names and `signal`. */
-export function known<T extends Abortable>(options: T, ...names: (keyof T & string)[]): T {
+export function checkOptions<T extends Abortable>(options: T, ...names: (keyof T & string)[]): T {
     requireOptions(options, [...names, "signal"]);
     return options;
 }

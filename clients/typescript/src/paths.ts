@@ -1,6 +1,7 @@
 // Finds the project of the current folder, and paths in it, as the command line does.
 
 import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
 import { realpath } from "node:fs/promises";
 import { basename, dirname, join, relative, resolve } from "node:path";
 import { MeshError } from "./errors.js";
@@ -18,25 +19,46 @@ async function follow(path: string): Promise<string> {
     return realpath(path).catch(async () => join(await follow(dirname(path)), basename(path)));
 }
 
+/** The URL of a repository's `origin`, or else the path of its `.git`. Its worktrees share it. */
+async function locationOf(folder: string): Promise<string | undefined> {
+    const origin = await git("-C", folder, "config", "remote.origin.url");
+    if (origin) return origin;
+    const common = await git("-C", folder, "rev-parse", "--git-common-dir");
+    return common && follow(resolve(folder, common));
+}
+
+function nameIn(location: string): string {
+    const last = location.replace(/\/*(\.git)?\/*$/, "").replace(/^.*[/:]/s, "");
+    const name = last.replace(/^[^A-Za-z0-9]+/, "").replace(/[^A-Za-z0-9._]/gu, "-");
+    return name.slice(0, 64).toLowerCase() || "project";
+}
+
+/** Returns the name of the project, and each path relative to its own worktree or clone. */
 export async function inProject(
     paths: readonly string[],
 ): Promise<[name: string, paths: string[]]> {
     const top = await git("rev-parse", "--show-toplevel");
     const root = await follow(resolve(top ?? "."));
-    let place = root;
-    if (top) {
-        const common = await follow(resolve((await git("rev-parse", "--git-common-dir")) ?? root));
-        place = (await git("config", "remote.origin.url")) || common;
-    }
-    const last = place.replace(/\/*(\.git)?\/*$/, "").replace(/^.*[/:]/s, "");
-    const name = last.replace(/^[^A-Za-z0-9]+/, "").replace(/[^A-Za-z0-9._]/gu, "-");
+    const location = (top && (await locationOf(root))) || root;
+    const name = nameIn(location);
+    const isCheckout = async (folder: string): Promise<boolean> => {
+        const other = top && existsSync(join(folder, ".git")) && (await locationOf(folder));
+        if (!other) return false;
+        // A submodule is part of the project, even if their repositories have the same name.
+        return folder.startsWith(`${root}/`) ? other === location : nameIn(other) === name;
+    };
     const inside = [];
     for (const path of paths) {
-        const rest = relative(root, await follow(resolve(path)));
-        if (/^\.\.(\/|$)/.test(rest)) {
-            throw new MeshError("usage", `${path} is not in ${root}`, "name paths of this project");
+        const whole = await follow(resolve(path));
+        let folder = whole;
+        while (folder !== root && !(await isCheckout(folder))) {
+            if (folder === dirname(folder)) {
+                const help = "name paths of this project";
+                throw new MeshError("usage", `${path} is not in ${root}`, help);
+            }
+            folder = dirname(folder);
         }
-        inside.push(rest || ".");
+        inside.push(relative(folder, whole) || ".");
     }
-    return [name.slice(0, 64).toLowerCase() || "project", inside];
+    return [name, inside];
 }

@@ -28,7 +28,7 @@ export class QueueReader {
 
     #page(after: number, state?: TaskState): Promise<Wire["Task"][]> {
         const query = { queue: this.queue, state, limit: PAGE, after };
-        return this.client.insist("GET", "tasks", { query, signal: this.signal });
+        return this.client.askRetrying("GET", "tasks", { query, signal: this.signal });
     }
 
     async #list(state?: TaskState): Promise<Wire["Task"][]> {
@@ -51,7 +51,9 @@ export class QueueReader {
     }
 
     #counts(): Promise<Queue> {
-        return this.client.insist("GET", `queues/${escape(this.queue)}`, { signal: this.signal });
+        return this.client.askRetrying("GET", `queues/${escape(this.queue)}`, {
+            signal: this.signal,
+        });
     }
 
     /** Returns the tasks with their long results, and why some of those cannot be read. */
@@ -92,9 +94,13 @@ export class QueueReader {
 
     async task(id: string): Promise<Task> {
         const { client, signal } = this;
-        const found = await client.insist<Wire["Task"]>("GET", taskPath("tasks", this.queue, id), {
-            signal,
-        });
+        const found = await client.askRetrying<Wire["Task"]>(
+            "GET",
+            taskPath("tasks", this.queue, id),
+            {
+                signal,
+            },
+        );
         const body = await load(client, found, "body", signal);
         return { ...found, body, result: await load(client, found, "result", signal) };
     }
@@ -142,8 +148,8 @@ export class QueueReader {
         return new MeshError("not_found", summary, help);
     }
 
-    #outlast<T>(read: () => Promise<T>): Promise<T> {
-        return this.client.outlast(read, this.signal);
+    #untilAnswered<T>(read: () => Promise<T>): Promise<T> {
+        return this.client.untilAnswered(read, this.signal);
     }
 
     async wait(): Promise<Queue> {
@@ -156,7 +162,7 @@ export class QueueReader {
         for (let open; (open = counts.waiting + counts.held);) {
             await sleep(RETRY, this.signal);
             const before = counts;
-            counts = await this.#outlast(() => this.#counts());
+            counts = await this.#untilAnswered(() => this.#counts());
             // Without a recovery, only finished tasks can go, which matters if nothing else is left.
             let expected = counts.waiting + counts.held ? 0 : open;
             if (counts.epoch !== before.epoch) expected = total(before);
@@ -172,14 +178,14 @@ export class QueueReader {
         const first = await this.#counts();
         let members;
         for (;;) {
-            members = await this.#outlast(() => this.#batch(batch));
+            members = await this.#untilAnswered(() => this.#batch(batch));
             for (const { id } of members) unseen.delete(id);
             let open = members.filter((it) => isOpen(it.state));
             if (open.length === 0) break;
             // Only the page of the first open task is polled.
             while (open[0]) {
                 const after = open[0].number - 1;
-                const page = await this.#outlast(() => this.#page(after));
+                const page = await this.#untilAnswered(() => this.#page(after));
                 const states = new Map(page.map((it) => [it.id, it.state]));
                 const last = page[PAGE - 1]?.number ?? Infinity;
                 for (const { id, number } of open)
@@ -188,7 +194,7 @@ export class QueueReader {
                 if (open[0] && open[0].number <= last) await sleep(RETRY, this.signal);
             }
         }
-        const counts = await this.#outlast(() => this.#counts());
+        const counts = await this.#untilAnswered(() => this.#counts());
         if (unseen.size > forgottenSince(first, counts)) throw this.#vanished(unseen.size);
         for (const state of STATES)
             counts[state] = members.filter((it) => it.state === state).length;

@@ -4,7 +4,7 @@ import type { Client, Query } from "./client.js";
 import type { Call, OnEvent } from "./connection.js";
 import { parseJson } from "./data.js";
 import { Missed } from "./errors.js";
-import { known } from "./options.js";
+import { checkOptions } from "./options.js";
 import { abortable, ignore, onAbort, type Abortable } from "./time.js";
 
 /** Items for `for await`. Unlike a generator, it goes on after an error and an aborted read. */
@@ -51,7 +51,7 @@ export abstract class Reader<T> implements Stream<T> {
     }
 
     async next(options?: Abortable): Promise<IteratorResult<T, undefined>> {
-        const signal = options === undefined ? undefined : known(options).signal;
+        const signal = options === undefined ? undefined : checkOptions(options).signal;
         for (;;) {
             signal?.throwIfAborted();
             // A read that was aborted goes on, and its item waits here for the next caller.

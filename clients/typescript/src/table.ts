@@ -1,9 +1,9 @@
-// Holds what lives as briefly as a request.
+// A map for short-lived entries, such as requests.
 //
 // In V8, the discarded storage of a Map or a Set keeps its entries and links to its successor. With
 // constant turnover, deleted entries thus survive until a full garbage collection.
 
-/** Values by whole numbers. */
+/** A map with integer keys. */
 export class Table<T extends object> {
     size = 0;
     readonly #values: Record<number, T> = {};

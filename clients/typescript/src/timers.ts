@@ -3,7 +3,7 @@
 import { Table } from "./table.js";
 import { MAX_TIMER, now } from "./time.js";
 
-/** A deadline that is noticed BLOCKED late shows a blocked event loop, and moves by GRACE. */
+/** A timer that is over BLOCKED ms late means a blocked event loop: the call gets GRACE ms more. */
 const [BLOCKED, GRACE] = [500, 5000];
 
 export interface Timed {

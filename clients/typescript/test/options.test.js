@@ -39,3 +39,10 @@ scenario("an object that looks like a task needs NewTask", 1, async ({ mesh }) =
     const bodies = await Promise.all(ids.map(async (id) => (await mesh.task("q", id)).body));
     assert.deepEqual([ids[0], ...bodies], ["a", "x", JSON.stringify(task), JSON.stringify(post)]);
 });
+
+scenario("an undefined option of a NewTask keeps the common one", 1, async ({ mesh }) => {
+    const tasks = [undefined, 2].map((attempts) => new NewTask("x", { attempts }));
+    await mesh.addTasks("q", tasks, { attempts: 1 });
+    const limits = (await mesh.tasks("q")).map((task) => task.max_attempts);
+    assert.deepEqual(limits, [1, 2]);
+});

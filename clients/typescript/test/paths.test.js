@@ -1,0 +1,35 @@
+// The paths of reservations, which have to be those of the command line.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+import { inProject } from "../dist/paths.js";
+
+test("a file has one path in all worktrees and clones", async (t) => {
+    const [before, top] = [process.cwd(), mkdtempSync(join(tmpdir(), "paths-"))];
+    t.after(() => {
+        process.chdir(before);
+        rmSync(top, { recursive: true });
+    });
+    for (const line of [
+        "init -q shop",
+        "-C shop -c user.name=a -c user.email=a@b commit -q --allow-empty -m begin",
+        "-C shop worktree add -q .claude/worktrees/fix",
+        "-C shop worktree add -q ../beside",
+        "clone -q shop clone",
+        "init -q shop/vendor/shop",
+        "init -q other",
+    ])
+        execFileSync("git", line.split(" "), { cwd: top });
+    const checkouts = ["shop/.claude/worktrees/fix", "beside", "clone", "shop"];
+    const files = checkouts.map((it) => join(top, it, "src/new.rs"));
+    for (const checkout of checkouts) {
+        process.chdir(join(top, checkout));
+        assert.deepEqual(await inProject(files), ["shop", Array(4).fill("src/new.rs")]);
+        await assert.rejects(inProject([join(top, "other/a")]), { code: "usage" });
+    }
+    assert.deepEqual(await inProject(["vendor/shop/a", "."]), ["shop", ["vendor/shop/a", "."]]);
+});
