@@ -36,7 +36,8 @@ const MAX_RUNNING_BYTES: usize = 16 << 20;
 const MAX_UNSENT_BYTES: usize = 32 << 20;
 /// The capacity of the outgoing queue, in messages.
 const QUEUE_CAPACITY: usize = 32;
-/// How long the node goes on reading requests after a write has failed.
+/// How long the node goes on reading requests after a write has failed, and how long it waits for
+/// removals from an inbox after the last request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node tries to send the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ where
     let (mut sink, source) = socket.split();
     let (out, mut queue) = mpsc::channel(QUEUE_CAPACITY);
     let unanswered = Arc::new(());
-    let requests = Requests {
+    let mut requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
         served,
         origin,
@@ -72,8 +73,14 @@ where
         let _ = write(&mut sink, &mut queue, &unanswered).await;
         timeout(DRAIN_TIMEOUT, async { while queue.recv().await.is_some() {} }).await
     };
+    let reading = async move {
+        let why = requests.read(source).await;
+        // After the timeout, the letters are delivered again.
+        let _ = timeout(DRAIN_TIMEOUT, requests.finish_removals()).await;
+        why
+    };
     let why = tokio::select! {
-        why = requests.read(source) => why,
+        why = reading => why,
         _ = writing => return,
     };
     // The connection ends whether or not the client gets this.
@@ -138,6 +145,7 @@ struct Requests {
 }
 
 struct Running {
+    entry: &'static Entry,
     task: AbortHandle,
     bytes: usize,
     /// The total flow-control credit that the client has granted, if the answer may be a stream.
@@ -154,7 +162,7 @@ fn malformed() -> CloseFrame {
 
 impl Requests {
     /// Returns why the node closes the connection, or `None` if the client did.
-    async fn read<S>(mut self, mut source: S) -> Option<CloseFrame>
+    async fn read<S>(&mut self, mut source: S) -> Option<CloseFrame>
     where
         S: Stream<Item = tungstenite::Result<Message>> + Unpin,
     {
@@ -177,6 +185,21 @@ impl Requests {
             if let Err(why) = self.take(parts).await {
                 return Some(why);
             }
+        }
+    }
+
+    /// Waits for the removals from an inbox, which may not be in the node's queue yet. The streams
+    /// of inboxes stay open meanwhile, so that no other reader gets a finished letter.
+    async fn finish_removals(mut self) {
+        let is_inbox = |it: &Running| it.entry.route.start().starts_with("/v1/inbox");
+        self.running.values().filter(|it| !is_inbox(it)).for_each(|it| it.task.abort());
+        while self
+            .running
+            .values()
+            .any(|it| it.entry.route.method == Method::DELETE && is_inbox(it))
+            && let Some(ended) = self.tasks.join_next().await
+        {
+            ended.into_iter().for_each(|id| self.remove(id));
         }
     }
 
@@ -255,7 +278,7 @@ impl Requests {
             id
         });
         self.bytes += bytes;
-        self.running.insert(id, Running { task, bytes, allowed });
+        self.running.insert(id, Running { entry, task, bytes, allowed });
         Ok(())
     }
 }
