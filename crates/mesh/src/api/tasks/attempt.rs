@@ -488,7 +488,8 @@ impl Attempt {
                 {
                     queue.pause_before_retry(&mut backoff).await;
                 }
-                outcome => return queue.accept_next(outcome?, next).await,
+                // The result counts even if the next task cannot be verified and is given back.
+                outcome => return Ok(queue.accept_next(outcome?, next).await.unwrap_or_default()),
             }
         }
     }
