@@ -2,7 +2,7 @@
 //! it acknowledges them. A message to the node itself takes the same path, without a link.
 
 use core::time::Duration;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::frames::MAX_WAITING;
 use super::reading::{self, Reading};
@@ -43,6 +43,14 @@ pub(super) const fn is_progress(call: &Call) -> bool {
     call.is_answer && call.id == PROGRESS
 }
 
+/// A write of one sender's messages that has not completed.
+pub(super) struct PendingWrite {
+    id: PersistId,
+    sender: NodeId,
+    /// Whether it only moves messages that were held back to new places.
+    is_release: bool,
+}
+
 /// The direct messages of a node.
 #[derive(Default)]
 pub(super) struct Mailbox {
@@ -52,8 +60,10 @@ pub(super) struct Mailbox {
     pub(super) last_id: MailId,
     /// Messages that were sent before the node was ready.
     waiting: VecDeque<(WriteId, Draft)>,
-    /// The senders whose messages are being written to disk.
-    pub(super) writing: VecDeque<(PersistId, NodeId)>,
+    /// At most one for each sender, because its completion acknowledges all that was accepted.
+    pub(super) writing: VecDeque<PendingWrite>,
+    /// The senders whose last batch could not be written, and who will repeat it.
+    failed: BTreeSet<NodeId>,
     /// When to send the batched read receipts.
     status_due: Option<Time>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
@@ -61,6 +71,10 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
+    fn is_writing(&self, sender: &NodeId) -> bool {
+        self.writing.iter().any(|write| write.sender == *sender)
+    }
+
     pub(super) fn next_timeout(&self, phase: Phase) -> Time {
         match phase {
             Phase::Recovering | Phase::Starting => Time::NEVER,
@@ -260,6 +274,9 @@ impl Node {
         batch: &[Mail],
         sink: &mut impl Sink,
     ) {
+        if self.mail.is_writing(&sender) {
+            return;
+        }
         // The node's own messages were checked when they were queued, or are notices.
         let rights =
             if sender == self.id() { Some(Rights::all()) } else { self.rights_of(&sender) };
@@ -268,19 +285,21 @@ impl Node {
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
             let forgotten = inbox.forget_senders(|node| self.is_receiver(node) == Some(true));
+            self.mail.failed.retain(|node| inbox.knows(node));
             self.mail.inbox = inbox;
             self.store_mail(forgotten, sink);
         }
         let wall = self.mesh_time(now);
         let incarnation = self.writer_incarnation();
-        let Mailbox { inbox, last_id, .. } = &mut self.mail;
+        let Mailbox { inbox, last_id, failed, .. } = &mut self.mail;
         let next = reading::places(last_id, incarnation);
         let name = &self.settings.name;
         let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
+        failed.remove(&sender);
         match inbox.take_allowed(wall, sender, batch, &is_allowed, next) {
             Taken::Write(on_disk) => {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
-                self.mail.writing.push_back((id, sender));
+                self.mail.writing.push_back(PendingWrite { id, sender, is_release: false });
             }
             Taken::Answer => self.send_status(now, &sender, sink),
             Taken::Wait => {}
@@ -290,12 +309,16 @@ impl Node {
     /// Gives the messages of `sender` that were held back to their readers. They get new places,
     /// because readers may have passed the old ones.
     pub(super) fn release_mail(&mut self, sender: &NodeId, sink: &mut impl Sink) {
+        if self.mail.is_writing(sender) || self.mail.failed.contains(sender) {
+            // `mail_persisted` calls this again when that batch is stored.
+            return;
+        }
         let incarnation = self.writer_incarnation();
         let Mailbox { inbox, last_id, .. } = &mut self.mail;
         let on_disk = inbox.release(sender, reading::places(last_id, incarnation));
         if !on_disk.is_empty() {
             let id = self.persist(Vec::new(), to_store(on_disk), sink);
-            self.mail.writing.push_back((id, *sender));
+            self.mail.writing.push_back(PendingWrite { id, sender: *sender, is_release: true });
         }
     }
 
@@ -308,14 +331,19 @@ impl Node {
         sink: &mut impl Sink,
     ) {
         self.mail.reading.persisted(id, is_stored);
-        while self.mail.writing.front().is_some_and(|(first, _)| *first <= id)
-            && let Some((_, sender)) = self.mail.writing.pop_front()
+        while self.mail.writing.front().is_some_and(|first| first.id <= id)
+            && let Some(PendingWrite { sender, is_release, .. }) = self.mail.writing.pop_front()
         {
-            if is_stored {
+            // No sender repeats released messages, and they are still on disk at their old places.
+            if is_stored || is_release {
                 self.mail.inbox.stored(&sender);
                 self.send_status(now, &sender, sink);
                 sink.mail();
+                if !self.is_excluded(&sender) {
+                    self.release_mail(&sender, sink);
+                }
             } else {
+                self.mail.failed.insert(sender);
                 self.mail.inbox.failed(&sender);
             }
         }
