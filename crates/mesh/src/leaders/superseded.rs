@@ -29,17 +29,40 @@ use crate::protocol::copies::Origin;
 use crate::protocol::tasks::{Payload, Task, TaskState};
 use crate::protocol::{ClaimState, Name, encode};
 
-/// The files in the data folder, by scope: a BLAKE3 hash of the rest, the position, and the table.
-const FILES: [&str; 2] = ["leaders.superseded", "leaders-region.superseded"];
+/// The most copies of one scope. Each recovery adds one while the earlier ones are not compared.
+const SLOTS: usize = 8;
 /// The list of what only this node had, with one JSON object per line.
 const REPORT: &str = "unmerged.jsonl";
 /// How often a copy is compared again while no leader answers, and the list is looked for.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
+/// A file in the data folder: a BLAKE3 hash of the rest, the position, and the table.
+fn file_name(scope: Scope, slot: usize) -> String {
+    let stem = ["leaders", "leaders-region"][scope as usize];
+    if slot == 0 { format!("{stem}.superseded") } else { format!("{stem}-{slot}.superseded") }
+}
+
+#[derive(Clone)]
+struct Saved {
+    copy: Arc<LogCopy>,
+    is_compared: bool,
+}
+
+/// The slot for `new`. It replaces a copy of another group that is not compared yet only if all
+/// slots have one, and then the oldest.
+fn slot_for(slots: &[Option<Saved>; SLOTS], new: &LogCopy) -> usize {
+    let rank = |slot: &usize| match &slots[*slot] {
+        Some(old) if old.is_compared || old.copy.position.group == new.position.group => (0, None),
+        None => (1, None),
+        Some(old) => (2, Some(old.copy.position.group)),
+    };
+    (0..SLOTS).min_by_key(rank).unwrap_or(0)
+}
+
 #[derive(Default)]
 pub(super) struct Superseded {
     /// By scope.
-    copies: Mutex<[Option<Arc<LogCopy>>; 2]>,
+    copies: Mutex<[[Option<Saved>; SLOTS]; 2]>,
     added: Notify,
     problem: Mutex<Option<Problem>>,
 }
@@ -50,10 +73,12 @@ impl Superseded {
         let read = |file: &str| {
             let what = "a superseded log of claims cannot be read";
             let bytes = new_file::read(&folder.join(file), MAX_TABLE).or_warn(what)??;
-            decode(&bytes).ok_or("it is damaged").or_warn(what).map(Arc::new)
+            let copy = Arc::new(decode(&bytes).ok_or("it is damaged").or_warn(what)?);
+            Some(Saved { copy, is_compared: false })
         };
+        let copies = Scope::ALL.map(|scope| std::array::from_fn(|at| read(&file_name(scope, at))));
         let problem = problem_of(&read_report(folder), Some(folder));
-        Superseded { copies: FILES.map(read).into(), added: Notify::new(), problem: problem.into() }
+        Superseded { copies: Mutex::new(copies), added: Notify::new(), problem: problem.into() }
     }
 }
 
@@ -65,8 +90,10 @@ fn decode(bytes: &[u8]) -> Option<LogCopy> {
 }
 
 impl Leaders {
+    /// The copy of the latest group.
     pub(super) fn superseded_copy(&self, scope: Scope) -> Option<Arc<LogCopy>> {
-        lock(&self.superseded.copies)[scope as usize].clone()
+        let slots = lock(&self.superseded.copies)[scope as usize].clone();
+        slots.into_iter().flatten().map(|saved| saved.copy).max_by_key(|copy| copy.position.group)
     }
 
     /// The problem, while the list of what only this node had exists.
@@ -79,30 +106,27 @@ impl Leaders {
         let scope = log.owner.group.scope();
         lock(&self.recoveries.outgoing)[scope as usize] = None;
         let Some(copy) = LogCopy::of(log).map(Arc::new) else { return Ok(()) };
+        let slot = slot_for(&lock(&self.superseded.copies)[scope as usize], &copy);
         if let Some(folder) = &self.folder {
-            let (path, copy) = (folder.join(FILES[scope as usize]), Arc::clone(&copy));
+            let (path, copy) = (folder.join(file_name(scope, slot)), Arc::clone(&copy));
             let write = move || {
                 let rest = [encode(&copy.position), copy.table.freeze().encode()].concat();
                 new_file::replace(&path, &[&blake3::hash(&rest).as_bytes()[..], &rest].concat())
             };
             blocking(write).await?;
         }
-        lock(&self.superseded.copies)[scope as usize] = Some(copy);
+        lock(&self.superseded.copies)[scope as usize][slot] =
+            Some(Saved { copy, is_compared: false });
         self.superseded.added.notify_one();
         Ok(())
     }
 
     /// Reports and deletes the superseded copies, and ends the problem when its file is gone.
     pub(super) async fn review_superseded(&self) {
-        let mut compared = [None; 2];
         loop {
             for scope in Scope::ALL {
-                let Some(copy) = self.superseded_copy(scope) else { continue };
-                if compared[scope as usize] == Some(copy.position)
-                    || self.compare(scope, &copy).await.is_some()
-                {
-                    compared[scope as usize] = Some(copy.position);
-                    self.delete_if_redundant(scope, &copy).await;
+                for slot in 0..SLOTS {
+                    self.review_slot(scope, slot).await;
                 }
             }
             let report = self.folder.as_ref().filter(|_| self.unmerged().is_some());
@@ -111,7 +135,7 @@ impl Leaders {
             {
                 *lock(&self.superseded.problem) = None;
             }
-            let is_idle = lock(&self.superseded.copies).iter().all(Option::is_none);
+            let is_idle = lock(&self.superseded.copies).iter().flatten().all(Option::is_none);
             if is_idle && report.is_none() {
                 self.superseded.added.notified().await;
             } else {
@@ -175,15 +199,22 @@ impl Leaders {
         Some(lines)
     }
 
-    /// Until the new group is on a second machine, a further recovery may need `copy`.
-    async fn delete_if_redundant(&self, scope: Scope, copy: &Arc<LogCopy>) -> Option<()> {
+    async fn review_slot(&self, scope: Scope, slot: usize) -> Option<()> {
+        let copies = &self.superseded.copies;
+        let Saved { copy, is_compared } = lock(copies)[scope as usize][slot].clone()?;
+        if !is_compared {
+            self.compare(scope, &copy).await?;
+        }
         let _tasks = self.tasks[scope as usize].lock().await;
+        let is_same = |saved: &&mut Saved| Arc::ptr_eq(&saved.copy, &copy);
+        lock(copies)[scope as usize][slot].as_mut().filter(is_same)?.is_compared = true;
+        // Until the new group is on a second machine, a further recovery may need the copy.
         let known = self.context.announced(self.context.region_of(scope))?;
         let is_redundant = known.voters.len() + known.trailer.learners.in_sync.len() > 1
             || self.voter(scope).is_some_and(|voter| voter.log.state().table.is_open);
-        if is_redundant && Arc::ptr_eq(copy, &self.superseded_copy(scope)?) {
-            lock(&self.superseded.copies)[scope as usize] = None;
-            let path = self.folder.as_ref()?.join(FILES[scope as usize]);
+        if is_redundant {
+            lock(copies)[scope as usize][slot] = None;
+            let path = self.folder.as_ref()?.join(file_name(scope, slot));
             let removed = blocking(move || std::fs::remove_file(path)).await;
             removed.or_warn("a superseded log of claims cannot be deleted")?;
         }
