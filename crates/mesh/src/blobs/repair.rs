@@ -133,13 +133,17 @@ impl Blobs {
         let Some(store) = self.store.clone() else { return false };
         let (used, (_, epoch)) = (store.used(), store.items());
         let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
-        // Copies for others may take nine tenths of the quota.
-        let over = |used: u64| used.saturating_add(size).saturating_sub(store.quota / 10 * 9);
         let all: u64 = hidden.iter().map(|content| content.size).sum();
         let (mut bytes, count) = match error {
             // If it cannot fit anyway, nothing is given up for it.
             _ if store.used().saturating_sub(all).saturating_add(size) > store.quota => (0, 0),
-            FileError::Quota { .. } => (over(store.used()), 0),
+            FileError::Quota { needed, used, quota } => {
+                // Only a copy is refused below the quota, because copies may take nine tenths of
+                // it. Above the quota, a copy gets the rest of its room at its next retry.
+                let is_copy = used.saturating_add(*needed) <= *quota;
+                let capacity = if is_copy { quota / 10 * 9 } else { *quota };
+                (store.used().saturating_add(size).saturating_sub(capacity), 0)
+            }
             FileError::DiskFull(_) => (size, 0),
             FileError::TooMany(_) => (0, EVICTED_AT_ONCE),
             _ => (0, 0),
