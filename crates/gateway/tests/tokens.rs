@@ -170,13 +170,13 @@ async fn tokens_are_bounded_and_those_of_dead_sessions_make_room() {
     };
     let replaced = create("dead", true).await.unwrap();
     let (dead, alive) = (create("dead", true).await.unwrap(), create("alive", true).await.unwrap());
-    assert_eq!(status_error(&node, &replaced).await, Some(Code::Unauthorized));
     let mut session = Client::connect_long_with(&node.socket, Some(&alive)).await.unwrap();
     session.call(GetStatus::new()).await.unwrap();
     for _ in 1..MAX_TOKENS {
         create("many", false).await.unwrap();
     }
     assert_eq!(create("many", false).await.unwrap_err().kind(), Code::QuotaExceeded);
+    assert_eq!(status_error(&node, &replaced).await, Some(Code::Unauthorized));
     assert_eq!(status_error(&node, &dead).await, Some(Code::Unauthorized));
     session.call(GetStatus::new()).await.unwrap();
 }

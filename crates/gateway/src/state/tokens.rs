@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -24,6 +25,8 @@ pub const MAX_TOKENS: usize = 1_024;
 const MAX_FILE_BYTES: u64 = 4_096 * MAX_TOKENS as u64;
 /// How often the end of a token in use is compared with the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a session has for its first connection, before another may replace its token.
+const CONNECT_GRACE_MS: u64 = 60_000;
 
 /// The agent of the read-only token of the page.
 const READ_ONLY_AGENT: &str = "read-only-page";
@@ -39,6 +42,8 @@ pub(crate) struct AgentToken {
     pub(crate) until_ms: Option<u64>,
     /// Whether only one running program has the secret.
     pub(crate) is_session: bool,
+    /// Whether this process has made it, and no connection has used it yet.
+    is_unused: AtomicBool,
     is_revoked: watch::Sender<bool>,
 }
 
@@ -71,6 +76,7 @@ impl AgentToken {
             created_ms: 0,
             until_ms: None,
             is_session: true,
+            is_unused: true.into(),
             is_revoked: watch::Sender::new(false),
         }
     }
@@ -78,6 +84,11 @@ impl AgentToken {
     /// The public name of the token: the start of its hash.
     pub(crate) fn id(&self) -> &str {
         self.hash.get(..12).unwrap_or_default()
+    }
+
+    fn is_about_to_connect(&self) -> bool {
+        self.is_unused.load(Ordering::Acquire)
+            && now_ms().abs_diff(self.created_ms) < CONNECT_GRACE_MS
     }
 
     fn has_expired(&self) -> bool {
@@ -91,6 +102,7 @@ impl AgentToken {
     /// Waits until the token is revoked or has expired.
     pub(crate) async fn ended(&self) {
         let mut revoked = self.is_revoked.subscribe();
+        self.is_unused.store(false, Ordering::Release);
         while self.check().is_ok() {
             let left = self.until_ms.map_or(Duration::MAX, |until| {
                 Duration::from_millis(until.saturating_sub(now_ms())).min(CLOCK_CHECK_INTERVAL)
@@ -105,8 +117,17 @@ impl AgentToken {
             serde_json::from_str(line).ok()?;
         let rights: Option<Vec<_>> = rights.iter().map(|right| right.parse().ok()).collect();
         let (rights, is_revoked) = (Rights::only(rights?).ok()?, watch::Sender::new(false));
-        let is_session = session;
-        Some(AgentToken { hash, agent, rights, created_ms, until_ms, is_session, is_revoked })
+        let (is_session, is_unused) = (session, false.into());
+        Some(AgentToken {
+            hash,
+            agent,
+            rights,
+            created_ms,
+            until_ms,
+            is_session,
+            is_unused,
+            is_revoked,
+        })
     }
 
     fn to_line(&self) -> String {
@@ -209,7 +230,8 @@ impl Tokens {
         let mut kept = self.list()?;
         let is_full = kept.len() >= MAX_TOKENS;
         let is_left_behind = |old: &Arc<AgentToken>| {
-            let is_wanted = is_full || (is_session && old.agent == agent);
+            let is_wanted =
+                is_full || (is_session && old.agent == agent && !old.is_about_to_connect());
             is_wanted && old.is_session && old.is_revoked.receiver_count() == 0
         };
         let replaced = kept.iter().position(is_left_behind).map(|at| kept.remove(at));
@@ -227,6 +249,7 @@ impl Tokens {
             created_ms,
             until_ms: ttl_ms.map(|ttl| created_ms.saturating_add(ttl)),
             is_session,
+            is_unused: true.into(),
             is_revoked: watch::Sender::new(false),
         });
         kept.push(Arc::clone(&token));
@@ -290,4 +313,23 @@ fn read(file: &Path) -> Result<ByHash, String> {
     let entry = |line| AgentToken::from_line(line).map(|it| (it.hash.clone(), Arc::new(it)));
     let content = text_file::content(&text);
     content.lines().map(entry).collect::<Option<_>>().ok_or_else(damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_session_replaces_the_token_of_one_that_has_disconnected() {
+        let tokens = Tokens::default();
+        let create = || tokens.create("coder".into(), Rights::none(), None, true).unwrap();
+        let ((starting, _), (dead, token)) = (create(), create());
+        // A connection waits for this for as long as it is open.
+        assert!(token.ended().now_or_never().is_none());
+        create();
+        assert_eq!(tokens.find(&dead).unwrap_err().kind(), Code::Unauthorized);
+        assert!(tokens.find(&starting).unwrap().is_some());
+    }
 }
