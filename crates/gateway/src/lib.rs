@@ -61,7 +61,7 @@ pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{agents, changes, claims, exposed, files, health, life, peers, topology};
-pub use operations::{logs, queues, reservations, tasks, tokens, workers};
+pub use operations::{inspection, logs, queues, reservations, tasks, tokens, workers};
 pub use proxy::Forwarder;
 pub use server::{Loopback, Token, serve};
 pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};

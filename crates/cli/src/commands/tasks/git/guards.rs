@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use knhk_mesh_gateway::inspection::SearchTasks;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
@@ -28,6 +29,20 @@ async fn git_tasks(link: &Link, queue: &str, searched: usize) -> Result<Vec<Task
             return Ok(found);
         }
     }
+}
+
+/// Whether a queue may have a git task. The leader searches, so that a long queue is not read.
+async fn may_have_git_task(link: &Link, queue: &str) -> Result<bool, Failure> {
+    let mut next = Some(0_u64);
+    while let Some(after) = next {
+        let search = SearchTasks::new(queue).text("knhk_mesh_git_task".to_owned());
+        let found = link.call_retrying(search.limit(1_usize).after(after)).await?;
+        if !found.tasks.is_empty() {
+            return Ok(true);
+        }
+        next = found.next;
+    }
+    Ok(false)
 }
 
 /// The empty file which says that this user has fetched the result of `task`. The name of a long
@@ -72,8 +87,14 @@ pub(crate) async fn check_branches(
     queue: &str,
     ids: &[String],
 ) -> Result<(), Failure> {
+    let searched = match may_have_git_task(link, queue).await {
+        Ok(false) => return Ok(()),
+        Ok(true) => usize::MAX,
+        // An older node cannot search.
+        Err(_) => MAX_SEARCHED,
+    };
     // The wait has ended, so an outage of the leaders must not fail it now.
-    let tasks = git_tasks(link, queue, PAGE_SIZE).await.unwrap_or_default();
+    let tasks = git_tasks(link, queue, searched).await.unwrap_or_default();
     let is_chosen = |task: &Task| ids.is_empty() || ids.contains(&task.id);
     let Some(task) = tasks.iter().find(|task| is_chosen(task) && lacks_branch(task)) else {
         return Ok(());
