@@ -49,6 +49,17 @@ pub(super) struct LoggedState {
     incarnation: Option<Incarnation>,
 }
 
+impl WalFile {
+    /// Creates the log. If that fails, deletes the unfinished file, which may have filled the disk.
+    pub(crate) fn create_or_warn(&self, warning: &'static str) -> Option<Wal> {
+        let wal = self.create().or_warn(warning);
+        if wal.is_none() {
+            self.remove().or_debug("the unfinished write-ahead log cannot be deleted");
+        }
+        wal
+    }
+}
+
 impl LoggedState {
     /// Afterwards the database holds all that was committed.
     pub(super) fn open(file: StateFile, log: WalFile) -> Result<Self, StoreError> {
@@ -58,12 +69,8 @@ impl LoggedState {
                 (Some(wal), replay(&entries, &log.path)?)
             }
             None => {
-                let wal = log.create().or_warn("cannot create state.wal, so writes take two syncs");
-                if wal.is_none() {
-                    // It may have filled the disk.
-                    log.remove().or_debug("the unfinished state.wal cannot be deleted");
-                }
-                (wal, Records::new())
+                let warning = "cannot create state.wal, so writes take two syncs";
+                (log.create_or_warn(warning), Records::new())
             }
         };
         let mut state = LoggedState { file, log, wal, pending, incarnation: None };

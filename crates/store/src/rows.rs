@@ -160,11 +160,7 @@ impl RowFile {
             }
             if !std::mem::replace(&mut file.was_written, true) {
                 let why = "cannot create the write-ahead log of claims, so they take two syncs";
-                file.wal = file.log.create().or_warn(why);
-                if file.wal.is_none() {
-                    // It may have filled the disk.
-                    file.log.remove().or_debug("the unfinished write-ahead log cannot be deleted");
-                }
+                file.wal = file.log.create_or_warn(why);
             }
             file.checkpoint()
         })

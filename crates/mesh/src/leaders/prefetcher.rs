@@ -37,10 +37,11 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 type Key = (Name, WorkerKey);
 
 #[derive(Default)]
-pub(super) struct Prefetcher(Mutex<State>, GiveBacks);
-
-/// The tasks that are being given back, by queue and holder.
-type GiveBacks = watch::Sender<Vec<(Name, Holder)>>;
+pub(super) struct Prefetcher {
+    state: Mutex<State>,
+    /// The tasks that are being given back, by queue and holder.
+    give_backs: watch::Sender<Vec<(Name, Holder)>>,
+}
 
 #[derive(Default)]
 struct State {
@@ -68,8 +69,13 @@ struct Worker {
     asking: usize,
     found_empty_at: Option<Instant>,
     prefetched: VecDeque<Prefetched>,
-    /// Present while a prefetch waits at the leader, with the take that waits for it.
-    long_poll: Option<Option<oneshot::Sender<()>>>,
+    long_poll: Option<LongPoll>,
+}
+
+/// A prefetch that waits at the leader.
+struct LongPoll {
+    /// The take that waits for it.
+    waiter: Option<oneshot::Sender<()>>,
 }
 
 impl Worker {
@@ -118,11 +124,14 @@ impl Drop for TaskLease {
     fn drop(&mut self) {
         if let Some((request, context)) = self.give_back.take().zip(self.context.upgrade()) {
             let entry = (request.name.clone(), request.holder.clone());
-            context.prefetcher.1.send_modify(|all| all.push(entry.clone()));
+            context.prefetcher.give_backs.send_modify(|all| all.push(entry.clone()));
             spawn(async move {
                 // If this fails, the lease expires.
                 drop(context.request(request).await);
-                context.prefetcher.1.send_modify(|all| all.retain(|other| *other != entry));
+                context
+                    .prefetcher
+                    .give_backs
+                    .send_modify(|all| all.retain(|other| *other != entry));
             });
         }
     }
@@ -157,7 +166,7 @@ impl State {
         let is_idle = worker.asking == 0 && worker.long_poll.is_none();
         (waits && is_idle && self.long_polls < MAX_LONG_POLLS).then(|| {
             self.long_polls += 1;
-            worker.long_poll = Some(None);
+            worker.long_poll = Some(LongPoll { waiter: None });
             worker.prefetch_request()
         })
     }
@@ -213,16 +222,16 @@ impl Asking {
     /// waits up to `wait` for it.
     pub(crate) async fn prefetched(&self, wait: Duration) -> Option<(Box<Task>, TaskLease)> {
         let answered = {
-            let state = &mut lock(&self.context.prefetcher.0);
+            let state = &mut lock(&self.context.prefetcher.state);
             if state.is_repeated(&self.key.0, &self.holder) {
                 return None;
             }
             let worker = state.workers.get_mut(&self.key)?;
             let may_wait = worker.prefetched.is_empty() && !wait.is_zero();
-            let free = worker.long_poll.as_mut().filter(|waiter| may_wait && waiter.is_none());
-            free.map(|waiter| {
+            let free = worker.long_poll.as_mut().filter(|poll| may_wait && poll.waiter.is_none());
+            free.map(|poll| {
                 let (sender, answered) = oneshot::channel();
-                *waiter = Some(sender);
+                poll.waiter = Some(sender);
                 answered
             })
         };
@@ -230,7 +239,7 @@ impl Asking {
             // The sender is dropped when the leader has answered.
             let _ = timeout(wait, answered).await;
         }
-        let state = &mut lock(&self.context.prefetcher.0);
+        let state = &mut lock(&self.context.prefetcher.state);
         if state.is_repeated(&self.key.0, &self.holder) {
             return None;
         }
@@ -241,7 +250,7 @@ impl Asking {
 
     /// Waits for the tasks that the agent is giving back now, so that it gets the tasks in order.
     pub(crate) async fn until_given_back(&self) {
-        let mut all = self.context.prefetcher.1.subscribe();
+        let mut all = self.context.prefetcher.give_backs.subscribe();
         let mut own = all.borrow().clone();
         own.retain(|(name, holder)| *name == self.key.0 && holder.agent == self.holder.agent);
         if !own.is_empty() {
@@ -256,14 +265,14 @@ impl Asking {
         let op = TaskOp::Confirm(id.into(), fence, ttl);
         let request = TaskRequest { name: name.clone(), holder, op };
         let unconfirmed = Unconfirmed { request, due: now + WINDOW, expires: now + ttl };
-        let state = &mut lock(&self.context.prefetcher.0);
+        let state = &mut lock(&self.context.prefetcher.state);
         state.unconfirmed.insert((name, fence), unconfirmed);
         self.context.start_timer(state);
     }
 
     /// The worker gets the attempt with this fence, from here or from the leader.
     pub(crate) fn note_attempt(&self, fence: u64) {
-        let state = &mut lock(&self.context.prefetcher.0);
+        let state = &mut lock(&self.context.prefetcher.state);
         let attempt = state.hash(&self.key.0, &self.holder.agent, fence);
         state.attempts.insert(attempt, self.key.1);
     }
@@ -281,7 +290,7 @@ impl Drop for Asking {
 
 impl Context {
     fn with_worker<R>(&self, key: &Key, change: impl FnOnce(&mut Worker) -> R) -> Option<R> {
-        lock(&self.prefetcher.0).workers.get_mut(key).map(change)
+        lock(&self.prefetcher.state).workers.get_mut(key).map(change)
     }
 
     pub(crate) fn task_lease(self: &Arc<Self>, name: &Name, holder: Holder) -> TaskLease {
@@ -299,7 +308,7 @@ impl Context {
             return Ok(None);
         };
         let key = (name, worker_key(&holder, take.worker));
-        let state = &mut lock(&self.prefetcher.0);
+        let state = &mut lock(&self.prefetcher.state);
         state.note_nonce(&key.0, &holder);
         let is_repeated = state.is_repeated(&key.0, &holder);
         let Some(worker) = state.register(&key, take) else { return Ok(None) };
@@ -313,7 +322,7 @@ impl Context {
         name: &Name,
         holder: &Holder,
     ) -> Result<(), ClaimError> {
-        lock(&self.prefetcher.0).note_nonce(name, holder);
+        lock(&self.prefetcher.state).note_nonce(name, holder);
         self.confirm_now(name, |request| request.holder == *holder).await
     }
 
@@ -324,7 +333,7 @@ impl Context {
         is_wanted: impl Fn(&TaskRequest) -> bool,
     ) -> Result<(), ClaimError> {
         let found = {
-            let state = lock(&self.prefetcher.0);
+            let state = lock(&self.prefetcher.state);
             let mut all = state.unconfirmed.values().map(|unconfirmed| &unconfirmed.request);
             all.find(|request| request.name == *name && is_wanted(request)).cloned()
         };
@@ -345,7 +354,7 @@ impl Context {
     }
 
     pub(crate) fn needs_no_confirmation(&self, name: Name, fence: u64) {
-        lock(&self.prefetcher.0).unconfirmed.remove(&(name, fence));
+        lock(&self.prefetcher.state).unconfirmed.remove(&(name, fence));
     }
 
     /// Sends a [`TaskOp::Finish`], and prefetches a task in its commit if the worker is in a loop.
@@ -387,7 +396,7 @@ impl Context {
         let TaskRequest { name, holder, op: TaskOp::Finish(_, fence, ..) } = request else {
             return None;
         };
-        let state = &mut *lock(&self.prefetcher.0);
+        let state = &mut *lock(&self.prefetcher.state);
         if let Some(unconfirmed) = state.unconfirmed.get_mut(&(name.clone(), *fence)) {
             unconfirmed.due = Instant::now() + RESEND;
         }
@@ -400,9 +409,10 @@ impl Context {
 
     /// Keeps a task that was asked for at `began`, if its worker may still come in time.
     fn store(self: &Arc<Self>, key: &Key, task: Box<Task>, lease: TaskLease, began: Instant) {
-        let (state, now) = (&mut *lock(&self.prefetcher.0), Instant::now());
+        let (state, now) = (&mut *lock(&self.prefetcher.state), Instant::now());
         let Some(worker) = state.workers.get_mut(key) else { return };
-        let has_waiter = worker.long_poll.iter().flatten().any(|waiter| !waiter.is_closed());
+        let waiter = worker.long_poll.as_ref().and_then(|poll| poll.waiter.as_ref());
+        let has_waiter = waiter.is_some_and(|waiter| !waiter.is_closed());
         let since = worker.finished.filter(|_| !has_waiter).map_or(now, |(at, _)| at);
         if now < since + WINDOW && now < began + worker.lease() / 2 {
             worker.prefetched.push_back(Prefetched { task, lease, until: since + WINDOW });
@@ -414,7 +424,7 @@ impl Context {
 
     /// Lets the leader prefetch the next task in the commit that adds it.
     fn start_long_poll(self: &Arc<Self>, key: Key, holder: Holder) {
-        let Some(take) = lock(&self.prefetcher.0).begin_long_poll(&key) else { return };
+        let Some(take) = lock(&self.prefetcher.state).begin_long_poll(&key) else { return };
         let context = Arc::clone(self);
         spawn(async move {
             let holder = Holder { nonce: context.random(), ..holder };
@@ -428,7 +438,7 @@ impl Context {
                 Err(_) => drop(lease),
             }
             context.with_worker(&key, |worker| worker.long_poll = None);
-            lock(&context.prefetcher.0).long_polls -= 1;
+            lock(&context.prefetcher.state).long_polls -= 1;
         });
     }
 
@@ -446,7 +456,7 @@ impl Context {
 
     /// Gives back and confirms what is due. Returns whether anything is left.
     fn on_timer(self: &Arc<Self>) -> bool {
-        let (state, now) = (&mut *lock(&self.prefetcher.0), Instant::now());
+        let (state, now) = (&mut *lock(&self.prefetcher.state), Instant::now());
         let mut has_tasks = false;
         for worker in state.workers.values_mut() {
             let before = worker.prefetched.len();

@@ -19,21 +19,20 @@ const EXPORT_EVERY: Duration = Duration::from_secs(60);
 /// The most results of one queue, because a node holds only 10,000 files.
 const MAX_RESULTS: usize = 1_000;
 
+impl Mesh {
+    /// A handle that acts as the node itself.
+    pub(super) fn of_node(inner: Arc<Running>, scope: Scope) -> Self {
+        Mesh { inner, scope, agent: Arc::default(), is_limited: false, once: None, trace: None }
+    }
+}
+
 /// Runs until the node stops, and does not keep it running. `rounds` ticks while the node holds
 /// blobs of tasks.
 pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) -> Option<()> {
     let mut next = Instant::now();
     loop {
         rounds.changed().await.ok()?;
-        let inner = node.upgrade()?;
-        let mesh = Mesh {
-            inner,
-            scope: Scope::Mesh,
-            agent: Arc::default(),
-            is_limited: false,
-            once: None,
-            trace: None,
-        };
+        let mesh = Mesh::of_node(node.upgrade()?, Scope::Mesh);
         let is_needed = mesh.handle().read(|view| {
             view.node.announced_by_members().any(|(_, announced)| announced.protocol < 3)
         });

@@ -293,14 +293,7 @@ async fn store_when_abandoned(
             idle_checks += 1;
             continue;
         }
-        let mesh = Mesh {
-            inner,
-            scope,
-            agent: Arc::default(),
-            is_limited: false,
-            once: None,
-            trace: None,
-        };
+        let mesh = Mesh::of_node(inner, scope);
         let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
