@@ -54,6 +54,21 @@ def test_messages_that_do_not_wait_keep_their_order(ada):
     run(main())
 
 
+def test_flush_raises_after_an_unexpected_exception(ada, monkeypatch):
+    async def broken(*_):
+        raise OSError("too many open files")
+
+    async def main():
+        async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
+            await mesh.publish("t", "a", wait=False)
+            with pytest.raises(MeshError, match="too many open files") as caught:
+                await mesh.flush()
+            assert caught.value.details["failed"] == 1
+
+    monkeypatch.setattr(_publisher.Publisher, "_send_batch", broken)
+    run(main())
+
+
 def test_flush_raises_what_failed_and_the_other_messages_arrive(ada):
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh, mesh.subscribe("t") as heard:

@@ -103,6 +103,11 @@ class Publisher:
                 message = "the event loop has cancelled the request"
                 self._fail(MeshError("failed", message, "call `flush` before its end"), len(batch))
                 raise
+            except Exception as cause:
+                message = f"the request has failed: {cause!r}"
+                error = MeshError("failed", message, "publish the messages again")
+                error.__cause__ = cause
+                self._fail(error, len(batch))
             finally:
                 self._ended += len(batch)
                 self._progress.set()
