@@ -1,5 +1,6 @@
 """Reserves files and folders. The project is found as the command line finds it."""
 
+import os
 import re
 import subprocess
 import time
@@ -20,17 +21,42 @@ def _git(*arguments: str) -> str | None:
     return None if ended.returncode else ended.stdout.decode(errors="replace").rstrip("\n")
 
 
-def _project() -> tuple[str, Path]:
-    """The name and the root of the project of the current folder."""
+def _location_of(folder: Path) -> str | None:
+    """The URL of a repository's `origin`, or else the path of its `.git`. Worktrees share it."""
+    if origin := _git("-C", str(folder), "config", "remote.origin.url"):
+        return origin
+    common = _git("-C", str(folder), "rev-parse", "--git-common-dir")
+    return common and str((folder / common).resolve())
+
+
+def _name_in(location: str) -> str:
+    last = re.split("[/:]", location.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
+    name = re.sub(r"[^A-Za-z0-9._]", "-", re.sub(r"^[^A-Za-z0-9]+", "", last))
+    return name[:64].lower() or "project"
+
+
+def _in_project(paths: Iterable[str | Path]) -> tuple[str, list[str]]:
+    """The name of the current project, and each path relative to its own worktree or clone."""
     top = _git("rev-parse", "--show-toplevel")
     root = Path(top or ".").resolve()
-    place = str(root)
-    if top:
-        common = Path(_git("rev-parse", "--git-common-dir") or root).resolve()
-        place = _git("config", "remote.origin.url") or str(common)
-    last = re.split("[/:]", place.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
-    name = re.sub(r"[^A-Za-z0-9._]", "-", re.sub(r"^[^A-Za-z0-9]+", "", last))
-    return name[:64].lower() or "project", root
+    location = (top and _location_of(root)) or str(root)
+    name = _name_in(location)
+
+    def is_checkout(folder: Path) -> bool:
+        other = _location_of(folder) if top and os.access(folder / ".git", os.F_OK) else None
+        if not other:
+            return False
+        # A submodule is part of the project, even if their repositories have the same name.
+        return other == location if root in folder.parents else _name_in(other) == name
+
+    def relative(path: Path) -> str:
+        checkouts = (it for it in (path, *path.parents) if it == root or is_checkout(it))
+        return str(path.relative_to(next(checkouts, root)))
+
+    try:
+        return name, [relative(Path(path).resolve()) for path in paths]
+    except ValueError as error:
+        raise MeshError("usage", str(error), "name files or folders of this project") from None
 
 
 class Reservation(Claim):
@@ -39,13 +65,9 @@ class Reservation(Claim):
     def __init__(
         self, session: Session, paths: Iterable[str | Path], project: str | None, ttl: float
     ) -> None:
-        found, root = _project()
+        found, self._paths = _in_project(paths)
         super().__init__(session, project or found, ttl)
         self._path = f"reservations/{escape(self.name)}"
-        try:
-            self._paths = [str(Path(path).resolve().relative_to(root)) for path in paths]
-        except ValueError as error:
-            raise MeshError("usage", str(error), "name files or folders of this project") from None
 
     async def _act(self, client: Client, action: str) -> None:
         asked = (time.monotonic(), time.time())

@@ -1,0 +1,29 @@
+"""The paths of reservations, which have to be those of the command line."""
+
+import subprocess
+
+import pytest
+from knhk_mesh import MeshError
+from knhk_mesh._paths import _in_project
+
+
+def test_a_file_has_one_path_in_all_worktrees_and_clones(tmp_path, monkeypatch):
+    for line in [
+        "init -q shop",
+        "-C shop -c user.name=a -c user.email=a@b commit -q --allow-empty -m begin",
+        "-C shop worktree add -q .claude/worktrees/fix",
+        "-C shop worktree add -q ../beside",
+        "clone -q shop clone",
+        "init -q shop/vendor/shop",
+        "init -q other",
+    ]:
+        subprocess.run(["git", *line.split()], cwd=tmp_path, check=True)
+    checkouts = ["shop/.claude/worktrees/fix", "beside", "clone", "shop"]
+    files = [tmp_path / it / "src/new.rs" for it in checkouts]
+    for checkout in checkouts:
+        monkeypatch.chdir(tmp_path / checkout)
+        assert _in_project(files) == ("shop", ["src/new.rs"] * 4)
+        with pytest.raises(MeshError) as caught:
+            _in_project([tmp_path / "other/a"])
+        assert caught.value.code == "usage"
+    assert _in_project(["vendor/shop/a", "."]) == ("shop", ["vendor/shop/a", "."])
