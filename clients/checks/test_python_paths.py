@@ -13,7 +13,7 @@ def test_a_file_has_one_path_in_all_worktrees_and_clones(tmp_path, monkeypatch):
         "-C shop -c user.name=a -c user.email=a@b commit -q --allow-empty -m begin",
         "-C shop worktree add -q .claude/worktrees/fix",
         "-C shop worktree add -q ../beside",
-        "clone -q shop clone",
+        "-C shop clone -q . ../clone",
         "init -q shop/vendor/shop",
         "init -q other",
     ]:

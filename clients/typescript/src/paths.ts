@@ -3,7 +3,7 @@
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { realpath } from "node:fs/promises";
-import { basename, dirname, join, relative, resolve } from "node:path";
+import { basename, dirname, join, normalize, relative, resolve } from "node:path";
 import { MeshError } from "./errors.js";
 
 function git(...words: string[]): Promise<string | undefined> {
@@ -28,7 +28,9 @@ async function locationOf(folder: string): Promise<string | undefined> {
 }
 
 function nameIn(location: string): string {
-    const last = location.replace(/\/*(\.git)?\/*$/, "").replace(/^.*[/:]/s, "");
+    // `git clone . DIR` leaves the dot in the origin.
+    const whole = normalize(location);
+    const last = whole.replace(/\/*(\.git)?\/*$/, "").replace(/^.*[/:]/s, "");
     const name = last.replace(/^[^A-Za-z0-9]+/, "").replace(/[^A-Za-z0-9._]/gu, "-");
     return name.slice(0, 64).toLowerCase() || "project";
 }

@@ -19,7 +19,7 @@ test("a file has one path in all worktrees and clones", async (t) => {
         "-C shop -c user.name=a -c user.email=a@b commit -q --allow-empty -m begin",
         "-C shop worktree add -q .claude/worktrees/fix",
         "-C shop worktree add -q ../beside",
-        "clone -q shop clone",
+        "-C shop clone -q . ../clone",
         "init -q shop/vendor/shop",
         "init -q other",
     ])

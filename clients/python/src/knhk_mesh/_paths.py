@@ -30,7 +30,8 @@ def _location_of(folder: Path) -> str | None:
 
 
 def _name_in(location: str) -> str:
-    last = re.split("[/:]", location.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
+    # `git clone . DIR` leaves the dot in the origin.
+    last = re.split("[/:]", os.path.normpath(location).removesuffix(".git").rstrip("/"))[-1]
     name = re.sub(r"[^A-Za-z0-9._]", "-", re.sub(r"^[^A-Za-z0-9]+", "", last))
     return name[:64].lower() or "project"
 

@@ -35,7 +35,17 @@ fn location_of(folder: &Path) -> Option<String> {
 
 /// Derives a project name from a repository's URL, or from the path of its `.git`.
 fn name_in(location: &str) -> String {
-    let location = location.trim_end_matches('/').trim_end_matches(".git").trim_end_matches('/');
+    // `git clone . DIR` leaves the dot in the origin.
+    let mut parts = Vec::new();
+    for part in location.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => _ = parts.pop(),
+            part => parts.push(part),
+        }
+    }
+    let location = parts.join("/");
+    let location = location.trim_end_matches(".git").trim_end_matches('/');
     let last = location.rsplit(['/', ':']).next().unwrap_or_default();
     let allowed = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
     let name = last.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
@@ -123,6 +133,7 @@ mod tests {
         for location in ["git@host:Shop.git", "https://host/ada/shop/", "/home/bob/shop/.git"] {
             assert_eq!(name_in(location), "shop");
         }
+        assert_eq!(["/a/shop/.", "/a/shop/./", "/a/shop/src/.."].map(name_in), ["shop"; 3]);
         assert_eq!([name_in("/a/.my shop"), name_in("/")], ["my-shop", "project"]);
     }
 
