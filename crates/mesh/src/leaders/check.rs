@@ -105,7 +105,8 @@ fn obstacle(
              any more: {}",
             names(&lost)
         );
-        new(ObstacleKind::VotersLost, cause, recover(best))
+        let first = "Connect the members that are asleep first, since they may have newer tasks";
+        new(ObstacleKind::VotersLost, cause, format!("{}. {first}", recover(best)))
     } else {
         let cause = format!(
             "claims are stopped, because the data folder of {} was moved, copied or restored, and \

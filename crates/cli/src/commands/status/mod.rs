@@ -139,7 +139,7 @@ fn status(whole: &WholeStatus) -> String {
     out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
         let why = "because it is the only leader";
-        let _ = writeln!(out, "claims stop while {only} is off or asleep, {why}");
+        let _ = writeln!(out, "tasks and claims stop while {only} is off or asleep, {why}");
     }
     for copies in copies.iter().filter(|_| !others.is_empty()) {
         out.push_str(&copies_in_words(copies));

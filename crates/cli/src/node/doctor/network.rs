@@ -58,7 +58,8 @@ fn addresses(reach: &Reach) -> Check {
     if reach.seen_at.is_empty() || reach.seen_at.iter().any(is_announced) {
         return Check::ok("addresses", detail);
     }
-    Check::warn("addresses", detail, "if the announced address is wrong, correct --advertise")
+    let help = "that is normal for a laptop; if others have to dial this node, correct --advertise";
+    Check::warn("addresses", detail, help)
 }
 
 fn links(direct: &Peers<'_>, tcp: &Peers<'_>, has_others: bool) -> Check {

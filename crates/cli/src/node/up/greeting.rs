@@ -102,6 +102,8 @@ impl Greeter {
                 return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
+        // This waits for the first link, so that the invitation can name a member that relays.
+        let warnings = super::warnings::at_start(mesh, self.is_invited && !self.is_new).await;
         let line = match invitation {
             Some(invitation) => mesh.invitation_line(invitation).await.ok(),
             None => None,
@@ -122,7 +124,7 @@ impl Greeter {
             admin: mesh.admins().await.is_ok_and(|admins| admins.contains(&mesh.node_id())),
             rights: mesh.rights().texts(),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
-            warnings: super::warnings::at_start(mesh, self.is_invited && !self.is_new).await,
+            warnings,
         };
         self.print(&greeting)
     }
