@@ -9,7 +9,7 @@ use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use super::members::reads_version_2;
 use super::verifier::Verifier;
@@ -90,8 +90,12 @@ async fn send_all(
     signing: Signing,
 ) {
     let Some(key) = handle.read_now(|view| Arc::clone(&view.trust().keypair)).await else { return };
-    let mut taken = Vec::new();
+    let (mut taken, mut sent, mut sent_at) = (Vec::new(), JoinSet::new(), Instant::now());
     while let Some(first) = queue.recv().await {
+        // What arrives until the last batch is answered shares a request, and so a commit.
+        let answered = async { while sent.join_next().await.is_some() {} };
+        let _ = timeout_at(sent_at + MAX_DELAY, answered).await;
+        sent.detach_all();
         // The first caller wakes this task before concurrent ones have run. Without this yield it
         // would be sent alone, and they would wait for its commit.
         yield_now().await;
@@ -102,7 +106,6 @@ async fn send_all(
             let is_task_request = matches!(waiting.op, Op::TaskRequest(_));
             by_leader.entry((leader, is_task_request)).or_default().push(waiting);
         }
-        let mut sent = JoinSet::new();
         for ((leader, _), mut all) in by_leader {
             sign(&mut all, &key, &signing);
             let node = leader.0;
@@ -120,9 +123,7 @@ async fn send_all(
                 sent.spawn(boxed(send(handle.clone(), leader.clone(), batch, time_limit)));
             }
         }
-        // What arrives meanwhile shares the next request, and so a commit of the voters.
-        let _ = timeout(MAX_DELAY, async { while sent.join_next().await.is_some() {} }).await;
-        sent.detach_all();
+        sent_at = Instant::now();
     }
 }
 

@@ -20,7 +20,7 @@ use openraft::{
 use redb::Database;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::Instant;
 
 use super::lock;
@@ -369,6 +369,10 @@ impl RaftStateMachine<Types> for Log {
     where
         I: IntoIterator<Item = Entry<Types>> + Send,
     {
+        if self.state().vote.is_some_and(|vote| vote.leader_id.node_id != self.owner.id) {
+            // The leader waits for the answer to its append, and nobody waits for this table.
+            yield_now().await;
+        }
         let mut state = self.state();
         let apply = |entry: Entry<Types>| {
             let id = Some(entry.log_id);

@@ -1,7 +1,8 @@
 //! openraft's network: sends its calls to the other voters over the mesh's links.
 //!
 //! After each commit, openraft sends an append without entries to tell it. That one is held back,
-//! because the next entries usually follow soon and tell it too (ADR 0102).
+//! because the next entries usually follow soon and tell it too. A follower that the
+//! majority does not need gets its entries in larger batches (ADR 0102).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,6 +124,15 @@ impl Replica {
             let sent = remote.ask(typed::append(request), settings.failover).await;
             sent.or_debug("a follower was not told of a commit");
         }));
+    }
+
+    /// Delays the next append if the last one was committed without this follower. When another
+    /// follower fails, a commit waits for one such pause.
+    async fn pause_unless_needed(&self) {
+        let applied = self.peers.log.state().last_applied();
+        if self.taken.is_some_and(|taken| applied >= Some(taken.last)) {
+            sleep(self.peers.settings.heartbeat / 4).await;
+        }
     }
 
     fn timeout(&self) -> Duration {
@@ -256,6 +266,9 @@ impl RaftNetwork<Types> for Replica {
             // A learner gets no heartbeats, which would show that a late commit was lost.
             let is_voter = self.peers.log.is_voter(self.remote.id);
             self.taken = last_batch.filter(|_| is_voter).map(|last| Taken { last, committed });
+            if !is_backlog {
+                self.pause_unless_needed().await;
+            }
         }
         answer.map_err(unreachable)
     }

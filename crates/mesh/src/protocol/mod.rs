@@ -58,7 +58,7 @@ pub(crate) type Usage = (Vec<(String, u64, u64)>, Vec<(String, u64)>);
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and these types have none.
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
 }
 
 /// A request from one node to another. `typed.rs` builds it, and `dispatch.rs` answers it.

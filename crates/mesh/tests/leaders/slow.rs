@@ -196,3 +196,27 @@ async fn a_queue_whose_tasks_were_lost_does_not_count_as_finished() {
     assert_eq!(queue.counts().await.unwrap().lost_since(&before), 1);
     assert!(queue.take_until_empty().await.unwrap().is_none(), "a later worker has lost nothing");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_no_commit_needs_gets_batches_until_the_other_one_fails() {
+    let cluster = Cluster::without_disks("aaa").await;
+    let at = cluster.leader_of(&cluster.complete(0, None, 3).await);
+    let (leader, near, far) = (&cluster.nodes[at], (at + 1) % 3, (at + 2) % 3);
+    cluster
+        .net
+        .set_one_way(move |_, to, _| Duration::from_millis(1 + u64::from(to == address(far))));
+    sleep(seconds(5)).await;
+    let received = async || cluster.nodes[far].network().await.unwrap().traffic.messages_in;
+    let hundred_commits = async |prefix: &str| {
+        let (began, before) = (Instant::now(), received().await);
+        for n in 0..50 {
+            leader.claim(&format!("{prefix}{n}"), TTL).await.unwrap().done().await.unwrap();
+        }
+        (began.elapsed(), received().await - before)
+    };
+    let (with_both, messages) = hundred_commits("a").await;
+    assert!(messages < 35, "{messages}");
+    cluster.kill(near).await;
+    let (with_far, messages) = hundred_commits("b").await;
+    assert!(messages >= 100 && with_far < 2 * with_both, "{messages} {with_far:?} {with_both:?}");
+}

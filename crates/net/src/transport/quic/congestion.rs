@@ -137,7 +137,9 @@ impl Controller for DelayBased {
 
     fn window(&self) -> u64 {
         let window = self.window as u64;
-        if self.is_local { window.min(self.cubic.window()) } else { window }
+        // With fewer packets in flight, each round trip would wait for a delayed ACK.
+        let cubic = self.cubic.window().max((MIN_PACKETS * self.mtu) as u64);
+        if self.is_local { window.min(cubic) } else { window }
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use knhk_mesh_core::identity::{Keypair, Signer};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{
-    AsyncUdpSocket, ClientConfig, Connection, Endpoint, EndpointConfig, IdleTimeout,
-    MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig,
+    AckFrequencyConfig, AsyncUdpSocket, ClientConfig, Connection, Endpoint, EndpointConfig,
+    IdleTimeout, MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig,
     ValidationTokenConfig, VarInt,
 };
 use quinn_proto::{HashedConnectionIdGenerator, NoneTokenLog, NoneTokenStore};
@@ -203,6 +203,11 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .datagram_send_buffer_size(datagram_kib << if relays { 12 } else { 10 })
         .keep_alive_interval(settings.keep_alive)
         .max_idle_timeout(idle_timeout(settings.idle_timeout));
+    // A voter gets an answer and an append before it sends again. By default, the second packet
+    // would cause an ACK in a datagram of its own. The smallest congestion window has three.
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(VarInt::from_u32(2)).reordering_threshold(VarInt::from_u32(1));
+    config.ack_frequency_config((settings.profile == Profile::Normal).then_some(acks));
     // With finer steps, the MTU probes take more bytes than the handshake.
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.minimum_change(100);
