@@ -147,7 +147,7 @@ async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Se
         let _ = stream.set_nodelay(true);
         Ok(stream)
     };
-    super::serve_connections(accept, router, served.clone(), false).await;
+    super::serve_connections(super::sockets(accept), router, served.clone(), false).await;
 }
 
 async fn guard(State(state): State<Arc<(Gate, Served)>>, request: Request, next: Next) -> Response {

@@ -10,6 +10,7 @@ mod http;
 mod long;
 mod loopback;
 mod page;
+mod unix_socket;
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -34,6 +36,7 @@ pub use loopback::{Loopback, Token};
 use crate::error::Error;
 use crate::operation::Origin;
 use crate::state::{AgentToken, Served};
+use unix_socket::UnixSocket;
 
 /// Limit for each listener. Further connections wait in the listen backlog.
 const MAX_SHORT_CONNECTIONS: usize = 256;
@@ -52,8 +55,9 @@ pub async fn serve(listener: UnixListener, served: Served) {
 /// Boxed, so that the server is compiled in this crate and not in its caller.
 fn serve_socket(listener: UnixListener, served: Served) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let accept = || async { Ok(listener.accept().await?.0) };
-        serve_connections(accept, http::router(page::files(), &served), served, true).await;
+        let accept = || async { UnixSocket::new(listener.accept().await?.0) };
+        serve_connections(sockets(accept), http::router(page::files(), &served), served, true)
+            .await;
     })
 }
 
@@ -99,22 +103,31 @@ impl Connection {
     }
 }
 
-async fn serve_connections<S, F>(
-    accept: impl Fn() -> F,
+/// A connection of either listener. With its type erased, the HTTP server is compiled once.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+fn sockets<'a, S: Socket + 'static, F: Future<Output = io::Result<S>> + Send + 'a>(
+    accept: impl Fn() -> F + Send + 'a,
+) -> BoxStream<'a, io::Result<Box<dyn Socket>>> {
+    let erased = |accepted: F| async { Ok(Box::new(accepted.await?) as Box<dyn Socket>) };
+    stream::repeat_with(accept).then(erased).boxed()
+}
+
+async fn serve_connections(
+    mut accepted: BoxStream<'_, io::Result<Box<dyn Socket>>>,
     router: Router,
     served: Served,
     is_from_owner: bool,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    F: Future<Output = io::Result<S>>,
-{
+) {
     let short_permits = Arc::new(Semaphore::new(MAX_SHORT_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         // The semaphore is never closed.
         let Ok(permit) = Arc::clone(&short_permits).acquire_owned().await else { return };
-        let Ok(stream) = accept().await else {
+        let Some(Ok(stream)) = accepted.next().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
@@ -151,10 +164,12 @@ async fn token_ended(mut latest: watch::Receiver<Option<Arc<AgentToken>>>) {
     }
 }
 
-async fn serve_one<S>(stream: S, connection: Connection, router: Router, served: Served)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn serve_one(
+    stream: Box<dyn Socket>,
+    connection: Connection,
+    router: Router,
+    served: Served,
+) {
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(connection.clone());
