@@ -72,6 +72,11 @@ pub trait Operation: Sized + Send + 'static {
     fn run(self, context: Context) -> impl Future<Output = Result<Self::Answer, Error>> + Send;
 }
 
+pub(crate) fn describe_request(parameters: Vec<Value>, body: Option<Value>) -> Value {
+    let body = body.map(|body| ("requestBody", body));
+    [("parameters", parameters.into())].into_iter().chain(body).collect()
+}
+
 /// Declares an operation: a struct with its parameters, which implements [`Operation`].
 ///
 /// - The comment is the summary in the OpenAPI document, and the name of the handler is the id.
@@ -158,9 +163,8 @@ macro_rules! operation {
                         &[$($keywords)?],
                     ),)+)?
                 ];
-                let mut described = serde_json::json!({ "parameters": parameters });
-                $(described["requestBody"] = <$body_type as $crate::operation::Body>::describe();)?
-                described
+                let body = None$(.or(Some(<$body_type as $crate::operation::Body>::describe())))?;
+                $crate::operation::describe_request(parameters, body)
             }
 
             fn encode(self) -> $crate::operation::Arguments {

@@ -85,8 +85,12 @@ impl<T: Serialize + JsonSchema + Send> Answer for T {
     }
 
     fn describe(schemas: &mut SchemaGenerator) -> Value {
-        json!({ "application/json": { "schema": schemas.subschema_for::<T>() } })
+        json_content(&schemas.subschema_for::<T>())
     }
+}
+
+fn json_content(schema: &schemars::Schema) -> Value {
+    json!({ "application/json": { "schema": schema } })
 }
 
 /// The answer of an operation that sends events of the type `T`. A client reads them with

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::identity::NodeId;
@@ -354,44 +355,47 @@ impl FileWriter {
         Ok(StoredFile { file, shortfall })
     }
 
-    async fn name_and_secure(
-        &self,
+    fn name_and_secure<'a>(
+        &'a self,
         content: Content,
-        name: &str,
+        name: &'a str,
         ttl: Option<Duration>,
-    ) -> Result<StoredFile, FileError> {
-        let (mesh, key) = (&self.mesh, catalogue::key_of(name)?);
-        let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
-        let (announced, named) = tokio::join!(
-            blobs.announce(vec![(content, true)]),
-            mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
-        );
-        // If only the announcement failed, the background repair repeats it.
-        drop(announced);
-        named?;
-        mesh.inner.monitor.counters.add(Deed::FilePut, 1);
-        let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
-        let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
-        let replicated = blobs.replicate(content, name, COPIES - holders.len()).await?;
-        holders.extend(replicated.holders);
-        let shortfall = (holders.len() < COPIES).then(|| match replicated.refusals.is_empty() {
-            true => "there is no other lasting member in its scope".into(),
-            false => replicated.refusals.join(", "),
-        });
-        let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let file = FileInfo {
-            name: name.into(),
-            size: content.size,
-            hash: content.hash,
-            executable: self.executable,
-            author: own,
-            agent: mesh.agent.to_string(),
-            written: now,
-            expires: ttl.map(|ttl| WallMs(now.0.saturating_add(life(ttl)))),
-            holders,
-            copied: None,
-        };
-        Ok(StoredFile { file, shortfall })
+    ) -> BoxFuture<'a, Result<StoredFile, FileError>> {
+        Box::pin(async move {
+            let (mesh, key) = (&self.mesh, catalogue::key_of(name)?);
+            let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
+            let (announced, named) = tokio::join!(
+                blobs.announce(vec![(content, true)]),
+                mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
+            );
+            // If only the announcement failed, the background repair repeats it.
+            drop(announced);
+            named?;
+            mesh.inner.monitor.counters.add(Deed::FilePut, 1);
+            let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
+            let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
+            let replicated = blobs.replicate(content, name, COPIES - holders.len()).await?;
+            holders.extend(replicated.holders);
+            let shortfall =
+                (holders.len() < COPIES).then(|| match replicated.refusals.is_empty() {
+                    true => "there is no other lasting member in its scope".into(),
+                    false => replicated.refusals.join(", "),
+                });
+            let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+            let file = FileInfo {
+                name: name.into(),
+                size: content.size,
+                hash: content.hash,
+                executable: self.executable,
+                author: own,
+                agent: mesh.agent.to_string(),
+                written: now,
+                expires: ttl.map(|ttl| WallMs(now.0.saturating_add(life(ttl)))),
+                holders,
+                copied: None,
+            };
+            Ok(StoredFile { file, shortfall })
+        })
     }
 
     fn take(&mut self) -> Result<BlobWriter, FileError> {
@@ -401,38 +405,43 @@ impl FileWriter {
 
     /// Reserves `size` bytes. If that fails, first frees the space of deleted or replaced files and
     /// of cleared tasks, and then that of files which other nodes have hidden.
-    async fn reserve_space(
+    fn reserve_space(
         &self,
         mut intake: BlobWriter,
         size: u64,
-    ) -> Result<BlobWriter, FileError> {
-        let reserved;
-        (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
-        if reserved.is_ok() {
-            return Ok(intake);
-        }
-        let inner = &self.mesh.inner;
-        inner.blobs.sweep().await?;
-        Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders.context)).await;
-        loop {
+    ) -> BoxFuture<'_, Result<BlobWriter, FileError>> {
+        Box::pin(async move {
             let reserved;
             (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
-            let Err(error) = reserved else { return Ok(intake) };
-            let more = size.saturating_sub(intake.size);
-            if !Box::pin(inner.blobs.evict_hidden(more, &error)).await {
-                return Err(error);
+            if reserved.is_ok() {
+                return Ok(intake);
             }
-        }
+            let inner = &self.mesh.inner;
+            inner.blobs.sweep().await?;
+            Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders.context)).await;
+            loop {
+                let reserved;
+                (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;
+                let Err(error) = reserved else { return Ok(intake) };
+                let more = size.saturating_sub(intake.size);
+                if !Box::pin(inner.blobs.evict_hidden(more, &error)).await {
+                    return Err(error);
+                }
+            }
+        })
     }
 
-    async fn flush(&mut self, intake: BlobWriter) -> Result<BlobWriter, FileError> {
-        let mut piece = std::mem::take(&mut self.buffer);
-        let size = intake.size + piece.len() as u64;
-        let mut intake = self.reserve_space(intake, size).await?;
-        (intake, piece) = blocking(move || intake.write(&piece).map(|()| (intake, piece))).await?;
-        piece.clear();
-        self.buffer = piece;
-        Ok(intake)
+    fn flush(&mut self, intake: BlobWriter) -> BoxFuture<'_, Result<BlobWriter, FileError>> {
+        Box::pin(async move {
+            let mut piece = std::mem::take(&mut self.buffer);
+            let size = intake.size + piece.len() as u64;
+            let mut intake = self.reserve_space(intake, size).await?;
+            (intake, piece) =
+                blocking(move || intake.write(&piece).map(|()| (intake, piece))).await?;
+            piece.clear();
+            self.buffer = piece;
+            Ok(intake)
+        })
     }
 }
 

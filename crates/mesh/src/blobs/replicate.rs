@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::{Instant, sleep};
 
@@ -54,35 +55,37 @@ impl Drop for ProgressGuard<'_> {
 impl Blobs {
     /// Asks lasting members until `wanted` of them hold the file. Those that have announced it come
     /// first, then the always-on ones. The hash spreads files over the rest.
-    pub(crate) async fn replicate(
-        &self,
+    pub(crate) fn replicate<'a>(
+        &'a self,
         content: Content,
-        name: &str,
+        name: &'a str,
         wanted: usize,
-    ) -> Result<Replicated, Stopped> {
-        let found = self.handle.read(move |view| {
-            let (announcements, mut all) =
-                (catalogue::holders(view, &content), peers_for(view, &content));
-            all.retain(|peer| peer.is_lasting);
-            all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
-            all
-        });
-        let mut replicated = Replicated::default();
-        for peer in found.await.ok_or(Stopped)?.into_iter().take(MAX_PEERS_ASKED) {
-            if replicated.holders.len() >= wanted {
-                break;
-            }
-            match self.confirm(&peer, content, name).await {
-                Ok(()) => {
-                    if !content.of_task {
-                        self.lock().confirmed.insert((content, peer.id), Instant::now());
-                    }
-                    replicated.holders.push(peer.id);
+    ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
+        Box::pin(async move {
+            let found = self.handle.read(move |view| {
+                let (announcements, mut all) =
+                    (catalogue::holders(view, &content), peers_for(view, &content));
+                all.retain(|peer| peer.is_lasting);
+                all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
+                all
+            });
+            let mut replicated = Replicated::default();
+            for peer in found.await.ok_or(Stopped)?.into_iter().take(MAX_PEERS_ASKED) {
+                if replicated.holders.len() >= wanted {
+                    break;
                 }
-                Err(why) => replicated.refusals.push(format!("{} {why}", peer.name)),
+                match self.confirm(&peer, content, name).await {
+                    Ok(()) => {
+                        if !content.of_task {
+                            self.lock().confirmed.insert((content, peer.id), Instant::now());
+                        }
+                        replicated.holders.push(peer.id);
+                    }
+                    Err(why) => replicated.refusals.push(format!("{} {why}", peer.name)),
+                }
             }
-        }
-        Ok(replicated)
+            Ok(replicated)
+        })
     }
 
     /// Waits until `peer` has a copy, and verifies a random range of it.

@@ -63,6 +63,7 @@ pub(super) struct LegacyKeys {
 }
 
 /// Tries to read, as one of release 5034089, a configuration that was refused for `problems`.
+#[inline]
 pub(super) fn read(
     files: &Files,
     flags: &[FlagValue],

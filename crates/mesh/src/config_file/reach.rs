@@ -84,6 +84,7 @@ struct Advertising {
 
 impl OtherHosts {
     /// The hosts in a file that [`addresses`] skips.
+    #[inline]
     pub(super) fn in_text(text: &str) -> Vec<Host> {
         read::parse::<OtherHosts>(text).unwrap_or_default().hosts()
     }

@@ -33,6 +33,9 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// The deserializers of all sections have over a megabyte if they are optimised for speed.
+    /// With `#[inline]` on each function up to the public ones, the caller's crate compiles them.
+    #[inline]
     pub(super) fn file(&mut self, text: &str) {
         let places = match places(text) {
             Ok(places) => places,
@@ -57,6 +60,7 @@ impl Reader {
 
     /// Reads the values. Serde stops at the first problem, so its lines are blanked and the rest is
     /// read again, until every problem is reported.
+    #[inline]
     fn values(&mut self, text: &str, mut rest: String, places: &[(String, Location)]) {
         while self.problems.len() < MAX_PROBLEMS {
             let error = match parse::<NodeConfig>(&rest) {
@@ -121,6 +125,7 @@ impl Reader {
         }
     }
 
+    #[inline]
     pub(super) fn flags(&mut self, flags: &[FlagValue]) {
         for flag in flags {
             let key = keys::find(flag.key);
@@ -133,6 +138,7 @@ impl Reader {
 
     /// Sets `key` to the first reading of `text` that it accepts: a string, a JSON number or
     /// boolean, a comma-separated list, or a duration.
+    #[inline]
     fn set(&mut self, key: &Key, text: &str, origin: Origin) {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         let readings = [
@@ -154,6 +160,7 @@ impl Reader {
 
 impl NodeConfig {
     /// This configuration with `value` for the key at `path`, if `value` has the right type.
+    #[inline]
     pub(super) fn with(&self, path: &str, value: Value) -> Option<Self> {
         let mut tree = self.values();
         *tree.pointer_mut(&format!("/{}", path.replace('.', "/")))? = value;

@@ -20,11 +20,15 @@ pub(super) enum Tree {
     Map(Vec<(String, Tree)>),
 }
 
+/// What an empty file can be read as.
+#[derive(serde::Deserialize)]
+struct NoKeys {}
+
 impl Tree {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut tree = match read::parse(text).ok()? {
             Tree::Map(entries) => Tree::Map(entries),
-            _ if read::parse::<super::NodeConfig>(text).is_ok() => Tree::Map(Vec::new()),
+            _ if read::parse::<NoKeys>(text).is_ok() => Tree::Map(Vec::new()),
             _ => return None,
         };
         tree.fill_spellings(text);

@@ -238,21 +238,23 @@ impl Context {
     }
 
     /// Has the leader carry out `action`. Returns the fence if `holder` has the claim afterwards.
-    pub(crate) async fn act(
-        &self,
-        name: &Name,
-        holder: &Holder,
+    pub(crate) fn act<'a>(
+        &'a self,
+        name: &'a Name,
+        holder: &'a Holder,
         action: Action,
-    ) -> Result<Option<u64>, ClaimError> {
-        let begun = Instant::now();
-        let result = self.ask_to_act(name, holder, action).await;
-        self.note_result(&name.region, &result);
-        if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
-            let ttl = action.ttl().filter(|_| result.is_ok());
-            self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
-        }
-        self.handle.observe_claim(result.clone(), begun.elapsed());
-        result
+    ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
+        Box::pin(async move {
+            let begun = Instant::now();
+            let result = self.ask_to_act(name, holder, action).await;
+            self.note_result(&name.region, &result);
+            if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
+                let ttl = action.ttl().filter(|_| result.is_ok());
+                self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
+            }
+            self.handle.observe_claim(result.clone(), begun.elapsed());
+            result
+        })
     }
 
     async fn ask_to_act(

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 
 use super::copies::{Recovery, RecoverySource};
@@ -102,48 +103,57 @@ impl Leaders {
     }
 
     /// Starts the first group of the mesh: see [`Mesh::init_leaders`].
-    pub(crate) async fn init(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
-        self.context.read_announcements().await;
-        if self.context.announced("").is_some() || self.voter(Scope::Mesh).is_some() {
-            return Err(FoundError::Exists);
-        }
-        self.found(Scope::Mesh, 0, operator, None).await.map(drop)
+    pub(crate) fn init<'a>(
+        &'a self,
+        operator: Option<&'a Keypair>,
+    ) -> BoxFuture<'a, Result<(), FoundError>> {
+        Box::pin(async move {
+            self.context.read_announcements().await;
+            if self.context.announced("").is_some() || self.voter(Scope::Mesh).is_some() {
+                return Err(FoundError::Exists);
+            }
+            self.found(Scope::Mesh, 0, operator, None).await.map(drop)
+        })
     }
 
     /// Replaces the group of `scope`: see [`Mesh::recover_leaders`].
-    pub(crate) async fn recover(
-        &self,
+    pub(crate) fn recover<'a>(
+        &'a self,
         scope: Scope,
-        operator: Option<&Keypair>,
-    ) -> Result<(), FoundError> {
-        let _alone = self.recoveries.running.lock().await;
-        let epoch = self.last_epoch();
-        if self.context.is_retired().await {
-            return Err(FoundError::Retired);
-        }
-        if self.context.claims_work(scope).await {
-            // A leader still answers for a moment after it has lost its majority.
-            tokio::time::sleep(self.context.settings.silence()).await;
+        operator: Option<&'a Keypair>,
+    ) -> BoxFuture<'a, Result<(), FoundError>> {
+        Box::pin(async move {
+            let _alone = self.recoveries.running.lock().await;
+            let epoch = self.last_epoch();
+            if self.context.is_retired().await {
+                return Err(FoundError::Retired);
+            }
             if self.context.claims_work(scope).await {
-                return Err(FoundError::Works);
+                // A leader still answers for a moment after it has lost its majority.
+                tokio::time::sleep(self.context.settings.silence()).await;
+                if self.context.claims_work(scope).await {
+                    return Err(FoundError::Works);
+                }
             }
-        }
-        // A mesh of one region has one group.
-        let region = self.context.node.region.clone();
-        let others =
-            self.context.handle.read(move |view| view.node.registry().members_outside(&region));
-        let has_regions = others.await.ok_or(Stopped)? > 0 || self.groups().len() > 1;
-        let scope = if has_regions { scope } else { Scope::Mesh };
-        if let Some(member) = self.context.member_with_leader(scope).await {
-            if member == self.context.me {
-                return Err(FoundError::Works);
+            // A mesh of one region has one group.
+            let region = self.context.node.region.clone();
+            let others =
+                self.context.handle.read(move |view| view.node.registry().members_outside(&region));
+            let has_regions = others.await.ok_or(Stopped)? > 0 || self.groups().len() > 1;
+            let scope = if has_regions { scope } else { Scope::Mesh };
+            if let Some(member) = self.context.member_with_leader(scope).await {
+                if member == self.context.me {
+                    return Err(FoundError::Works);
+                }
+                return Err(FoundError::WorksElsewhere {
+                    member: self.context.name_of(member).await?,
+                });
             }
-            return Err(FoundError::WorksElsewhere { member: self.context.name_of(member).await? });
-        }
-        self.context.check_may_found(operator).await?;
-        let recovery = Box::pin(self.replace_group(scope, epoch, operator)).await?;
-        lock(&self.recoveries.last)[scope as usize] = Some(recovery);
-        Ok(())
+            self.context.check_may_found(operator).await?;
+            let recovery = Box::pin(self.replace_group(scope, epoch, operator)).await?;
+            lock(&self.recoveries.last)[scope as usize] = Some(recovery);
+            Ok(())
+        })
     }
 
     /// The greatest epoch among all groups.

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::Instant;
@@ -278,49 +279,60 @@ impl Context {
     }
 
     /// Has the leader apply a request.
-    pub(crate) async fn request(&self, request: TaskRequest) -> Result<Outcome, ClaimError> {
-        check(&request)?;
-        let TaskRequest { name, holder, op } = &request;
-        let Typed { body: query, read_reply } = typed::task_request(request.clone());
-        let answer =
-            self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
-        self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
-        let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
-        if let Outcome::Refused(refusal) = outcome {
-            return Err(access::error_of(&request, refusal));
-        }
-        let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
-        match (op, &outcome) {
-            (
-                TaskOp::Take(ttl) | TaskOp::TakeAs(TakeRequest { ttl, .. }),
-                Outcome::Task(TaskOutcome::Taken(task)),
-            ) => {
-                note(&name.text, task.fence, Some(*ttl));
+    pub(crate) fn request(
+        &self,
+        request: TaskRequest,
+    ) -> BoxFuture<'_, Result<Outcome, ClaimError>> {
+        Box::pin(async move {
+            check(&request)?;
+            let TaskRequest { name, holder, op } = &request;
+            let Typed { body: query, read_reply } = typed::task_request(request.clone());
+            let answer =
+                self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
+            self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
+            let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
+            if let Outcome::Refused(refusal) = outcome {
+                return Err(access::error_of(&request, refusal));
             }
-            (TaskOp::FinishAndTake(both), _) => {
-                note(&name.text, both.fence, None);
-                if let (Outcome::Task(TaskOutcome::Taken(task)), false) =
-                    (&outcome, both.is_prefetch)
-                {
-                    note(&name.text, task.fence, Some(both.take.ttl));
+            let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
+            match (op, &outcome) {
+                (
+                    TaskOp::Take(ttl) | TaskOp::TakeAs(TakeRequest { ttl, .. }),
+                    Outcome::Task(TaskOutcome::Taken(task)),
+                ) => {
+                    note(&name.text, task.fence, Some(*ttl));
                 }
+                (TaskOp::FinishAndTake(both), _) => {
+                    note(&name.text, both.fence, None);
+                    if let (Outcome::Task(TaskOutcome::Taken(task)), false) =
+                        (&outcome, both.is_prefetch)
+                    {
+                        note(&name.text, task.fence, Some(both.take.ttl));
+                    }
+                }
+                (
+                    TaskOp::Act(_, TaskAction::Renew(fence, ttl)) | TaskOp::Confirm(_, fence, ttl),
+                    _,
+                ) => {
+                    note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
+                }
+                (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
+                | (TaskOp::Act(_, TaskAction::Release(fence)), _)
+                | (TaskOp::Finish(_, fence, ..), _)
+                | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
+                (TaskOp::Paths(paths, action), _) => {
+                    let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));
+                    let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
+                    paths
+                        .iter()
+                        .filter(|_| is_known)
+                        .for_each(|path| note(path, holder.nonce, ttl));
+                }
+                (TaskOp::DoneFor(_), _) => note(&name.text, holder.nonce, None),
+                _ => {}
             }
-            (TaskOp::Act(_, TaskAction::Renew(fence, ttl)) | TaskOp::Confirm(_, fence, ttl), _) => {
-                note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
-            }
-            (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
-            | (TaskOp::Act(_, TaskAction::Release(fence)), _)
-            | (TaskOp::Finish(_, fence, ..), _)
-            | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
-            (TaskOp::Paths(paths, action), _) => {
-                let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));
-                let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
-                paths.iter().filter(|_| is_known).for_each(|path| note(path, holder.nonce, ttl));
-            }
-            (TaskOp::DoneFor(_), _) => note(&name.text, holder.nonce, None),
-            _ => {}
-        }
-        Ok(outcome)
+            Ok(outcome)
+        })
     }
 
     /// Reads from the queue `name` at the leader.
@@ -344,21 +356,23 @@ impl Context {
         (new.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
-    async fn task_query_untyped(
-        &self,
-        name: &Name,
+    fn task_query_untyped<'a>(
+        &'a self,
+        name: &'a Name,
         mut task_query: TaskQuery,
         mut fallback: Option<TaskQuery>,
-    ) -> Result<Answer, ClaimError> {
-        loop {
-            let (version, bytes) = (task_query.version(), task_query.weight());
-            let query = Query::ReadQueue(name.clone(), task_query);
-            let answer = self.ask_in_version((&name.region, version), query, bytes).await;
-            match (answer, fallback.take()) {
-                (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
-                (answer, _) => return answer,
+    ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
+        Box::pin(async move {
+            loop {
+                let (version, bytes) = (task_query.version(), task_query.weight());
+                let query = Query::ReadQueue(name.clone(), task_query);
+                let answer = self.ask_in_version((&name.region, version), query, bytes).await;
+                match (answer, fallback.take()) {
+                    (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
+                    (answer, _) => return answer,
+                }
             }
-        }
+        })
     }
 
     /// A page of the tasks in a state that follow a number.

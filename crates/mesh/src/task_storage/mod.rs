@@ -7,6 +7,7 @@ pub(crate) mod live;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::Scope;
 use tokio::time::sleep;
 
@@ -35,10 +36,12 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> 
 }
 
 /// Deletes the unused blobs now. If the leaders do not answer, all are kept.
-pub(crate) async fn collect_all(blobs: &Blobs, leaders: &Context) {
-    for scope in Scope::ALL {
-        collect(blobs, leaders, scope).await;
-    }
+pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Context) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        for scope in Scope::ALL {
+            collect(blobs, leaders, scope).await;
+        }
+    })
 }
 
 async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
@@ -183,22 +183,28 @@ impl Queue {
         self.take_next(options, true).await
     }
 
-    async fn take_next(&self, options: TakeOptions, may_prefetch: bool) -> Result<Next, TaskError> {
-        let end = Instant::now() + options.wait.min(FOREVER);
-        let options = TakeOptions { wait: options.wait.min(REFRESH), ..options };
-        let asking = may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
-        let prefetched = match &asking {
-            Some(asking) => self.take_prefetched(asking, options).await?,
-            None => None,
-        };
-        let next = match prefetched {
-            Some(next) => next,
-            None => Box::pin(self.take_from_leader(options, end, asking.as_ref())).await?,
-        };
-        if let (Some(asking), Next::Task(task)) = (&asking, &next) {
-            asking.note_attempt(task.fence);
-        }
-        Ok(next)
+    fn take_next(
+        &self,
+        options: TakeOptions,
+        may_prefetch: bool,
+    ) -> BoxFuture<'_, Result<Next, TaskError>> {
+        Box::pin(async move {
+            let end = Instant::now() + options.wait.min(FOREVER);
+            let options = TakeOptions { wait: options.wait.min(REFRESH), ..options };
+            let asking = may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
+            let prefetched = match &asking {
+                Some(asking) => self.take_prefetched(asking, options).await?,
+                None => None,
+            };
+            let next = match prefetched {
+                Some(next) => next,
+                None => Box::pin(self.take_from_leader(options, end, asking.as_ref())).await?,
+            };
+            if let (Some(asking), Next::Task(task)) = (&asking, &next) {
+                asking.note_attempt(task.fence);
+            }
+            Ok(next)
+        })
     }
 
     fn begin_asking(&self, options: TakeOptions) -> Result<Option<Asking>, ClaimError> {

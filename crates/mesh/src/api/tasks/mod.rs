@@ -37,6 +37,7 @@ mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
@@ -139,47 +140,50 @@ impl Queue {
     }
 
     /// With `next`, a result also takes a task.
-    async fn act_and_take(
-        &self,
-        id: &str,
+    fn act_and_take<'a>(
+        &'a self,
+        id: &'a str,
         mut action: TaskAction,
         next: Option<TakeOptions>,
-    ) -> Result<Outcome, TaskError> {
-        if let TaskAction::Fail(_, error) = &mut action {
-            let excess = error.len().saturating_sub(MAX_ERROR);
-            let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
-            error.drain(..start.unwrap_or(0));
-        }
-        let effect = observed::Effect::of(&action);
-        let live_logs = &self.mesh.inner.live_logs;
-        let ending =
-            effect.and_then(observed::Effect::ended_fence).map(|fence| (self.name.clone(), fence));
-        let with_output = ending.as_ref().filter(|attempt| live_logs.ends(attempt).is_some());
-        let mut result =
-            if let TaskAction::Finish(_, result) = &mut action { Some(result) } else { None };
-        if let Some((_, fence)) = with_output {
-            Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
-        }
-        if let Some(result) = &mut result {
-            self.store_if_long(result, Purpose::Result).await?;
-        }
-        let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
-        let request = self.send_action(id, action, next);
-        let result = self.with_uploads(&uploads, request).await;
-        if let Some(attempt) =
-            with_output.filter(|_| matches!(result, Ok(_) | Err(TaskError::Lost)))
-        {
-            if has_result && result.is_err() {
-                // Standard output was left out as the result, which has been refused.
-                Box::pin(self.store_log(id, attempt.1, None)).await?;
+    ) -> BoxFuture<'a, Result<Outcome, TaskError>> {
+        Box::pin(async move {
+            if let TaskAction::Fail(_, error) = &mut action {
+                let excess = error.len().saturating_sub(MAX_ERROR);
+                let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
+                error.drain(..start.unwrap_or(0));
             }
-            live_logs.remove(attempt);
-        }
-        if let Some((name, fence)) = ending.filter(|_| result.is_ok()) {
-            self.mesh.inner.leaders.context.needs_no_confirmation(name, fence);
-        }
-        effect.into_iter().for_each(|effect| self.note_action(effect, &result));
-        result
+            let effect = observed::Effect::of(&action);
+            let live_logs = &self.mesh.inner.live_logs;
+            let ending = effect
+                .and_then(observed::Effect::ended_fence)
+                .map(|fence| (self.name.clone(), fence));
+            let with_output = ending.as_ref().filter(|attempt| live_logs.ends(attempt).is_some());
+            let mut result =
+                if let TaskAction::Finish(_, result) = &mut action { Some(result) } else { None };
+            if let Some((_, fence)) = with_output {
+                Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
+            }
+            if let Some(result) = &mut result {
+                self.store_if_long(result, Purpose::Result).await?;
+            }
+            let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
+            let request = self.send_action(id, action, next);
+            let result = self.with_uploads(&uploads, request).await;
+            if let Some(attempt) =
+                with_output.filter(|_| matches!(result, Ok(_) | Err(TaskError::Lost)))
+            {
+                if has_result && result.is_err() {
+                    // Standard output was left out as the result, which has been refused.
+                    Box::pin(self.store_log(id, attempt.1, None)).await?;
+                }
+                live_logs.remove(attempt);
+            }
+            if let Some((name, fence)) = ending.filter(|_| result.is_ok()) {
+                self.mesh.inner.leaders.context.needs_no_confirmation(name, fence);
+            }
+            effect.into_iter().for_each(|effect| self.note_action(effect, &result));
+            result
+        })
     }
 
     /// Forgets the tasks that are done, failed or cancelled, and returns how many they were.
