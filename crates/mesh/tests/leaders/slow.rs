@@ -202,9 +202,7 @@ async fn a_follower_that_no_commit_needs_gets_batches_until_the_other_one_fails(
     let cluster = Cluster::without_disks("aaa").await;
     let at = cluster.leader_of(&cluster.complete(0, None, 3).await);
     let (leader, near, far) = (&cluster.nodes[at], (at + 1) % 3, (at + 2) % 3);
-    cluster
-        .net
-        .set_one_way(move |_, to, _| Duration::from_millis(1 + u64::from(to == address(far))));
+    cluster.net.set_one_way(move |_, to, _| Duration::from_millis(1 + u64::from(to == far)));
     sleep(seconds(5)).await;
     let received = async || cluster.nodes[far].network().await.unwrap().traffic.messages_in;
     let hundred_commits = async |prefix: &str| {

@@ -71,6 +71,10 @@ pub(crate) struct Greeter {
     pub(super) progress: ProgressBar,
 }
 
+const fn leaves_machine(link: &knhk_mesh::LinkInfo) -> bool {
+    !link.address.ip().to_canonical().is_loopback()
+}
+
 impl Greeter {
     pub(crate) async fn greet(
         &self,
@@ -83,11 +87,12 @@ impl Greeter {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new(Local::DataDir, &message, "make room on the disk, and start again")
         })?;
-        let invitation = match mesh.invite(Grant::default()).await {
+        let mut invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
             Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
                 self.joined_with.clone().filter(|_| mesh.rights().is_all())
             }
+            Err(InviteError::Frozen) => None,
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
             Err(error @ InviteError::Denied) => {
@@ -102,8 +107,11 @@ impl Greeter {
                 return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
-        // This waits for the first link, so that the invitation can name a member that relays.
         let warnings = super::warnings::at_start(mesh, self.is_invited && !self.is_new).await;
+        // The warnings have waited for the first link, so an invitation can now name a relay.
+        if !self.is_new && mesh.links().await.is_ok_and(|all| all.iter().any(leaves_machine)) {
+            invitation = mesh.invite(Grant::default()).await.ok().or(invitation);
+        }
         let line = match invitation {
             Some(invitation) => mesh.invitation_line(invitation).await.ok(),
             None => None,
