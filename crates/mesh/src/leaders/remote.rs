@@ -33,6 +33,8 @@ use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId
 
 /// The pause after a voter did not take entries.
 const RETRY: Duration = Duration::from_millis(100);
+/// How long entries are collected for a follower that the majority does not need.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The longest wait for a transfer on a link that works, in multiples of its first timeout.
 const MAX_TIMEOUTS: u32 = 32;
 /// The fewest short entries in an append that count as a backlog.
@@ -131,7 +133,7 @@ impl Replica {
     async fn pause_unless_needed(&self) {
         let applied = self.peers.log.state().last_applied();
         if self.taken.is_some_and(|taken| applied >= Some(taken.last)) {
-            sleep(self.peers.settings.heartbeat / 4).await;
+            sleep(BATCH_DELAY.min(self.peers.settings.heartbeat / 4)).await;
         }
     }
 

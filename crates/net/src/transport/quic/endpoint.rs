@@ -204,7 +204,7 @@ fn transport_config(settings: &Settings) -> TransportConfig {
         .keep_alive_interval(settings.keep_alive)
         .max_idle_timeout(idle_timeout(settings.idle_timeout));
     // A voter gets an answer and an append before it sends again. By default, the second packet
-    // would cause an ACK in a datagram of its own. The smallest congestion window has three.
+    // would cause an ACK in a datagram of its own. At least three packets may be in flight.
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(2)).reordering_threshold(VarInt::from_u32(1));
     config.ack_frequency_config((settings.profile == Profile::Normal).then_some(acks));
