@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
-use super::{deleted, key_of, key_of_last, oldest};
+use super::{deleted, expiry_cutoff, key_of, key_of_last};
 use crate::identity::NodeId;
 use crate::time::WallMs;
 
@@ -75,6 +75,9 @@ struct Sender {
     writing: Vec<(MailId, Mail)>,
     next_marks: Option<Marks>,
     has_failed: bool,
+    /// The messages that were held back and are being moved, by their new places. They are separate
+    /// from `writing`, which may hold a failed batch that must not be acknowledged.
+    releasing: Vec<(MailId, Mail)>,
 }
 
 impl Sender {
@@ -258,12 +261,12 @@ impl Inbox {
         if self.size <= CAPACITY / 2 {
             return Vec::new();
         }
-        let oldest = oldest(now);
+        let cutoff = expiry_cutoff(now);
         let all = self.unread.iter();
-        let old = all.take_while(|(_, received)| received.mail.time < oldest);
+        let old = all.take_while(|(_, received)| received.mail.time < cutoff);
         let places = old.map(|(place, _)| *place).collect();
         let mut on_disk = self.delete(places);
-        on_disk.extend(self.delete_held(|_, mail| mail.time < oldest));
+        on_disk.extend(self.delete_held(|_, mail| mail.time < cutoff));
         on_disk
     }
 
@@ -276,8 +279,13 @@ impl Inbox {
         self.held.entry(*from).or_default().extend(taken);
     }
 
-    /// Ends [`Inbox::hold`]. The messages get new places from `next`, and are being written as
-    /// after [`Inbox::take`]. Returns what changes on disk.
+    /// Whether [`Inbox::hold`] is in force for `from`.
+    pub(crate) fn is_held(&self, from: &NodeId) -> bool {
+        self.held.contains_key(from)
+    }
+
+    /// Ends [`Inbox::hold`]. The messages get new places from `next`, and readers see them after
+    /// [`Inbox::released`]. Returns what changes on disk.
     pub(crate) fn release(
         &mut self,
         from: &NodeId,
@@ -293,10 +301,16 @@ impl Inbox {
             on_disk.push(deleted(key_of(RECEIVED, old)));
             let received = Received { sender: *from, mail: mail.clone() };
             on_disk.push(Entry::Received(place, received).encode());
-            sender.writing.push((place, mail));
+            sender.releasing.push((place, mail));
         }
-        sender.next_marks.get_or_insert_with(|| sender.marks.clone());
         on_disk
+    }
+
+    /// Reports that the write of the changes from [`Inbox::release`] has ended.
+    pub(crate) fn released(&mut self, from: &NodeId) {
+        let Some(sender) = self.senders.get_mut(from) else { return };
+        let messages = core::mem::take(&mut sender.releasing);
+        self.list(from, messages);
     }
 
     /// Deletes the held messages that `goes` selects. Returns what changes on disk.
@@ -334,8 +348,14 @@ impl Inbox {
         if let Some(marks) = sender.next_marks.take() {
             sender.marks = marks;
         }
-        for (place, mail) in sender.writing.drain(..) {
-            sender.unread.insert(mail.id);
+        let messages = core::mem::take(&mut sender.writing);
+        sender.unread.extend(messages.iter().map(|(_, mail)| mail.id));
+        self.list(from, messages);
+    }
+
+    /// Shows stored messages to readers, unless those of `from` are held back.
+    fn list(&mut self, from: &NodeId, messages: Vec<(MailId, Mail)>) {
+        for (place, mail) in messages {
             self.newest = self.newest.max(place);
             if let Some(held) = self.held.get_mut(from) {
                 held.push((place, mail));

@@ -47,8 +47,8 @@ const MAX_UNREAD: usize = 16;
 /// How long a message waits for its receiver, and the minimum time it waits for a reader.
 const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// The expiry cutoff: messages sent before it may be removed.
-fn oldest(now: WallMs) -> WallMs {
+/// Messages sent before this time may be removed.
+fn expiry_cutoff(now: WallMs) -> WallMs {
     WallMs(now.0.saturating_sub(LIFETIME.as_millis() as u64))
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::marks::{AgentTag, Progress, note};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED, Status};
-use super::{deleted, key_of, oldest};
+use super::{deleted, expiry_cutoff, key_of};
 use crate::backoff::Backoff;
 use crate::identity::NodeId;
 use crate::time::{Now, Time, WallMs};
@@ -311,13 +311,13 @@ impl Outbox {
         reach: impl Fn(&NodeId) -> Reach,
         on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
-        let oldest = oldest(now.wall);
+        let cutoff = expiry_cutoff(now.wall);
         let mut expired = BTreeSet::new();
         let mut steps = Vec::new();
         for (to, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.next <= now.mono) {
             let reach = reach(to);
             while let Some((&id, first)) = queue.mails.first_key_value()
-                && (reach == Reach::Gone || first.time < oldest)
+                && (reach == Reach::Gone || first.time < cutoff)
             {
                 self.size -= queue.remove(id);
                 expired.insert(id);

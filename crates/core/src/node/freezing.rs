@@ -124,3 +124,121 @@ impl Node {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Settings};
+    use crate::crdt::ValueKind;
+    use crate::error::StoreFault;
+    use crate::identity::{Keypair, PeerIx, Seq};
+    use crate::mail::{Mail, MailId};
+    use crate::messages::sink::{PersistId, WriteId};
+    use crate::messages::{Input, Lane, Persist, Receipt};
+    use crate::node::Restored;
+    use crate::time::{Time, WallMs};
+
+    const SENDER: NodeId = NodeId([2; 32]);
+    const NOW: Now = Now { mono: Time::ZERO, wall: WallMs(1_000_000_000) };
+
+    #[derive(Default)]
+    struct Disk {
+        pending: Vec<PersistId>,
+    }
+
+    impl Sink for Disk {
+        fn persist(&mut self, batch: Persist) {
+            self.pending.push(batch.id);
+        }
+        fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
+        fn done(&mut self, _: WriteId, _: Result<Receipt, WriteError>) {}
+        fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+        fn connect(&mut self, _: NodeId, _: bool) {}
+        fn disconnect(&mut self, _: PeerIx, _: Close) {}
+        fn emit(&mut self, _: Event) {}
+    }
+
+    struct Receiver {
+        node: Node,
+        disk: Disk,
+    }
+
+    impl Receiver {
+        /// A node that has stored message 1, and is writing message 2.
+        fn with_pending_write() -> Self {
+            let settings = Settings::new(Config { has_disk: true, ..Config::default() }).unwrap();
+            let signer = Box::new(Keypair::from_secret(&[1; 32]));
+            let restored = Restored { new_key: true, ..Restored::default() };
+            let node = Node::new(settings, signer, &restored, 1, NOW);
+            let mut receiver = Receiver { node, disk: Disk::default() };
+            receiver.node.handle(NOW, Input::Timeout, &mut receiver.disk);
+            while !receiver.disk.pending.is_empty() {
+                receiver.complete_writes(true);
+            }
+            receiver.receive(1);
+            receiver.complete_writes(true);
+            receiver.receive(2);
+            receiver
+        }
+
+        fn receive(&mut self, seq: u64) {
+            let id = MailId { incarnation: Incarnation(1), seq: Seq(seq) };
+            let (from_agent, to_agent) = (String::new(), String::new());
+            let mail = Mail { id, from_agent, to_agent, time: NOW.wall, payload: "text".into() };
+            self.node.take_mail(NOW, SENDER, &[mail], &mut self.disk);
+        }
+
+        /// Completes the pending writes, but not those that this causes.
+        fn complete_writes(&mut self, is_stored: bool) {
+            for id in core::mem::take(&mut self.disk.pending) {
+                let result = if is_stored { Ok(()) } else { Err(StoreFault("disk full".into())) };
+                self.node.handle(NOW, Input::Persisted(id, result), &mut self.disk);
+            }
+        }
+
+        fn freeze_and_unfreeze(&mut self) {
+            let (key, mesh) = (Keypair::from_secret(&[3; 32]), self.node.settings.mesh);
+            for (frozen, serial) in [(true, 1), (false, 2)] {
+                let freeze = Denial::freeze(&key, None, &mesh, SENDER, frozen, WallMs(serial));
+                assert!(self.node.apply_freeze(NOW, &freeze, &mut self.disk));
+                assert_eq!(self.node.inbox().count(""), 0);
+            }
+        }
+
+        /// The messages that a reader sees, and the last one that is acknowledged.
+        fn state(&self) -> (Vec<u64>, u64) {
+            let inbox = self.node.inbox();
+            let unread = inbox.unread("").map(|(_, received)| received.mail.id.seq.0).collect();
+            (unread, inbox.status(&SENDER).last.seq.0)
+        }
+    }
+
+    #[test]
+    fn an_unfreeze_releases_mail_although_a_failed_batch_is_not_repeated() {
+        for has_recovered in [true, false] {
+            let mut receiver = Receiver::with_pending_write();
+            receiver.complete_writes(false);
+            receiver.freeze_and_unfreeze();
+            receiver.complete_writes(has_recovered);
+            assert_eq!(receiver.state(), (vec![1], 1));
+            assert!(receiver.disk.pending.is_empty(), "no write is retried");
+            receiver.receive(2);
+            receiver.complete_writes(true);
+            assert_eq!(receiver.state(), (vec![1, 2], 2));
+        }
+    }
+
+    #[test]
+    fn an_unfreeze_during_a_write_releases_mail_and_acknowledges_only_what_is_stored() {
+        for (is_stored, expected) in [(true, (vec![1, 2], 2)), (false, (vec![1], 1))] {
+            let mut receiver = Receiver::with_pending_write();
+            receiver.freeze_and_unfreeze();
+            assert_eq!(receiver.state(), (vec![], 1));
+            receiver.complete_writes(is_stored);
+            // The release is being written, so this batch is ignored.
+            receiver.receive(3);
+            receiver.complete_writes(true);
+            assert_eq!(receiver.state(), expected);
+        }
+    }
+}

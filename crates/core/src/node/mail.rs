@@ -2,7 +2,7 @@
 //! it acknowledges them. A message to the node itself takes the same path, without a link.
 
 use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use super::frames::MAX_WAITING;
 use super::reading::{self, Reading};
@@ -62,8 +62,6 @@ pub(super) struct Mailbox {
     waiting: VecDeque<(WriteId, Draft)>,
     /// At most one for each sender, because its completion acknowledges all that was accepted.
     pub(super) writing: VecDeque<PendingWrite>,
-    /// The senders whose last batch could not be written, and who will repeat it.
-    failed: BTreeSet<NodeId>,
     /// When to send the batched read receipts.
     status_due: Option<Time>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
@@ -285,17 +283,15 @@ impl Node {
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
             let forgotten = inbox.forget_senders(|node| self.is_receiver(node) == Some(true));
-            self.mail.failed.retain(|node| inbox.knows(node));
             self.mail.inbox = inbox;
             self.store_mail(forgotten, sink);
         }
         let wall = self.mesh_time(now);
         let incarnation = self.writer_incarnation();
-        let Mailbox { inbox, last_id, failed, .. } = &mut self.mail;
+        let Mailbox { inbox, last_id, .. } = &mut self.mail;
         let next = reading::places(last_id, incarnation);
         let name = &self.settings.name;
         let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
-        failed.remove(&sender);
         match inbox.take_allowed(wall, sender, batch, &is_allowed, next) {
             Taken::Write(on_disk) => {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
@@ -309,8 +305,8 @@ impl Node {
     /// Gives the messages of `sender` that were held back to their readers. They get new places,
     /// because readers may have passed the old ones.
     pub(super) fn release_mail(&mut self, sender: &NodeId, sink: &mut impl Sink) {
-        if self.mail.is_writing(sender) || self.mail.failed.contains(sender) {
-            // `mail_persisted` calls this again when that batch is stored.
+        if self.mail.is_writing(sender) {
+            // `mail_persisted` calls this again when that write has ended.
             return;
         }
         let incarnation = self.writer_incarnation();
@@ -334,17 +330,21 @@ impl Node {
         while self.mail.writing.front().is_some_and(|first| first.id <= id)
             && let Some(PendingWrite { sender, is_release, .. }) = self.mail.writing.pop_front()
         {
-            // No sender repeats released messages, and they are still on disk at their old places.
-            if is_stored || is_release {
+            if is_release {
+                // Even if the write failed: no sender repeats released messages, and they are still
+                // on disk at their old places.
+                self.mail.inbox.released(&sender);
+            } else if is_stored {
                 self.mail.inbox.stored(&sender);
+            } else {
+                self.mail.inbox.failed(&sender);
+            }
+            if is_stored || is_release {
                 self.send_status(now, &sender, sink);
                 sink.mail();
-                if !self.is_excluded(&sender) {
-                    self.release_mail(&sender, sink);
-                }
-            } else {
-                self.mail.failed.insert(sender);
-                self.mail.inbox.failed(&sender);
+            }
+            if self.mail.inbox.is_held(&sender) && !self.is_excluded(&sender) {
+                self.release_mail(&sender, sink);
             }
         }
     }
