@@ -169,14 +169,32 @@ async fn tokens_are_bounded_and_those_of_dead_sessions_make_room() {
         owner.call(CreateToken::new(wanted)).await.map(|created| created.token)
     };
     let replaced = create("dead", true).await.unwrap();
-    let (dead, alive) = (create("dead", true).await.unwrap(), create("alive", true).await.unwrap());
+    let mut observer = node.client().await;
+    let replaced_id = observer.call(ListTokens::new()).await.unwrap()[0].id.clone();
+    // This connects and disconnects.
+    assert_eq!(status_error(&node, &replaced).await, None);
+    // No event shows when the node has noticed the disconnect, so retry until it has. A request
+    // with `replaced` would be a new connection.
+    let replace = async {
+        loop {
+            let token = create("dead", true).await.unwrap();
+            let listed = observer.call(ListTokens::new()).await.unwrap();
+            if listed.iter().all(|token| token.id != replaced_id) {
+                break token;
+            }
+            let id = &listed.iter().find(|token| token.id != replaced_id).unwrap().id;
+            observer.call(RevokeToken::new(id)).await.unwrap();
+        }
+    };
+    let dead = replace.in_time().await;
+    assert_eq!(status_error(&node, &replaced).await, Some(Code::Unauthorized));
+    let alive = create("alive", true).await.unwrap();
     let mut session = Client::connect_long_with(&node.socket, Some(&alive)).await.unwrap();
     session.call(GetStatus::new()).await.unwrap();
     for _ in 1..MAX_TOKENS {
         create("many", false).await.unwrap();
     }
     assert_eq!(create("many", false).await.unwrap_err().kind(), Code::QuotaExceeded);
-    assert_eq!(status_error(&node, &replaced).await, Some(Code::Unauthorized));
     assert_eq!(status_error(&node, &dead).await, Some(Code::Unauthorized));
     session.call(GetStatus::new()).await.unwrap();
 }
