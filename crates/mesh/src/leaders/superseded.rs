@@ -48,11 +48,18 @@ struct Saved {
     is_compared: bool,
 }
 
+impl Saved {
+    /// Whether `new` can overwrite this copy without a loss.
+    fn is_replaceable_by(&self, new: &LogCopy) -> bool {
+        self.is_compared || self.copy.position.group == new.position.group
+    }
+}
+
 /// The slot for `new`. It replaces a copy of another group that is not compared yet only if all
 /// slots have one, and then the oldest.
 fn slot_for(slots: &[Option<Saved>; SLOTS], new: &LogCopy) -> usize {
     let rank = |slot: &usize| match &slots[*slot] {
-        Some(old) if old.is_compared || old.copy.position.group == new.position.group => (0, None),
+        Some(old) if old.is_replaceable_by(new) => (0, None),
         None => (1, None),
         Some(old) => (2, Some(old.copy.position.group)),
     };
@@ -115,8 +122,15 @@ impl Leaders {
             };
             blocking(write).await?;
         }
-        lock(&self.superseded.copies)[scope as usize][slot] =
-            Some(Saved { copy, is_compared: false });
+        let saved = Saved { copy: Arc::clone(&copy), is_compared: false };
+        let old = lock(&self.superseded.copies)[scope as usize][slot].replace(saved);
+        if let Some(old) = old.filter(|old| !old.is_replaceable_by(&copy)) {
+            let (file, epoch) = (file_name(scope, slot), old.copy.position.group.0);
+            tracing::warn!(
+                target: "knhk_mesh", %file, epoch,
+                "the oldest superseded log was overwritten before it was checked for unmerged tasks"
+            );
+        }
         self.superseded.added.notify_one();
         Ok(())
     }
@@ -269,4 +283,38 @@ fn quoted(text: &str) -> String {
         }
     }
     json + "\""
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::copies::LogPosition;
+
+    /// Saves a copy of the group with this epoch. Returns the epochs in all slots.
+    fn save(slots: &mut [Option<Saved>; SLOTS], epoch: u16) -> Vec<u16> {
+        let position = LogPosition { group: (epoch, 0), last: None };
+        let copy = Arc::new(LogCopy { position, table: Table::default() });
+        let slot = slot_for(slots, &copy);
+        slots[slot] = Some(Saved { copy, is_compared: false });
+        slots.iter().flatten().map(|saved| saved.copy.position.group.0).collect()
+    }
+
+    #[test]
+    fn a_second_recovery_keeps_the_first_copy_until_it_is_compared() {
+        let mut slots: [Option<Saved>; SLOTS] = Default::default();
+        save(&mut slots, 1);
+        assert_eq!(save(&mut slots, 2), [1, 2]);
+        assert_eq!(save(&mut slots, 2), [1, 2], "a group has one copy");
+        slots[0].as_mut().unwrap().is_compared = true;
+        assert_eq!(save(&mut slots, 3), [3, 2]);
+    }
+
+    #[test]
+    fn the_oldest_copy_is_overwritten_when_all_slots_are_in_use() {
+        let mut slots: [Option<Saved>; SLOTS] = Default::default();
+        for epoch in 1..=9 {
+            save(&mut slots, epoch);
+        }
+        assert_eq!(save(&mut slots, 10), [9, 10, 3, 4, 5, 6, 7, 8]);
+    }
 }
