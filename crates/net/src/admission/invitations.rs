@@ -214,7 +214,10 @@ impl Invitations {
         node: NodeId,
         now: WallMs,
     ) -> Result<(), InvitationRefused> {
-        if !self.0.contains_key(&id.0) {
+        if let Some(open) = self.0.get_mut(&id.0) {
+            // An entry from an older file lacks the flag.
+            open.standing = true;
+        } else {
             self.insert(id.0, Grant { uses: Some(uses), ..Grant::default() }, until, true);
         }
         self.count(&id.0, node, now).map(drop)
