@@ -16,6 +16,11 @@ impl Queue {
     /// # Errors
     /// Fails like [`Queue::act`]. If the result is refused, no task is taken. After a transient
     /// error, repeat the call, or [give back](Queue::give_back) what it may have taken.
+    ///
+    /// It also fails if the result was accepted, but the next task could not be verified;
+    /// [`Queue::get`] shows whether the result counts. That task is given back in the background,
+    /// which could also free a later one with the same nonce. So this case does not return `None`,
+    /// and the next take needs a new nonce.
     pub async fn finish_and_take(
         &self,
         id: &str,
