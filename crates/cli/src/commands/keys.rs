@@ -14,7 +14,7 @@ use crate::control::link::Link;
 use crate::control::{running, socket};
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
-use crate::output::formatting::{address, age, bytes, short, shown, whole};
+use crate::output::formatting::{address, age, bytes, short, shown, standalone_value};
 use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.
@@ -239,7 +239,7 @@ fn whole_value(item: &Item, on_terminal: bool) -> Vec<u8> {
             }
             return out;
         }
-        Some(Content::One(one)) => return whole(one, on_terminal),
+        Some(Content::One(one)) => return standalone_value(one, on_terminal),
         Some(Content::Integer(number)) => out.extend(number.to_string().into_bytes()),
         None => {}
     }

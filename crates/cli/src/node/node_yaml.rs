@@ -103,13 +103,13 @@ fn is_in_comment(bytes: &[u8], at: usize) -> bool {
 pub(super) fn read(folder: &Path) -> io::Result<String> {
     match text_file::read(path(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HEADING.into()),
-        text => text.map(|text| edit::join_sections(&with_usual_lines(&text))),
+        text => text.map(|text| edit::join_sections(&normalize_line_endings(&text))),
     }
 }
 
 /// Removes a byte order mark. YAML also ends a line at a lone carriage return, and the functions
 /// that change the text do not.
-fn with_usual_lines(text: &str) -> String {
+fn normalize_line_endings(text: &str) -> String {
     let parts = text.trim_start_matches('\u{feff}').split("\r\n");
     parts.map(|part| part.replace('\r', "\n")).collect::<Vec<_>>().join("\r\n")
 }

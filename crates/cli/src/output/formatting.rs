@@ -49,7 +49,7 @@ pub(crate) fn bytes(data: &Data) -> Vec<u8> {
 
 /// A value as the only output of a command. Its lines remain lines, and a text gets a newline at
 /// the end if it has none. Other bytes stay exactly as they are, unless they go to a terminal.
-pub(crate) fn whole(data: &Data, on_terminal: bool) -> Vec<u8> {
+pub(crate) fn standalone_value(data: &Data, on_terminal: bool) -> Vec<u8> {
     let mut out = match data {
         _ if on_terminal => escaped_lines(&String::from_utf8_lossy(&bytes(data))).into_bytes(),
         Data::Binary { .. } => return bytes(data),

@@ -64,7 +64,7 @@ struct State {
     allowed: HashMap<(NodeId, Scope), Instant>,
     /// As of the last repair round: how many complete contents have enough copies, and how many
     /// have too few.
-    held: (usize, usize),
+    replication_counts: (usize, usize),
     tasks: task_contents::Tracker,
     read_rates: shares::ReadRates,
     /// When the stored files were last counted against the shares of their authors.
@@ -109,8 +109,8 @@ impl Blobs {
     }
 
     /// How many files here have enough copies, and how many have too few.
-    pub(crate) fn held(&self) -> (usize, usize) {
-        self.lock().held
+    pub(crate) fn replication_counts(&self) -> (usize, usize) {
+        self.lock().replication_counts
     }
 
     /// How many bytes another node has of the copy that it is making for this one.

@@ -279,7 +279,7 @@ impl Repair {
         };
         let whole = || named.iter().filter(|(_, item, _)| item.is_whole);
         let enough = whole().filter(|(content, ..)| has_enough(content)).count();
-        self.blobs.lock().held = (enough, whole().count() - enough);
+        self.blobs.lock().replication_counts = (enough, whole().count() - enough);
     }
 
     async fn announce(&self, view: &Snapshot, named: &[(Content, Item, String)]) {

@@ -32,7 +32,8 @@ pub(crate) const MAX_ERROR: usize = 1_024;
 /// The most paths in one reservation, and the longest name of the claim for one of them.
 pub(crate) const MAX_PATHS: usize = 64;
 const MAX_PATH: usize = 512;
-const LIMITS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const TIME_LIMIT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
 const DONE_FOR: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
 const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
@@ -78,7 +79,10 @@ fn check_payload(payload: &Payload) -> Checked {
 /// Checks all of a new task except the length of its body.
 pub(crate) fn check_spec(TaskSpec { id, after, max_attempts, limit, .. }: &TaskSpec) -> Checked {
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
-    require(LIMITS.contains(limit), "the limit of an attempt is from one second to seven days")?;
+    require(
+        TIME_LIMIT_RANGE.contains(limit),
+        "the limit of an attempt is from one second to seven days",
+    )?;
     require(
         after.len() <= 256,
         "a task names up to 256 dependencies; the batch `part` stands for part-1, part-2 and so on",
@@ -181,15 +185,15 @@ impl Context {
         *self.task_client.worker_id.get_or_init(|| self.random().max(1))
     }
 
-    /// Fails if a voter for `region` lacks protocol version `needed`. With `of_all`, it also fails
-    /// if another member keeps the mesh below that version.
-    async fn require_version(&self, region: &str, needed: u8, of_all: bool) -> Checked {
+    /// Fails if a voter for `region` lacks protocol version `needed`. With `check_all_members`, it
+    /// also fails if another member keeps the mesh below that version.
+    async fn require_version(&self, region: &str, needed: u8, check_all_members: bool) -> Checked {
         let voters = self.deciding(region).map(|known| known.voters).unwrap_or_default();
         let outdated = self.handle.read(move |view| {
             let node = view.node;
             let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
             let counts = |id: &NodeId| {
-                (of_all && node.mesh_version() < needed)
+                (check_all_members && node.mesh_version() < needed)
                     || voters.iter().any(|voter| voter.1 == id.0)
             };
             let outdated: Vec<_> = all.map(|(id, _)| id).filter(counts).collect();
@@ -224,7 +228,7 @@ impl Context {
         let understood = &self.task_client.understood[scope];
         let answer = async {
             if understood.load(Ordering::Relaxed) < version {
-                // An answer of version 2 lacks details, so only the leader decides against 3.
+                // Version 2 replies lack details, so try 3 unless a voter is outdated.
                 self.require_version(region, version, version < 3).await?;
             }
             match self.ask_paced(region, query, bytes).await? {

@@ -179,7 +179,7 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()
         sleep(PAUSE).await;
     }
     handover.records = own.records.iter().sum();
-    let open = own.records.iter().zip(own.sums).filter(|(_, sum)| sum.is_some());
+    let open = own.records.iter().zip(own.hashes).filter(|(_, hash)| hash.is_some());
     handover.records_unconfirmed = open.map(|(records, _)| records).sum();
     Some(())
 }
@@ -198,15 +198,15 @@ async fn wait_while(
 /// Delivers the queued messages or gives them to a forwarder, and counts what is left.
 async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
     // Envelopes that this node forwards for others first have to move into its outbox.
-    let carried = |node: &Node| node.inbox().unread(TO_FORWARD).count();
+    let pending_envelopes = |node: &Node| node.inbox().unread(TO_FORWARD).count();
     wait_while(handle, move |node| {
         let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
-        carried(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
+        pending_envelopes(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
     })
     .await?;
     let forwarded = forward_mail(handle).await?;
     let (left, envelopes) =
-        handle.read(move |view| (queued(view.node), carried(view.node))).await?;
+        handle.read(move |view| (queued(view.node), pending_envelopes(view.node))).await?;
     handover.mail_undelivered.extend((envelopes > 0).then(|| ("other members".into(), envelopes)));
     let names = if left.is_empty() {
         BTreeMap::new()
@@ -283,7 +283,7 @@ struct Unconfirmed {
     /// The number of its own records.
     records: [usize; 2],
     /// Their hash; `None` once it is confirmed, or if there are none.
-    sums: [Option<[u8; 32]>; 2],
+    hashes: [Option<[u8; 32]>; 2],
     /// The number of its entries by all authors; 0 once a peer has as many. This node may be the
     /// only holder of a departed member's records. Root hashes would show that exactly, but they
     /// rarely agree while many nodes write.
@@ -303,15 +303,15 @@ impl Unconfirmed {
         };
         Unconfirmed {
             records: own.map(|(records, _)| records),
-            sums: own.map(|(_, sum)| Some(sum).filter(|sum| *sum != [0; 32])),
+            hashes: own.map(|(_, hash)| Some(hash).filter(|hash| *hash != [0; 32])),
             entries: Scope::ALL
                 .map(|scope| u64::from(counts(scope)) * node.store(scope).len() as u64),
         }
     }
 
     fn confirm(&mut self, held: &Holdings) {
-        for (at, (sum, entries)) in held.iter().enumerate() {
-            self.sums[at].take_if(|own| own == sum);
+        for (at, (hash, entries)) in held.iter().enumerate() {
+            self.hashes[at].take_if(|own| own == hash);
             if *entries >= self.entries[at] {
                 self.entries[at] = 0;
             }
@@ -319,11 +319,11 @@ impl Unconfirmed {
     }
 
     const fn confirm_all(&mut self) {
-        (self.sums, self.entries) = ([None; 2], [0; 2]);
+        (self.hashes, self.entries) = ([None; 2], [0; 2]);
     }
 
     fn is_confirmed(&self) -> bool {
-        self.sums == [None; 2] && self.entries == [0; 2]
+        self.hashes == [None; 2] && self.entries == [0; 2]
     }
 }
 

@@ -18,7 +18,7 @@ impl Counters {
 impl Monitor {
     pub(super) fn work(&self) -> Work {
         let count = |deed: &Deed| (*deed, self.counters.0[*deed as usize].load(Ordering::Relaxed));
-        let (secure_files, lone_files) = self.blobs.held();
+        let (secure_files, lone_files) = self.blobs.replication_counts();
         Work {
             deeds: Deed::ALL.iter().map(count).collect(),
             queues: self.leaders.led_queues(),

@@ -10,7 +10,7 @@ use crate::control::link::Link;
 use crate::control::running::selecting_flag;
 use crate::failure::{Code, Failure, exit};
 use crate::flags::ConnectionFlags;
-use crate::output::formatting::{seconds_until, whole};
+use crate::output::formatting::{seconds_until, standalone_value};
 use crate::output::stdout;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,7 +63,8 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(&answer);
     }
-    stdout::write(&whole(&answer.parse()?.letter.message, stdout::is_terminal())).map(drop)
+    stdout::write(&standalone_value(&answer.parse()?.letter.message, stdout::is_terminal()))
+        .map(drop)
 }
 
 pub(super) async fn reply(reply: Reply, json: bool) -> Result<(), Failure> {

@@ -12,7 +12,7 @@ use super::table::{payload, shortened};
 use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
-use crate::output::formatting::whole;
+use crate::output::formatting::standalone_value;
 use crate::output::stdout;
 use crate::output::terminal::{continued, escaped, escaped_json};
 use crate::process::spawn;
@@ -114,7 +114,7 @@ impl Outcome {
             End::Done => {
                 let mut output = result.unwrap_or_default();
                 if !output.is_empty() && stdout::is_terminal() {
-                    output = whole(&output[..].into(), true);
+                    output = standalone_value(&output[..].into(), true);
                 }
                 return Outcome { end, output, remark: String::new() };
             }
@@ -165,7 +165,7 @@ impl Tally {
             (End::Unfinished, "unfinished", &unfinished),
             (End::Unreadable, "unreadable", unreadable),
             (End::Forgotten, "forgotten", forgotten),
-            // Its advice may end with a command.
+            // Last, so that no text follows the suggested command.
             (End::Failed, "failed", &failed[..]),
         ];
         let (total, done) = (self.total(), self.of(End::Done));

@@ -19,7 +19,7 @@ use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
-use crate::output::formatting::{counted, whole};
+use crate::output::formatting::{counted, standalone_value};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
@@ -267,7 +267,8 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
         Some(words) => words,
         None => payloads::Payload::of(&task, Purpose::Result).load(&link).await?,
     };
-    let bytes = if stdout::is_terminal() { whole(&bytes[..].into(), true) } else { bytes };
+    let bytes =
+        if stdout::is_terminal() { standalone_value(&bytes[..].into(), true) } else { bytes };
     stdout::write(&bytes).map(drop)
 }
 

@@ -21,11 +21,11 @@ use crate::output::stdout;
 #[derive(Debug, Args)]
 pub(crate) struct Chaos {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Stop nodes without a goodbye, as kill -9 would
     Kill(Kill),
     /// Drop everything between some nodes and all others
@@ -42,14 +42,14 @@ enum What {
     /// End all faults, and restart the killed nodes with their keys
     ///
     /// If `dev` has no --data-dir, restarted nodes take their records back from the others.
-    Heal(Plain),
+    Heal(TargetOnly),
     /// Print the faults in force
-    Show(Plain),
+    Show(TargetOnly),
 }
 
 /// Selects the `dev` process.
 #[derive(Clone, Debug, Args)]
-struct At {
+struct Target {
     /// Process id of the `dev`, if several run
     #[arg(long, conflicts_with_all = ["control_socket", "data_dir"])]
     pid: Option<u32>,
@@ -65,9 +65,9 @@ struct At {
 }
 
 #[derive(Debug, Args)]
-struct Plain {
+struct TargetOnly {
     #[command(flatten)]
-    at: At,
+    target: Target,
 }
 
 #[derive(Debug, Args)]
@@ -88,7 +88,7 @@ struct Kill {
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
     #[command(flatten)]
-    at: At,
+    target: Target,
 }
 
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ struct Partition {
     #[arg(long)]
     one_way: bool,
     #[command(flatten)]
-    at: At,
+    target: Target,
 }
 
 #[derive(Debug, Args)]
@@ -127,7 +127,7 @@ struct Delay {
     #[arg(long, value_name = "P", value_parser = share, default_value_t = 0.0)]
     loss: f64,
     #[command(flatten)]
-    at: At,
+    target: Target,
 }
 
 #[derive(Debug, Args)]
@@ -136,7 +136,7 @@ struct Lie {
     #[arg(value_name = "K")]
     aggregators: usize,
     #[command(flatten)]
-    at: At,
+    target: Target,
 }
 
 fn millis(text: &str) -> Result<u64, String> {
@@ -150,25 +150,25 @@ fn share(text: &str) -> Result<f64, String> {
     share.ok_or_else(|| "must be from 0 to 1, such as 0.3".into())
 }
 
-impl What {
-    fn at(&self) -> &At {
+impl Action {
+    fn target(&self) -> &Target {
         match self {
-            What::Kill(kill) => &kill.at,
-            What::Partition(partition) => &partition.at,
-            What::Delay(delay) => &delay.at,
-            What::Lie(lie) => &lie.at,
-            What::Heal(plain) | What::Show(plain) => &plain.at,
+            Action::Kill(kill) => &kill.target,
+            Action::Partition(partition) => &partition.target,
+            Action::Delay(delay) => &delay.target,
+            Action::Lie(lie) => &lie.target,
+            Action::Heal(args) | Action::Show(args) => &args.target,
         }
     }
 
     fn order(&self) -> Order {
         match self {
-            What::Kill(kill) => Order::Kill(match (kill.count, kill.share) {
+            Action::Kill(kill) => Order::Kill(match (kill.count, kill.share) {
                 (Some(count), _) => Whom::Count(count),
                 (_, Some(share)) => Whom::Share(share),
                 _ => kill.region.clone().map_or(Whom::Nodes(kill.nodes.clone()), Whom::Region),
             }),
-            What::Partition(partition) => Order::Partition {
+            Action::Partition(partition) => Order::Partition {
                 whom: match (partition.minority, &partition.region) {
                     (Some(count), _) => Whom::Count(count),
                     (_, Some(region)) => Whom::Region(region.clone()),
@@ -176,27 +176,27 @@ impl What {
                 },
                 one_way: partition.one_way,
             },
-            What::Delay(delay) => Order::Delay {
+            Action::Delay(delay) => Order::Delay {
                 ms: delay.ms,
                 jitter_ms: delay.jitter,
                 loss: delay.loss,
                 nodes: delay.nodes.clone(),
             },
-            What::Lie(lie) => Order::Lie(lie.aggregators),
-            What::Heal(_) => Order::Heal,
-            What::Show(_) => Order::Show,
+            Action::Lie(lie) => Order::Lie(lie.aggregators),
+            Action::Heal(_) => Order::Heal,
+            Action::Show(_) => Order::Show,
         }
     }
 }
 
 /// Runs the command.
 pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
-    let at = chaos.what.at().clone();
-    let order = chaos.what.order();
-    let limit = at.timeout;
+    let target = chaos.action.target().clone();
+    let order = chaos.action.order();
+    let limit = target.timeout;
     let reply = tokio::select! {
         reply = tokio::time::timeout(limit, async {
-            let socket = find(&at).await?;
+            let socket = find(&target).await?;
             ask(&socket, order).await
         }) => reply,
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted()),
@@ -232,11 +232,12 @@ async fn ask(socket: &Path, order: Order) -> Result<InForce, Failure> {
 }
 
 /// The `dev` that the options name, else the only one that runs.
-async fn find(at: &At) -> Result<PathBuf, Failure> {
-    if let Some(pid) = at.pid {
+async fn find(target: &Target) -> Result<PathBuf, Failure> {
+    if let Some(pid) = target.pid {
         return Ok(Kind::Dev.socket_of(pid));
     }
-    if let Some(named) = socket::named(at.control_socket.as_deref(), at.data_dir.as_deref()) {
+    if let Some(named) = socket::named(target.control_socket.as_deref(), target.data_dir.as_deref())
+    {
         return Ok(named);
     }
     let mut swarms = running::all()?;

@@ -22,7 +22,7 @@ use crate::start::JoinError;
 use crate::storage::database::unusable;
 
 pub(super) const FILE: &str = "genesis-5034089";
-/// The number 1 stands for files without a frame.
+/// The number 1 stands for files without a checksummed envelope.
 const FORMAT: u32 = 2;
 /// The limit for reading the file; a valid one is always smaller.
 const MAX_BYTES: u64 = 65_536;
@@ -58,7 +58,7 @@ pub(super) struct OldGenesis {
     pub(super) committee: Vec<NodeId>,
     /// How many denials the folder had at its upgrade. This detects a truncated `notices` file,
     /// which has no checksum of its own.
-    pub(super) voids: u32,
+    pub(super) denial_count: u32,
 }
 
 impl OldGenesis {
@@ -66,13 +66,14 @@ impl OldGenesis {
         let mut committee = former.committee.clone();
         committee.sort_unstable();
         let (today, limits) = (today.clone(), former.limits);
-        let unnamed = OldGenesis { mesh: MeshId([0; 32]), today, limits, committee, voids: 0 };
+        let unnamed =
+            OldGenesis { mesh: MeshId([0; 32]), today, limits, committee, denial_count: 0 };
         OldGenesis { mesh: unnamed.id(), ..unnamed }
     }
 
     /// Whether these fields hash to the old mesh id. They do not for a folder that was taken into
     /// another mesh without its configuration.
-    pub(super) fn is_known(&self) -> bool {
+    pub(super) fn matches_mesh_id(&self) -> bool {
         self.id() == self.mesh
     }
 
@@ -102,7 +103,7 @@ impl OldGenesis {
         let mut w = Writer::default();
         self.limits.write(w.bytes(&self.mesh.0));
         self.write_committee(w.bytes(&self.today.encode()));
-        w.u32(self.voids);
+        w.u32(self.denial_count);
         let bytes = sealed::seal(FORMAT, &w.into_vec());
         let path = folder.join(FILE);
         new_file::replace(&path, &bytes).map_err(|reason| unusable(&path, reason).into())
@@ -131,8 +132,8 @@ impl OldGenesis {
         let limits = Limits { max_slots: r.u16()?, max_payload: r.u16()?, max_authors: r.u32()? };
         let today = Genesis::read(&mut r)?;
         let committee = (0..r.u8()?).map(|_| r.array().map(NodeId)).collect::<Result<_, _>>()?;
-        let voids = r.u32()?;
+        let denial_count = r.u32()?;
         r.end()?;
-        Ok(OldGenesis { mesh, today, limits, committee, voids })
+        Ok(OldGenesis { mesh, today, limits, committee, denial_count })
     }
 }

@@ -149,7 +149,7 @@ impl OldFolder {
             }
         }
         found.voids = notices::read(&folder, &found.genesis)?;
-        found.genesis.voids = found.voids.len() as u32;
+        found.genesis.denial_count = found.voids.len() as u32;
         if let Some(store) = &mut found.store {
             let is_open = !(is_certified || is_member || enters || options.former.restricts());
             store.plan(&found.voids, is_open)?;

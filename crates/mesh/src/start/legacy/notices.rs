@@ -39,7 +39,7 @@ pub(super) fn read(folder: &Path, genesis: &OldGenesis) -> Result<Vec<Void>, Joi
     let remedy = "it lists the denied nodes. Check that the section `mesh:` is the one that the \
                   node had in release 5034089, or copy the file from another node of the mesh";
     let voids = decode(&bytes.unwrap_or_default(), genesis).ok();
-    let whole = voids.filter(|voids| voids.len() >= genesis.voids as usize);
+    let whole = voids.filter(|voids| voids.len() >= genesis.denial_count as usize);
     whole.ok_or(UpgradeError::Damaged { path, remedy }.into())
 }
 
@@ -70,7 +70,8 @@ fn decode(bytes: &[u8], genesis: &OldGenesis) -> Result<Vec<Void>, Refused> {
 fn denial(bytes: &[u8], genesis: &OldGenesis) -> Result<Void, Refused> {
     let denial = Denial::decode(bytes).map_err(|_| Refused::Malformed)?;
     let key = genesis.today.admission_key;
-    if genesis.is_known() && key.is_none_or(|key| denial.check(&key, &genesis.mesh).is_err()) {
+    if genesis.matches_mesh_id() && key.is_none_or(|key| denial.check(&key, &genesis.mesh).is_err())
+    {
         return Err(Refused::Signature);
     }
     Ok(Void { node: denial.node, up_to: denial.up_to })
@@ -102,7 +103,7 @@ fn certificate(bytes: &[u8], genesis: &OldGenesis) -> Result<Option<Void>, Refus
             usize::from(member.is_some_and(|member| member.has_signed(&statement, &signature)));
     }
     r.end()?;
-    if genesis.is_known() && 3 * valid <= 2 * genesis.committee.len() {
+    if genesis.matches_mesh_id() && 3 * valid <= 2 * genesis.committee.len() {
         return Err(Refused::Signature);
     }
     let node = key.strip_prefix(b"void/").and_then(|id| str::from_utf8(id).ok()?.parse().ok());
