@@ -7,8 +7,8 @@
 //! The unit calls `run`, which never founds a mesh and logs no secret. It gives it `node.yaml`, or
 //! the options that `run` had when it last started the node.
 
+mod init_system;
 mod launchd;
-mod manager;
 pub(crate) mod marking;
 mod plist;
 mod systemd;
@@ -36,7 +36,7 @@ use crate::flags::ScopeFlag;
 use crate::node::{down, log, node_yaml};
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
-use manager::Manager;
+use init_system::InitSystem;
 use worker::Worker;
 
 /// Options of `service`.
@@ -135,8 +135,8 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
 
 impl Target {
     fn node(&self) -> Result<Node, Failure> {
-        let manager = if self.system { Manager::System } else { Manager::User };
-        Ok(Node { folder: data_folder(self.data_dir.as_deref())?, manager })
+        let init = if self.system { InitSystem::System } else { InitSystem::User };
+        Ok(Node { folder: data_folder(self.data_dir.as_deref())?, init })
     }
 }
 
@@ -151,11 +151,11 @@ fn data_folder(named: Option<&Path>) -> Result<PathBuf, Failure> {
 /// Lists the units for `folder` of both managers.
 fn status(folder: &Path, json: bool) -> Result<(), Failure> {
     let (mut units, mut lines) = (Vec::new(), Vec::new());
-    for manager in [Manager::User, Manager::System] {
-        let node = manager.find(folder).map(|file| (None, file));
-        let workers = manager.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
+    for init in [InitSystem::User, InitSystem::System] {
+        let node = init.find(folder).map(|file| (None, file));
+        let workers = init.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
         for (queue, file) in node.into_iter().chain(workers) {
-            let (unit, state) = (manager::name(&file), manager.state(&file));
+            let (unit, state) = (init_system::name(&file), init.state(&file));
             let what = queue.as_ref().map_or("node".into(), |queue| format!("worker of {queue}"));
             lines.push(format!("{what}: {state}, {}", file.display()));
             units.push(json!({ "unit": unit, "file": file, "queue": queue, "state": state }));
@@ -187,7 +187,7 @@ struct Startup {
 
 struct Node {
     folder: PathBuf,
-    manager: Manager,
+    init: InitSystem,
 }
 
 impl Node {
@@ -251,7 +251,7 @@ impl Node {
     /// The uid and the gid with which a unit of the system runs.
     fn owner(&self) -> Result<Option<(u32, u32)>, Failure> {
         let folder = self.folder.metadata().map_err(|error| failed(&error))?;
-        Ok((self.manager == Manager::System).then(|| (folder.uid(), folder.gid())))
+        Ok((self.init == InitSystem::System).then(|| (folder.uid(), folder.gid())))
     }
 
     fn owner_name(&self) -> Result<Option<String>, Failure> {
@@ -265,15 +265,15 @@ impl Node {
         let user = rustix::process::geteuid();
         let is_own = self.folder.metadata().map_or(true, |folder| folder.uid() == user.as_raw());
         let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
-        let (message, help) = match self.manager {
-            Manager::System if !user.is_root() => {
+        let (message, help) = match self.init {
+            InitSystem::System if !user.is_root() => {
                 ("only root changes units of the system", for_system)
             }
-            Manager::User if !is_own => ("the folder belongs to another user", for_system),
-            Manager::User if Manager::System.find(&self.folder).is_some() => {
+            InitSystem::User if !is_own => ("the folder belongs to another user", for_system),
+            InitSystem::User if InitSystem::System.find(&self.folder).is_some() => {
                 ("this node has a unit of the system", for_system)
             }
-            _ => return self.manager.check(),
+            _ => return self.init.check(),
         };
         Err(Failure::new(Code::Denied, &message, &help))
     }
@@ -283,14 +283,14 @@ impl Node {
         self.check("install")?;
         let before = ServiceMark::read(&self.folder);
         let has_other = |mark: &ServiceMark| {
-            mark.unit.is_some() && mark.start.starts_with(Manager::User.command())
+            mark.unit.is_some() && mark.start.starts_with(InitSystem::User.command())
         };
-        if self.manager == Manager::System && before.as_ref().is_some_and(has_other) {
+        if self.init == InitSystem::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
             return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
         }
         let file = self.file()?;
-        let name = manager::name(&file);
+        let name = init_system::name(&file);
         let is_new = !file.exists();
         let socket = socket::in_folder(&self.folder);
         let was_running = !running::has_ended(&socket);
@@ -302,9 +302,9 @@ impl Node {
             }
             progress.set_message(format!("waiting for {name} to start"));
             progress.enable_steady_tick(Duration::from_millis(100));
-            self.manager.restart(&file).map_err(|error| failed(&error))?;
+            self.init.restart(&file).map_err(|error| failed(&error))?;
             // `systemctl` has waited already.
-            let Some(launchd) = self.manager.launchd() else { return Ok(()) };
+            let Some(launchd) = self.init.launchd() else { return Ok(()) };
             launchd.until_ready(&file, &socket).await.map_err(|error| failed(&error))
         };
         let started = started.await;
@@ -324,7 +324,7 @@ impl Node {
             let how = if launchd::is_used() { "to that file" } else { "with `systemctl edit`" };
             said += &format!("\nThe unit lacks HTTPS_PROXY. If the node needs it, add it {how}.");
         }
-        if launchd::is_used() && self.manager == Manager::User {
+        if launchd::is_used() && self.init == InitSystem::User {
             said +=
                 "\nmacOS may keep it from the local network; `knhk-mesh doctor` checks its links.";
         }
@@ -335,7 +335,7 @@ impl Node {
     fn file(&self) -> Result<PathBuf, Failure> {
         let is_default =
             socket::default_data_dir().is_some_and(|default| canonical(&default) == self.folder);
-        let file = self.manager.file_for(&self.folder, is_default);
+        let file = self.init.file_for(&self.folder, is_default);
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
 
@@ -343,7 +343,7 @@ impl Node {
     fn startup(&self) -> Startup {
         let user = rustix::process::getuid().as_raw().to_string();
         let is_launchd = launchd::is_used();
-        if self.manager == Manager::System || (!is_launchd && systemd::linger(&user).is_ok()) {
+        if self.init == InitSystem::System || (!is_launchd && systemd::linger(&user).is_ok()) {
             return Startup { at_boot: true, to_do: None, when: "It starts at boot.".into() };
         }
         if is_launchd {
@@ -364,15 +364,15 @@ impl Node {
         if launchd::is_used() {
             return format!("tail {}", shell_quote(&self.log_file(queue).display()));
         }
-        let whose = if self.manager == Manager::User { " --user" } else { "" };
+        let whose = if self.init == InitSystem::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
     }
 
     fn enable(&self, file: &Path, text: &str) -> io::Result<()> {
-        let name = manager::name(file);
-        self.manager.enable(file, text)?;
+        let name = init_system::name(file);
+        self.init.enable(file, text)?;
         // From here on, no agent starts the node while it is stopped.
-        let start = self.manager.start_command(file);
+        let start = self.init.start_command(file);
         let run = ServiceMark::read(&self.folder).and_then(|mark| mark.run);
         ServiceMark::write(Some(&ServiceMark::of_unit(name, start, run)), &self.folder)
     }
@@ -385,14 +385,14 @@ impl Node {
         before: Option<Option<ServiceMark>>,
         was_running: bool,
     ) -> Failure {
-        let name = manager::name(file);
+        let name = init_system::name(file);
         let mut help = format!("`{}` may say why", self.log_command(&name, None));
         if let Some(before) = before {
-            self.manager.discard(file);
+            self.init.discard(file);
             let _ = ServiceMark::write(before.as_ref(), &self.folder);
             help.push_str(". The unit was removed again");
             let is_stopped = || running::has_ended(&socket::in_folder(&self.folder));
-            if was_running && is_stopped() && before.is_none() && self.manager == Manager::User {
+            if was_running && is_stopped() && before.is_none() && self.init == InitSystem::User {
                 let _ = self.detach();
             }
             if is_stopped() {
@@ -415,13 +415,14 @@ impl Node {
 
     fn uninstall(&self, json: bool) -> Result<(), Failure> {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
-        let file = self.manager.find(&self.folder);
-        let workers: Vec<_> = self.manager.workers(&self.folder).into_values().collect();
-        if file.is_some() || !workers.is_empty() || Manager::System.find(&self.folder).is_some() {
+        let file = self.init.find(&self.folder);
+        let workers: Vec<_> = self.init.workers(&self.folder).into_values().collect();
+        if file.is_some() || !workers.is_empty() || InitSystem::System.find(&self.folder).is_some()
+        {
             self.check("uninstall")?;
         }
         // Somebody may have removed the unit by hand, which leaves the mark.
-        let is_ours = |mark: &ServiceMark| mark.start.starts_with(self.manager.command());
+        let is_ours = |mark: &ServiceMark| mark.start.starts_with(self.init.command());
         let has_unit = file.is_some() || mark.as_ref().is_some_and(is_ours);
         if !has_unit && workers.is_empty() {
             let message = format!("the node in {} has no such unit", self.folder.display());
@@ -429,12 +430,15 @@ impl Node {
             return Err(Failure::new(Code::NotFound, &message, help));
         }
         // The workers go first, because they need the node to report their tasks.
-        let removed = workers.iter().chain(&file).try_for_each(|file| self.manager.remove(file));
+        let removed = workers.iter().chain(&file).try_for_each(|file| self.init.remove(file));
         removed.map_err(|error| failed(&error))?;
         let mut said: Vec<_> = workers
             .iter()
             .map(|worker| {
-                format!("The worker {} is stopped, and its unit is removed.", manager::name(worker))
+                format!(
+                    "The worker {} is stopped, and its unit is removed.",
+                    init_system::name(worker)
+                )
             })
             .collect();
         let mut start = None;

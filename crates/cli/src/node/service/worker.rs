@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use knhk_mesh::config::is_name;
 use serde_json::json;
 
-use super::manager::{self, Manager};
+use super::init_system::{self, InitSystem};
 use super::tool::is_executable;
 use super::{Node, Startup, failed, launchd, plist, unit};
 use crate::control::coding_client::Client;
@@ -85,7 +85,7 @@ impl Worker<'_> {
             words,
             folder,
             queue: self.queue,
-            node_unit: &manager::name(&self.node.file()?),
+            node_unit: &init_system::name(&self.node.file()?),
             directory: &directory,
             path,
             stop_timeout,
@@ -96,15 +96,15 @@ impl Worker<'_> {
 
     /// The file that its unit has, or would get.
     fn file(&self) -> Result<PathBuf, Failure> {
-        let (Node { folder, manager }, of_node) = (self.node, self.node.file()?);
+        let (Node { folder, init }, of_node) = (self.node, self.node.file()?);
         let of_node = of_node.file_stem().unwrap_or_default().display();
         let stem = format!("{of_node}-work-{}", self.queue);
-        let file = manager.find_worker(folder, self.queue).or_else(|| manager.free_file(&stem));
+        let file = init.find_worker(folder, self.queue).or_else(|| init.free_file(&stem));
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }
 
     pub(super) fn install(&self, json: bool) -> Result<(), Failure> {
-        let Node { folder, manager } = self.node;
+        let Node { folder, init } = self.node;
         let text = self.unit()?;
         self.node.check("install --work QUEUE")?;
         let program = self.options.client().map(Client::program);
@@ -113,17 +113,17 @@ impl Worker<'_> {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));
         }
         let file = self.file()?;
-        let (name, is_new) = (manager::name(&file), !file.exists());
-        let started = manager.enable(&file, &text).and_then(|()| manager.restart(&file));
+        let (name, is_new) = (init_system::name(&file), !file.exists());
+        let started = init.enable(&file, &text).and_then(|()| init.restart(&file));
         if let Err(error) = started {
             if is_new {
-                manager.discard(&file);
+                init.discard(&file);
             }
             return Err(failed(&error));
         }
         let Startup { at_boot, to_do, when } = self.node.startup();
-        let has_node = manager.find(folder).is_some();
-        let system = if *manager == Manager::System { " --system" } else { "" };
+        let has_node = init.find(folder).is_some();
+        let system = if *init == InitSystem::System { " --system" } else { "" };
         let for_node = format!("knhk-mesh service install{system} {}", self.node.flag());
         if json {
             let to_do = to_do.or((!has_node).then_some(for_node));
@@ -144,14 +144,14 @@ impl Worker<'_> {
 
 /// Stops the worker of `queue`, and removes its unit.
 pub(super) fn uninstall(node: &Node, queue: &str, json: bool) -> Result<(), Failure> {
-    let Some(file) = node.manager.find_worker(&node.folder, queue) else {
+    let Some(file) = node.init.find_worker(&node.folder, queue) else {
         let message = format!("the node in {} has no worker for {queue}", node.folder.display());
         let help = "`knhk-mesh service status` lists the units; give the same --data-dir, and \
                     --user or --system, as to `service install`";
         return Err(Failure::new(Code::NotFound, &message, help));
     };
     node.check("uninstall --work QUEUE")?;
-    node.manager.remove(&file).map_err(|error| failed(&error))?;
+    node.init.remove(&file).map_err(|error| failed(&error))?;
     match json {
         true => stdout::print_line(&json!({ "file": file })),
         false => stdout::print_line(&"The worker is stopped, and its unit is removed."),

@@ -17,21 +17,21 @@ use crate::failure::Failure;
 const MAX_SUFFIX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Manager {
+pub(super) enum InitSystem {
     User,
     System,
 }
 
-impl Manager {
+impl InitSystem {
     /// Its domain, if this machine has launchd.
     pub(super) fn launchd(self) -> Option<Launchd> {
-        launchd::is_used().then_some(Launchd { is_system: self == Manager::System })
+        launchd::is_used().then_some(Launchd { is_system: self == InitSystem::System })
     }
 
     const fn systemd(self) -> Systemd {
         match self {
-            Manager::User => Systemd::User,
-            Manager::System => Systemd::System,
+            InitSystem::User => Systemd::User,
+            InitSystem::System => Systemd::System,
         }
     }
 
