@@ -21,7 +21,7 @@ use openraft::raft::{
 };
 use openraft::{EntryPayload, LogId, RaftNetwork, RaftNetworkFactory, Snapshot, Vote};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::LeaderSettings;
 use super::log::{BYTES_PER_REQUEST, Log};
@@ -33,8 +33,8 @@ use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId
 
 /// The pause after a voter did not take entries.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long entries are collected for a follower that the majority does not need.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// The shortest time between two appends to a follower that the majority does not need.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest wait for a transfer on a link that works, in multiples of its first timeout.
 const MAX_TIMEOUTS: u32 = 32;
 /// The fewest short entries in an append that count as a backlog.
@@ -130,10 +130,10 @@ impl Replica {
 
     /// Delays the next append if the last one was committed without this follower. When another
     /// follower fails, a commit waits for one such pause.
-    async fn pause_unless_needed(&self) {
+    async fn pause_unless_needed(&self, sent: Instant) {
         let applied = self.peers.log.state().last_applied();
         if self.taken.is_some_and(|taken| applied >= Some(taken.last)) {
-            sleep(BATCH_DELAY.min(self.peers.settings.heartbeat / 4)).await;
+            sleep_until(sent + BATCH_INTERVAL.min(self.peers.settings.heartbeat / 4)).await;
         }
     }
 
@@ -269,7 +269,7 @@ impl RaftNetwork<Types> for Replica {
             let is_voter = self.peers.log.is_voter(self.remote.id);
             self.taken = last_batch.filter(|_| is_voter).map(|last| Taken { last, committed });
             if !is_backlog {
-                self.pause_unless_needed().await;
+                self.pause_unless_needed(sent).await;
             }
         }
         answer.map_err(unreachable)
