@@ -19,7 +19,7 @@ def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
     if command == "up":
         machine.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
     else:
-        machine.dev()
+        machine.dev("--config", Path(__file__).with_name("schemathesis-dev.yaml"), "--agents", "10")
     page = machine.json("page")
     done = subprocess.run(
         [
