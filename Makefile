@@ -106,7 +106,7 @@ sim-accept: ## Stores the current figures as the new baseline.
 	@git diff --stat -- crates/sim/tests/baseline.json
 
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
-	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all kill_loop -- --nocapture
+	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test all kill_loop -- --nocapture
 
 lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
 	$(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all life::three_hundred -- --ignored --nocapture
@@ -119,7 +119,7 @@ chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most
 	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
 
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
-	HISTORIES=200 FAILOVERS=100 RESTARTS=20 LOSSES=40 $(CARGO) test $(LOCKED) -p knhk-mesh --test all leaders:: -- --nocapture
+	HISTORIES=200 FAILOVERS=100 RESTARTS=20 LOSSES=40 $(CARGO) test $(LOCKED) --workspace --test all leaders:: -- --nocapture
 
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
