@@ -88,7 +88,7 @@ impl Outgoing {
 }
 
 /// The parts of a node that summaries use during one call.
-pub struct Context<'a, S: Sink> {
+pub struct Context<'a, S: Sink + ?Sized> {
     /// The time of the call.
     pub now: Now,
     /// The id of this node.
@@ -174,7 +174,7 @@ impl Hierarchy {
     }
 
     /// Sends the reports that are due.
-    pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let now = context.now.mono;
         let is_due = |at: &mut Option<Time>| at.take_if(|at| *at <= now).is_some();
         if is_due(&mut self.outgoing[Stage::Node as usize].due) {
@@ -188,7 +188,7 @@ impl Hierarchy {
         }
     }
 
-    fn report_region<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn report_region<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let now = context.now.mono;
         let nodes = &mut self.incoming[Stage::Node as usize];
         let before = nodes.len();
@@ -205,7 +205,7 @@ impl Hierarchy {
         self.send(context, Stage::Region, count as u32, age_ms);
     }
 
-    fn send<S: Sink>(
+    fn send<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         stage: Stage,
@@ -243,7 +243,7 @@ impl Hierarchy {
 
     /// Stores the report of a member of `region`, if that member is meant to report here. Returns
     /// the version that this node now holds.
-    pub fn on_report<S: Sink>(
+    pub fn on_report<S: Sink + ?Sized>(
         &mut self,
         context: &Context<'_, S>,
         from: NodeId,

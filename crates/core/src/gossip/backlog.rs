@@ -104,7 +104,7 @@ impl Gossip {
     }
 
     /// Begins, updates or ends the backlog with a digest that the link has not recorded yet.
-    pub(super) fn track_backlog<S: Sink>(
+    pub(super) fn track_backlog<S: Sink + ?Sized>(
         &mut self,
         context: &Context<'_, S>,
         from: PeerIx,
@@ -132,7 +132,7 @@ impl Gossip {
 
     /// Starts the next session of a backlog. The peer is chosen at random, so that none can keep
     /// the only session to itself by always asking first.
-    pub(super) fn continue_backlog<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub(super) fn continue_backlog<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         if self.sessions.backlog.is_none() {
             return;
         }
@@ -150,7 +150,7 @@ impl Gossip {
     }
 }
 
-impl<S: Sink> Context<'_, S> {
+impl<S: Sink + ?Sized> Context<'_, S> {
     /// Whether a session with `peer` has to wait. Its digests do not show the records that are
     /// still queued for it, so the session would send them again.
     pub(super) fn defers_session(&self, peer: PeerIx) -> bool {

@@ -131,7 +131,7 @@ struct Recent {
 }
 
 /// The parts of a node that gossip uses during one call.
-pub struct Context<'a, S: Sink> {
+pub struct Context<'a, S: Sink + ?Sized> {
     /// The current time.
     pub now: Now,
     /// The settings of the node.
@@ -156,7 +156,7 @@ pub struct Context<'a, S: Sink> {
     pub sink: &'a mut S,
 }
 
-impl<S: Sink> Context<'_, S> {
+impl<S: Sink + ?Sized> Context<'_, S> {
     fn send(&mut self, to: PeerIx, lane: Lane, message: &Message) {
         self.sink.send(&[to], lane, message);
     }
@@ -245,7 +245,7 @@ impl Gossip {
     }
 
     /// Runs the timers that are due. Returns the peers to which the root was sent.
-    pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         let has_expired = self.sessions.next_timeout().is_some_and(|at| at <= context.now.mono);
         self.sessions.expire(context.now.mono, context.sink);
         if has_expired {
@@ -255,7 +255,7 @@ impl Gossip {
     }
 
     /// Sends the root to some links.
-    fn round<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+    fn round<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         context.sink.begin(Operation::Round);
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
@@ -304,7 +304,11 @@ impl Gossip {
     }
 
     /// Records that entries changed, and schedules a round.
-    pub fn note_changes<S: Sink>(&mut self, context: &mut Context<'_, S>, entries: &[EntryIx]) {
+    pub fn note_changes<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        entries: &[EntryIx],
+    ) {
         let at = context.now.mono;
         self.recent.extend(entries.iter().map(|&entry| Recent { entry, at }));
         if self.recent.len() > 2 * RECENT {
@@ -316,7 +320,7 @@ impl Gossip {
     }
 
     /// Schedules a round, because records or messages on topics are new.
-    pub fn compare_soon<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub fn compare_soon<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.changed = true;
         match context.settings.delivery {
             Delivery::TreeAndRounds => self.schedule_round(context),
@@ -325,7 +329,7 @@ impl Gossip {
     }
 
     /// Resets the interval, because there may be differences that the tree did not repair.
-    pub fn compare_again<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub fn compare_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.quiet_rounds = 0;
         self.differed = true;
         let soon = context.rng.part_of(self.effective_interval(context.settings));
@@ -334,7 +338,7 @@ impl Gossip {
 
     /// Schedules a round in the second half of the interval, after the tree had time to spread the
     /// change.
-    fn schedule_round<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn schedule_round<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.quiet_rounds = self.quiet_rounds.min(QUIET_ROUNDS);
         let half = self.effective_interval(context.settings) / 2;
         let soon = half + context.rng.part_of(half);
@@ -375,7 +379,7 @@ impl Gossip {
     }
 
     /// Removes the entries that the tree is still spreading from `entries`.
-    fn without_recent<S: Sink>(
+    fn without_recent<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
         entries: Vec<EntryIx>,
@@ -397,7 +401,7 @@ impl Gossip {
         }
     }
 
-    fn digest<S: Sink>(&mut self, context: &mut Context<'_, S>, reply: bool) -> Digest {
+    fn digest<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, reply: bool) -> Digest {
         let root = self.current_root(context.store, context.now.mono);
         let count = context.store.len() as u32;
         let scope = context.settings.scope_id(self.scope);
@@ -405,13 +409,13 @@ impl Gossip {
     }
 
     /// Sends the root to a peer whose link has begun to carry the scope.
-    pub fn send_root<S: Sink>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub fn send_root<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
         let digest = self.digest(context, false);
         context.send(peer, Lane::Digest, &Message::Digest(digest));
     }
 
     /// Handles the digest of a peer.
-    pub fn on_digest<S: Sink>(
+    pub fn on_digest<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -456,7 +460,12 @@ impl Gossip {
     }
 
     /// Offers a peer the frames that it lacks, and sends the entries that have no frame.
-    fn offer<S: Sink>(context: &mut Context<'_, S>, scope: Scope, to: PeerIx, lacking: &[EntryIx]) {
+    fn offer<S: Sink + ?Sized>(
+        context: &mut Context<'_, S>,
+        scope: Scope,
+        to: PeerIx,
+        lacking: &[EntryIx],
+    ) {
         let mut refs: Vec<FrameRef> =
             lacking.iter().filter_map(|&entry| context.store.frame_ref(entry)).collect();
         refs.sort_unstable_by_key(|r| (r.author, r.incarnation, r.seq_lo, r.tag));
@@ -477,7 +486,7 @@ impl Gossip {
     }
 
     /// Requests those of the frames that this node lacks, and adds the link to the tree.
-    pub fn on_have<S: Sink>(
+    pub fn on_have<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -498,7 +507,12 @@ impl Gossip {
     }
 
     /// Sends what is left of the frames that a peer lacks, and adds the link to the tree.
-    pub fn on_want<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx, refs: &[FrameRef]) {
+    pub fn on_want<S: Sink + ?Sized>(
+        &self,
+        context: &mut Context<'_, S>,
+        from: PeerIx,
+        refs: &[FrameRef],
+    ) {
         self.graft(context, from);
         // On a congested link the frames are probably queued already. If not, the peer asks again.
         let is_allowed = context.debts.allows(from, Request::Frames, context.now.mono);
@@ -517,7 +531,7 @@ impl Gossip {
 
     /// Whether peers that recently sent a root have another state. Peers without a recent root are
     /// ignored: their intervals are long, and more rounds by this node would not change that.
-    fn peers_differ<S: Sink>(&mut self, context: &mut Context<'_, S>) -> bool {
+    fn peers_differ<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> bool {
         self.current_root(context.store, context.now.mono);
         let (heard, _) = self.count_agreeing(context.links, context.now.mono, context.settings);
         heard > 0 && !self.converged_at(context.links, context.now.mono, context.settings)

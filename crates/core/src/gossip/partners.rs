@@ -13,7 +13,7 @@ const SUFFICIENT_FANOUT: usize = 3;
 impl Gossip {
     /// The fanout of this round. In a large mesh, the configured fanout is used only to repair a
     /// difference, and only while timers are punctual, which shows that there is CPU to spare.
-    pub(super) fn fanout<S: Sink>(&self, context: &mut Context<'_, S>) -> usize {
+    pub(super) fn fanout<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) -> usize {
         let whole = context.settings.fanout;
         if context.settings.delivery == Delivery::RoundsOnly {
             return whole;
@@ -26,7 +26,11 @@ impl Gossip {
         if self.needs_one_digest(context, fanout) { 1 } else { fanout }
     }
 
-    fn needs_one_digest<S: Sink>(&self, context: &mut Context<'_, S>, fanout: usize) -> bool {
+    fn needs_one_digest<S: Sink + ?Sized>(
+        &self,
+        context: &mut Context<'_, S>,
+        fanout: usize,
+    ) -> bool {
         if self.changed {
             // An overloaded node differs from its peers only because updates are still queued.
             return !self.differed || self.late_steps > 0;
@@ -42,7 +46,7 @@ impl Gossip {
     /// Chooses the peers of this round: two in three from the peers that may lack something, one in
     /// three from all peers. So a peer that lacks something is reached soon, but peers that only
     /// pretend to cannot take the whole round. The strategy applies within each part.
-    pub(super) fn partners<S: Sink>(
+    pub(super) fn partners<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         fanout: usize,

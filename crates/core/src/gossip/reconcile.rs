@@ -85,7 +85,7 @@ impl Gossip {
     /// Starts a session with `peer` and returns true, unless the limits forbid it. A distrusted
     /// peer gets a session only now and then, because it could occupy the only active session
     /// without sending anything.
-    pub(super) fn start_session<S: Sink>(
+    pub(super) fn start_session<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         peer: PeerIx,
@@ -125,7 +125,7 @@ impl Gossip {
     /// protocol version 2 send no proof of their own admission, so their records are refused until
     /// that record arrives, and it may never be among the first [`MAX_RECORD_BYTES`]. Half of the
     /// sessions still cover everything, because the peer may not have written the record yet.
-    fn missing_member_record<S: Sink>(
+    fn missing_member_record<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         peer: PeerIx,
@@ -150,7 +150,7 @@ impl Gossip {
     ///
     /// # Errors
     /// Returns [`Refused::Session`] and ends the session if the step is not valid.
-    pub fn on_ranges<S: Sink>(
+    pub fn on_ranges<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -161,7 +161,7 @@ impl Gossip {
         outcome
     }
 
-    fn answer<S: Sink>(
+    fn answer<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -191,7 +191,7 @@ impl Gossip {
     }
 
     /// The session to which the step belongs; `None` if it is not answered.
-    fn session_for<S: Sink>(
+    fn session_for<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -230,7 +230,7 @@ impl Gossip {
 
     /// Answers a step whose session has ended here as the first step of a new one. Without this, a
     /// peer whose messages take seconds could never reconcile.
-    fn resume<S: Sink>(
+    fn resume<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -259,7 +259,7 @@ impl Gossip {
     }
 
     /// Starts a session with this step of the peer, which is charged for it.
-    fn begin<S: Sink>(
+    fn begin<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         theirs: &Ranges,
@@ -273,7 +273,7 @@ impl Gossip {
         sessions.running.len() - 1
     }
 
-    fn respond<S: Sink>(
+    fn respond<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         at: usize,
@@ -309,7 +309,7 @@ impl Gossip {
         }
     }
 
-    fn end_session<S: Sink>(&mut self, context: &mut Context<'_, S>, at: usize) {
+    fn end_session<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, at: usize) {
         let session = self.sessions.running.swap_remove(at);
         if let Some(in_scope) = context.links.in_scope_mut(session.peer, self.scope) {
             in_scope.unequal = 0;
@@ -344,7 +344,7 @@ impl Gossip {
     }
 
     /// Sends one step. A step without ranges ends the session.
-    fn send_step<S: Sink>(
+    fn send_step<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         to: PeerIx,
@@ -368,7 +368,7 @@ fn in_bounds(theirs: &Ranges) -> bool {
 }
 
 /// Answers one range. Parts with at most `limit` items are listed.
-fn answer_range<S: Sink>(
+fn answer_range<S: Sink + ?Sized>(
     context: &mut Context<'_, S>,
     limit: u32,
     range: &Range,
@@ -399,14 +399,19 @@ fn answer_range<S: Sink>(
     }
 }
 
-fn list<S: Sink>(context: &mut Context<'_, S>, prefix: Prefix, answer: bool, reply: &mut Reply) {
+fn list<S: Sink + ?Sized>(
+    context: &mut Context<'_, S>,
+    prefix: Prefix,
+    answer: bool,
+    reply: &mut Reply,
+) {
     let items = context.store.items(prefix).take(Ranges::MAX_ITEMS).map(|item| item.listed);
     reply.add(prefix, RangeContent::Items { answer, items: items.collect() });
 }
 
 /// Collects the records under `prefix` that are not in the list `theirs`, within the reply's
 /// budget. Returns whether this node holds all items of the list.
-fn send_missing<S: Sink>(
+fn send_missing<S: Sink + ?Sized>(
     context: &mut Context<'_, S>,
     prefix: Prefix,
     theirs: &[(Position, u64)],
@@ -430,7 +435,7 @@ fn send_missing<S: Sink>(
 }
 
 /// Lists the items under a random prefix: the shortest one whose items fit into one list.
-fn list_random_part<S: Sink>(context: &mut Context<'_, S>, reply: &mut Reply) {
+fn list_random_part<S: Sink + ?Sized>(context: &mut Context<'_, S>, reply: &mut Reply) {
     let at = Position(context.rng.next_u64());
     let mut parts = (0..=Prefix::MAX_DEPTH).map(|depth| Prefix::of(at, depth));
     let short = |part: &Prefix| {

@@ -42,7 +42,7 @@ fn author_of(message: &Message) -> NodeId {
 
 impl Gossip {
     /// The leaders of other regions to which this node has to carry a new message.
-    pub(super) fn bridges_for<S: Sink>(
+    pub(super) fn bridges_for<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
         message: &Message,
@@ -70,7 +70,7 @@ impl Gossip {
 
     /// Adds leaders of other regions to the partners of a round, if their round is due. It has no
     /// timer of its own, so that an idle leader wakes up no more often than other nodes.
-    pub(super) fn add_bridges<S: Sink>(
+    pub(super) fn add_bridges<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         to: &mut Vec<PeerIx>,
@@ -87,18 +87,18 @@ impl Gossip {
 
     /// The grace period in which a change is not repaired at `peer`, because it is still in
     /// transit.
-    pub(super) fn grace_for<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> Duration {
+    pub(super) fn grace_for<S: Sink + ?Sized>(context: &Context<'_, S>, peer: PeerIx) -> Duration {
         let grace = Self::grace(context.settings);
         if Self::is_behind_leaders(context, peer) { grace.max(CROSS_REGION_DELAY) } else { grace }
     }
 
-    fn is_behind_leaders<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
+    fn is_behind_leaders<S: Sink + ?Sized>(context: &Context<'_, S>, peer: PeerIx) -> bool {
         context.settings.delivery == Delivery::TreeAndRounds && !context.links.may_be_eager(peer)
     }
 
     /// Removes the entries that leaders are still forwarding to `peer`'s region. Entries that
     /// change constantly are kept, or they would never be repaired.
-    pub(super) fn without_crossing<S: Sink>(
+    pub(super) fn without_crossing<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
         peer: PeerIx,

@@ -84,7 +84,7 @@ impl Session {
         (self.started + MAX_AGE + extension + restarts).min(self.progress + STALL_TIMEOUT)
     }
 
-    fn restart_if_receiving(&mut self, now: Time, sink: &impl Sink) {
+    fn restart_if_receiving(&mut self, now: Time, sink: &(impl Sink + ?Sized)) {
         let ((count, before), bytes) = (self.restarts, sink.large_batch_bytes(self.peer));
         if bytes != before && count < MAX_RESTARTS {
             (self.progress, self.restarts) = (now, (count + 1, bytes));
@@ -97,7 +97,7 @@ impl Sessions {
         self.running.iter().map(Session::deadline).min()
     }
 
-    pub(super) fn expire(&mut self, now: Time, sink: &impl Sink) {
+    pub(super) fn expire(&mut self, now: Time, sink: &(impl Sink + ?Sized)) {
         self.backlog.take_if(|backlog| backlog.is_idle(now));
         self.running.retain_mut(|session| {
             if self.backlog.is_some() && now >= session.deadline() {

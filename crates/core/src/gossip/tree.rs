@@ -40,7 +40,7 @@ impl LinkScope {
 }
 
 /// Whether all links of the tree inside the region lead to one zone, and `peer` is in another one.
-fn adds_second_zone<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
+fn adds_second_zone<S: Sink + ?Sized>(context: &Context<'_, S>, peer: PeerIx) -> bool {
     if context.settings.zone.is_empty() {
         return false;
     }
@@ -57,7 +57,7 @@ fn adds_second_zone<S: Sink>(context: &Context<'_, S>, peer: PeerIx) -> bool {
 impl Gossip {
     /// Sends a message to all eager links except `from`. In a small, fully connected mesh, a
     /// message that originates here is sent to all links instead.
-    pub fn push<S: Sink>(
+    pub fn push<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         message: &Message,
@@ -83,7 +83,7 @@ impl Gossip {
     }
 
     /// Whether this node has a link with every member, and there are few.
-    fn has_links_with_all<S: Sink>(&self, context: &Context<'_, S>) -> bool {
+    fn has_links_with_all<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
         let peers = match self.scope {
             Scope::Mesh => context.registry.count(),
             Scope::Region => context.registry.count_in(&context.settings.region),
@@ -93,7 +93,7 @@ impl Gossip {
     }
 
     /// Adds a new link to the tree if this node has few links there, or all are in another zone.
-    pub fn join_tree<S: Sink>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub fn join_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
         let enough = if self.changed || self.differed { FIRST_LINKS_IF_BUSY } else { FIRST_LINKS };
         let is_wanted = context.links.eager() < enough || adds_second_zone(context, peer);
         if context.settings.delivery == Delivery::TreeAndRounds && is_wanted {
@@ -105,7 +105,7 @@ impl Gossip {
     }
 
     /// Replaces a link with another region, which has left the tree, by one inside the region.
-    pub fn rejoin_tree<S: Sink>(&self, context: &mut Context<'_, S>) {
+    pub fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
         let near = context.links.carrying(Scope::Region).filter(|(link, _)| !link.eager());
         let near: Vec<PeerIx> = near.map(|(link, _)| link.peer).collect();
         if !near.is_empty() {
@@ -120,13 +120,13 @@ impl Gossip {
     }
 
     /// Asks a peer to add the link to the tree.
-    fn request_link<S: Sink>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
+    fn request_link<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
         let scope = context.settings.scope_id(self.scope);
         context.send(peer, Lane::Control, &Message::Want(scope, Vec::new()));
     }
 
     /// Adds the link to the tree.
-    pub fn graft<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub fn graft<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;
         }
@@ -140,7 +140,7 @@ impl Gossip {
     }
 
     /// Adds the link to the tree, because it brought something new from `author`.
-    pub fn on_news<S: Sink>(
+    pub fn on_news<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -160,7 +160,7 @@ impl Gossip {
     }
 
     /// Adds the link to the tree at both ends, because it repaired what the tree did not bring.
-    pub fn on_repair<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub fn on_repair<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         let in_scope = self.branch(context.links, from);
         if in_scope.is_some_and(|in_scope| !core::mem::replace(&mut in_scope.eager, true)) {
             self.request_link(context, from);
@@ -169,7 +169,7 @@ impl Gossip {
 
     /// Asks the peer to remove the link from the tree, because it brought a duplicate while another
     /// link brings the news.
-    pub fn on_duplicate<S: Sink>(
+    pub fn on_duplicate<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -191,7 +191,7 @@ impl Gossip {
 
     /// Removes the link from the tree and confirms it with the same message. If this node needs the
     /// link, it asks for it instead.
-    pub fn on_prune<S: Sink>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub fn on_prune<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         let now = context.now.mono;
         let is_other = |(link, in_scope): (&Link, &LinkScope)| {
             in_scope.eager && link.peer != from && !link.distrusted()

@@ -37,7 +37,7 @@ const REDIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of recently answered dials that are remembered.
 const MAX_ANSWERED: usize = 64;
 
-impl<S: Sink> Context<'_, S> {
+impl<S: Sink + ?Sized> Context<'_, S> {
     /// Whether `peer` is a member of another region; false until its member record has arrived.
     fn in_other_region(&self, peer: PeerIx) -> bool {
         let region = self.registry.get(peer).map_or("", |view| view.region);
@@ -68,7 +68,7 @@ impl<S: Sink> Context<'_, S> {
 
 impl Membership {
     /// The target for [`Context::chosen_links`].
-    fn wanted_links<S: Sink>(&self, context: &Context<'_, S>, outside: bool) -> usize {
+    fn wanted_links<S: Sink + ?Sized>(&self, context: &Context<'_, S>, outside: bool) -> usize {
         if !context.is_active {
             return 0;
         }
@@ -86,7 +86,7 @@ impl Membership {
     }
 
     /// Dials for missing links, and rotates one if that is due.
-    pub(super) fn keep_links<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub(super) fn keep_links<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.link_leaders(context);
         let outside_missing = self.choose_links(context, true);
         if self.detector.is_some() {
@@ -101,7 +101,7 @@ impl Membership {
 
     /// Links a leader with the other leaders of its region, and with as many leaders of other
     /// regions as its rounds need: at least one of each, the largest regions first.
-    fn link_leaders<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn link_leaders<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let registry = &*context.registry;
         if registry.own_leader().is_none() {
             return;
@@ -135,7 +135,11 @@ impl Membership {
 
     /// Chooses random members if links are missing: keeps the links that they have with this node,
     /// and dials the others. Returns whether any were missing.
-    fn choose_links<S: Sink>(&mut self, context: &mut Context<'_, S>, outside: bool) -> bool {
+    fn choose_links<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        outside: bool,
+    ) -> bool {
         let missing =
             self.wanted_links(context, outside).saturating_sub(context.chosen_links(outside));
         if missing == 0 {
@@ -161,7 +165,7 @@ impl Membership {
     /// If a rotation is due, dials another random member. Once that link is up,
     /// [`Membership::surplus`] picks the one to close. Returns true if a witness is to be replaced
     /// instead.
-    pub(super) fn rotate<S: Sink>(&mut self, context: &mut Context<'_, S>) -> bool {
+    pub(super) fn rotate<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> bool {
         if context.now < self.next_rotation {
             return false;
         }
@@ -186,7 +190,11 @@ impl Membership {
     }
 
     /// Dials `peer`, if there is room for another dial.
-    pub(super) fn dial<S: Sink>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) -> bool {
+    pub(super) fn dial<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        peer: PeerIx,
+    ) -> bool {
         let Some(member) = context.registry.get(peer) else { return false };
         if member.addresses.is_empty() && self.detector.is_none() {
             return false;
@@ -201,7 +209,11 @@ impl Membership {
     }
 
     /// Dials `node` at once, ignoring the backoff from earlier failures.
-    pub(crate) fn dial_urgently<S: Sink>(&mut self, context: &mut Context<'_, S>, node: NodeId) {
+    pub(crate) fn dial_urgently<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        node: NodeId,
+    ) {
         if self.dials.start(node, State::Urgent, context.now) {
             context.sink.connect(node, true);
         }
@@ -217,7 +229,7 @@ impl Membership {
     /// tolerated until its replacement, `newest`, is up. Links with witnesses are never picked, and
     /// links of the tree only if there is no other. While the region grows, no link is closed,
     /// because it may be the only one to members that nobody here knows yet.
-    pub fn surplus<S: Sink>(
+    pub fn surplus<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         newest: Option<PeerIx>,

@@ -82,7 +82,7 @@ pub struct Membership {
 }
 
 /// The parts of a node that membership uses during one call.
-pub struct Context<'a, S: Sink> {
+pub struct Context<'a, S: Sink + ?Sized> {
     /// The time of the call.
     pub now: Time,
     /// The node's settings.
@@ -108,7 +108,7 @@ pub struct Context<'a, S: Sink> {
     pub sink: &'a mut S,
 }
 
-impl<S: Sink> Context<'_, S> {
+impl<S: Sink + ?Sized> Context<'_, S> {
     fn is_linked(&self, node: &NodeId) -> bool {
         self.registry.by_id(node).is_some_and(|peer| self.links.get(peer).is_some())
     }
@@ -189,7 +189,7 @@ impl Membership {
     }
 
     /// Runs the timers that are due. Returns what the node itself has to do.
-    pub fn on_timeout<S: Sink>(&mut self, context: &mut Context<'_, S>) -> Due {
+    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Due {
         let mut due = Due { compare: self.detect_partition(context), ..Due::default() };
         if context.now < self.next_check {
             return due;
@@ -225,7 +225,7 @@ impl Membership {
         self.is_busy
     }
 
-    fn note_lateness<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn note_lateness<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         if context.now.since(self.next_check) > LATE_THRESHOLD && self.next_check > self.started {
             self.late_until = context.now + BUSY_PAUSE + context.rng.part_of(3 * BUSY_PAUSE);
         }
@@ -239,7 +239,7 @@ impl Membership {
     }
 
     /// Handles what a peer says about itself or another member.
-    pub fn on_message<S: Sink>(
+    pub fn on_message<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,

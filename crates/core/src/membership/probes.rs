@@ -163,7 +163,7 @@ impl Probes {
 
 impl Membership {
     /// A dial failed.
-    pub fn dial_failed<S: Sink>(&mut self, context: &mut Context<'_, S>, node: &NodeId) {
+    pub fn dial_failed<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, node: &NodeId) {
         self.dials.failed(node);
         let delay = context.rng.part_of(DIAL_INTERVAL);
         if self.detector.is_none() || context.is_linked(node) {
@@ -188,7 +188,7 @@ impl Membership {
     }
 
     /// Answers an indirect probe: `from` cannot reach `about`, and asks whether this node can.
-    pub(super) fn on_probe_request<S: Sink>(
+    pub(super) fn on_probe_request<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -213,7 +213,7 @@ impl Membership {
     }
 
     /// Takes the next step of each probe, and dials.
-    pub(super) fn probe_members<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub(super) fn probe_members<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let may_be_cut_off = self.may_be_cut_off();
         let fully_linked = context.links_whole_region();
         let is_open = |node: &NodeId| context.registry.is_known(node) && !context.is_linked(node);
@@ -241,7 +241,7 @@ impl Membership {
 
     /// Dials a random member without a link. Half of the time it instead probes a member that too
     /// few observers suspect, because malicious observers may be withholding their suspicions.
-    fn probe_at_random<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn probe_at_random<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.probes.next_random =
             context.now + RANDOM_DIAL_INTERVAL / 2 + context.rng.part_of(RANDOM_DIAL_INTERVAL);
         let in_own_region = |node: &NodeId| {
@@ -266,7 +266,11 @@ impl Membership {
 }
 
 /// Advances a probe by one step. Returns whether this node's list of suspicions has to change.
-fn step<S: Sink>(probe: &mut Probe, fully_linked: bool, context: &mut Context<'_, S>) -> bool {
+fn step<S: Sink + ?Sized>(
+    probe: &mut Probe,
+    fully_linked: bool,
+    context: &mut Context<'_, S>,
+) -> bool {
     let enough = probe.failures >= MIN_FAILED_DIALS;
     match &probe.stage {
         Stage::Suspected => return false,

@@ -179,7 +179,7 @@ impl Suspicions {
     }
 }
 
-impl<S: Sink> Context<'_, S> {
+impl<S: Sink + ?Sized> Context<'_, S> {
     /// The newest member record of a node, unless it left.
     fn member_record(&self, node: &NodeId) -> Option<(Version, Member)> {
         let live = self.store.record(node, Slot::MEMBER)?;
@@ -245,7 +245,7 @@ impl Membership {
 
     /// Recounts the suspicions if they changed, confirms failures, and decides whether to refute or
     /// to write a new list.
-    pub(super) fn handle_suspicions<S: Sink>(
+    pub(super) fn handle_suspicions<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         due: &mut Due,
@@ -284,7 +284,7 @@ impl Membership {
     }
 
     /// Reads the lists of all members, and decides which members this node suspects.
-    fn count_suspicions<S: Sink>(&mut self, context: &Context<'_, S>) {
+    fn count_suspicions<S: Sink + ?Sized>(&mut self, context: &Context<'_, S>) {
         let me = Candidate { id: context.me, region: &context.settings.region };
         let mut candidates = vec![me];
         let mut all = Vec::new();
@@ -324,7 +324,7 @@ impl Membership {
     }
 
     /// Counts how many observers of one member suspect it; `None` if it is not a member any more.
-    fn judge<S: Sink>(
+    fn judge<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
         suspicions: &[(Suspicion, Candidate<'_>)],
@@ -356,7 +356,7 @@ impl Membership {
     }
 
     /// The suspicions of this node: new ones, and those of before that were not refuted.
-    fn own_suspicions<S: Sink>(&self, context: &Context<'_, S>) -> Vec<Suspicion> {
+    fn own_suspicions<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> Vec<Suspicion> {
         let mut own = context.suspicions_of(&context.me);
         for probe in self.probes.iter().filter(|probe| probe.is_suspected()) {
             if let Some(new) = context.suspicion(probe.node, probe.since)
@@ -377,7 +377,11 @@ impl Membership {
 
     /// The members that this node reports to their observers, because none of those suspects them
     /// yet. If several nodes report a member, only the one with the smallest id continues.
-    fn reports<S: Sink>(&self, context: &Context<'_, S>, suspects: &[Suspect]) -> Vec<Suspicion> {
+    fn reports<S: Sink + ?Sized>(
+        &self,
+        context: &Context<'_, S>,
+        suspects: &[Suspect],
+    ) -> Vec<Suspicion> {
         if context.links_whole_region() {
             return Vec::new();
         }
@@ -397,7 +401,7 @@ impl Membership {
 
     /// Unlists the members whose failure is confirmed, or that this node has suspected for very
     /// long. Those that failed before `long_ago` stop counting for the quorum.
-    fn confirm_failures<S: Sink>(&mut self, context: &mut Context<'_, S>, long_ago: u32) {
+    fn confirm_failures<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, long_ago: u32) {
         let now = context.now;
         let confirmed = self.suspicions.suspects.iter().filter(|suspect| suspect.is_confirmed(now));
         let mut failed: Vec<(NodeId, u32)> = confirmed.map(|one| (one.node, one.since)).collect();
@@ -422,7 +426,7 @@ impl Membership {
     }
 
     /// Probes members that this node observes and others suspect.
-    fn probe_as_observer<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    fn probe_as_observer<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let open = |suspect: &&Suspect| suspect.is_observed && !suspect.is_suspected;
         for suspect in self.suspicions.suspects.iter().filter(open) {
             if !context.is_linked(&suspect.node) {

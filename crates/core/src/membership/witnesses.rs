@@ -67,7 +67,7 @@ impl Membership {
 
     /// A heartbeat came from `peer`, which says whether it hears this node, and whether it wants an
     /// answer.
-    pub(super) fn on_heartbeat<S: Sink>(
+    pub(super) fn on_heartbeat<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         peer: PeerIx,
@@ -110,7 +110,7 @@ impl Membership {
     }
 
     /// A link came up.
-    pub fn link_up<S: Sink>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub fn link_up<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
         let may_be_cut_off = self.may_be_cut_off();
         let Some(detector) = &mut self.detector else { return };
         let has_reconnected =
@@ -137,7 +137,10 @@ impl Membership {
 
     /// Sends heartbeats, checks for a partition, and dials witnesses during one, if these are due.
     /// Returns whether a partition has just ended.
-    pub(super) fn detect_partition<S: Sink>(&mut self, context: &mut Context<'_, S>) -> bool {
+    pub(super) fn detect_partition<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+    ) -> bool {
         let Some(detector) = &mut self.detector else { return false };
         let mut has_ended = false;
         let jitter = context.rng.part_of(detector.interval() / 10);
@@ -177,7 +180,7 @@ impl Membership {
 
     /// Dials all witnesses that are not heard, because the network of this machine changed or the
     /// machine slept.
-    pub fn dial_again<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub fn dial_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         if context.is_active {
             self.dials = Dials::default();
             self.reconnect(context, MAX_URGENT);
@@ -185,7 +188,7 @@ impl Membership {
     }
 
     /// Dials the next `count` witnesses that are not heard over a link, in turn.
-    fn reconnect<S: Sink>(&mut self, context: &mut Context<'_, S>, count: usize) {
+    fn reconnect<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, count: usize) {
         let Some(detector) = &self.detector else { return };
         let last = self.last_reconnect;
         let mut next: Vec<PeerIx> = detector.missing(context.now).collect();
@@ -218,7 +221,7 @@ impl Membership {
 
     /// Updates the witnesses after changes of membership. In a small region they are all members;
     /// in a large one, or a small one that is growing, a random sample.
-    pub(super) fn draw_witnesses<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub(super) fn draw_witnesses<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let rotate = self.detector.is_some() && self.is_healthy() && self.rotate(context);
         let members = census(context).members;
         self.count_members(members, context.now);
@@ -247,7 +250,7 @@ impl Membership {
     /// silent, or the sample would never show a partition. With `rotate`, a random one is replaced,
     /// so that the members that this node met first are not preferred for long. While the region
     /// `grows`, all are kept, and members with an existing link are added first.
-    fn sample_witnesses<S: Sink>(
+    fn sample_witnesses<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         grows: bool,
@@ -283,7 +286,7 @@ impl Membership {
     }
 
     /// Keeps the links with witnesses, and dials those that have none.
-    pub(super) fn link_witnesses<S: Sink>(&mut self, context: &mut Context<'_, S>) {
+    pub(super) fn link_witnesses<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let Some(detector) = &self.detector else { return };
         for peer in detector.witnesses() {
             if let Some(link) = context.links.get_mut(peer) {
@@ -317,14 +320,14 @@ impl Membership {
     }
 }
 
-fn send_heartbeats(sink: &mut impl Sink, heartbeats: Vec<Heartbeat>) {
+fn send_heartbeats(sink: &mut (impl Sink + ?Sized), heartbeats: Vec<Heartbeat>) {
     for Heartbeat { to, heard, answer } in heartbeats {
         sink.send(&[to], Lane::Digest, &Message::Heartbeat { heard, answer });
     }
 }
 
 /// The witnesses that are not neighbours of this node in the ring of their ids.
-fn distant<S: Sink>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx> {
+fn distant<S: Sink + ?Sized>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx> {
     let mut ring: Vec<PeerIx> = detector.witnesses().collect();
     let ring_position =
         |peer: &PeerIx| context.registry.get(*peer).map(|m| (m.id < context.me, m.id));
@@ -333,7 +336,7 @@ fn distant<S: Sink>(context: &Context<'_, S>, detector: &Detector) -> Vec<PeerIx
     ring.get(NEIGHBOURS..end).unwrap_or_default().to_vec()
 }
 
-fn census<S: Sink>(context: &Context<'_, S>) -> Census {
+fn census<S: Sink + ?Sized>(context: &Context<'_, S>) -> Census {
     let region = &context.settings.region;
     let uncounted = context.registry.uncounted_in(region);
     let listed = 1 + context.registry.count_in(region) - uncounted;

@@ -47,7 +47,7 @@ impl Node {
     }
 
     /// Updates the access of `author`, whose member record or freeze may have changed.
-    pub(super) fn update_access(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn update_access(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         let mut has_changed = false;
         for (scope, access) in Scope::ALL.into_iter().zip(self.access_of(author)) {
             let store = &mut self.replicas[scope as usize].store;
@@ -78,7 +78,7 @@ impl Node {
         now: Now,
         scope: Scope,
         author: &NodeId,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if self.restricts_authors() && self.store(scope).head(author).is_none() {
             self.update_access(now, author, sink);

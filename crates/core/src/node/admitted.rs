@@ -42,7 +42,7 @@ impl Node {
         now: Now,
         via: PeerIx,
         proofs: &[Proof],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let Node { settings, admitted, .. } = self;
         let mut admit = |proof| admitted.admit(settings, proof);

@@ -17,7 +17,7 @@ use crate::time::{Hlc, WallMs};
 
 impl Node {
     /// Publishes a new proof of admission in the member record.
-    pub(super) fn on_proof(&mut self, now: Now, proof: Bytes, sink: &mut impl Sink) {
+    pub(super) fn on_proof(&mut self, now: Now, proof: Bytes, sink: &mut dyn Sink) {
         if self.writer.proof == proof {
             return;
         }
@@ -32,7 +32,7 @@ impl Node {
     }
 
     /// Publishes the new addresses of this node, and dials the members that it does not reach.
-    pub(super) fn on_moved(&mut self, now: Now, addresses: &[SocketAddr], sink: &mut impl Sink) {
+    pub(super) fn on_moved(&mut self, now: Now, addresses: &[SocketAddr], sink: &mut dyn Sink) {
         if !addresses.is_empty() && addresses != self.addresses {
             self.addresses = addresses.to_vec();
             if self.phase == Phase::Ready {
@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Writes the node's member record. In the region's scope there is only a goodbye.
-    pub(super) fn announce(&mut self, now: Now, scope: Scope, left: bool, sink: &mut impl Sink) {
+    pub(super) fn announce(&mut self, now: Now, scope: Scope, left: bool, sink: &mut dyn Sink) {
         let config = &self.settings;
         let member = Member {
             left,
@@ -75,7 +75,7 @@ impl Node {
         scope: Scope,
         head: RecordHead,
         payload: &[u8],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.place(now, scope, head, payload);
         self.fill_frames(now, sink);
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Refutes the suspicions against this node by writing a new member record.
-    pub(super) fn refute(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn refute(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
         }
@@ -143,6 +143,10 @@ impl Node {
     /// Writes the list of members that this node suspects. Public, so that simulated adversaries
     /// can call it.
     pub fn suspect(&mut self, now: Now, list: &[Suspicion], sink: &mut impl Sink) {
+        self.write_suspicions(now, list, sink);
+    }
+
+    pub(super) fn write_suspicions(&mut self, now: Now, list: &[Suspicion], sink: &mut dyn Sink) {
         if self.phase == Phase::Ready {
             let mut head = RecordHead::new(Slot::SUSPICIONS, Kind::SUSPICIONS, Hlc::default());
             head.ephemeral = true;
@@ -152,9 +156,9 @@ impl Node {
 
     /// Writes the goodbye, after the queued writes. With `purge`, peers also delete all earlier
     /// records of this node.
-    pub(super) fn on_leave(&mut self, now: Now, purge: bool, sink: &mut impl Sink) {
+    pub(super) fn on_leave(&mut self, now: Now, purge: bool, sink: &mut dyn Sink) {
         if self.phase == Phase::Ready {
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
             // Peers end their links when they get the goodbye.
             self.deny_later_starts(now, sink);
             for scope in Scope::ALL {
@@ -168,7 +172,7 @@ impl Node {
                     self.announce(now, scope, true, sink);
                 }
             }
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
         }
         self.refuse_waiting(&WriteError::Left, sink);
         self.phase = Phase::Left;
@@ -176,7 +180,7 @@ impl Node {
 
     /// If the node has a pass, denies its own later incarnations, so that nobody can use a copy of
     /// its key.
-    fn deny_later_starts(&mut self, now: Now, sink: &mut impl Sink) {
+    fn deny_later_starts(&mut self, now: Now, sink: &mut dyn Sink) {
         let Ok(pass) = Pass::decode(&self.writer.proof) else { return };
         let last = self.writer_incarnation();
         let wall = self.mesh_time(now);

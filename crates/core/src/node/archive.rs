@@ -126,17 +126,12 @@ impl Node {
 
     /// Merges again what was archived because of `cause`. What is still void returns to the
     /// archive.
-    pub(super) fn restore_archived(&mut self, now: Now, cause: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn restore_archived(&mut self, now: Now, cause: &NodeId, sink: &mut dyn Sink) {
         let messages = self.take_archived(cause);
         self.merge_all_archived(now, &messages, sink);
     }
 
-    pub(super) fn merge_all_archived(
-        &mut self,
-        now: Now,
-        messages: &[Bytes],
-        sink: &mut impl Sink,
-    ) {
+    pub(super) fn merge_all_archived(&mut self, now: Now, messages: &[Bytes], sink: &mut dyn Sink) {
         let (signed, proofs): (Vec<_>, Vec<_>) =
             messages.iter().partition(|bytes| crate::frame::Tag::of(bytes).is_some());
         for bytes in proofs {
@@ -151,7 +146,7 @@ impl Node {
         }
     }
 
-    fn merge_archived(&mut self, now: Now, bytes: &Bytes, sink: &mut impl Sink) {
+    fn merge_archived(&mut self, now: Now, bytes: &Bytes, sink: &mut dyn Sink) {
         let Ok(message) = Unverified::read(bytes) else { return };
         let header = Arc::clone(message.header());
         let author = header.fields.author;

@@ -85,7 +85,7 @@ impl Node {
         now: Now,
         via: PeerIx,
         denial: &Denial,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if !self.store(Scope::Mesh).is_news(denial) {
             return;
@@ -112,7 +112,7 @@ impl Node {
         now: Now,
         denial: &Denial,
         via: Option<PeerIx>,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if denial.freezes().is_some() {
             if self.apply_freeze(now, denial, sink) {
@@ -177,7 +177,7 @@ impl Node {
     }
 
     /// Brings back or hides what depends on whether `node` is denied.
-    fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+    fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         self.restore_archived(now, node, sink);
         self.update_access(now, node, sink);
         if *node != self.id() {
@@ -196,7 +196,7 @@ impl Node {
     }
 
     /// Forgets the members whose inviter was denied.
-    fn forget_invited(&mut self, inviter: &NodeId, sink: &mut impl Sink) {
+    fn forget_invited(&mut self, inviter: &NodeId, sink: &mut dyn Sink) {
         let members = self.registry.all().filter_map(|peer| self.registry.get(peer));
         let is_void = |node: &NodeId| {
             let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
@@ -220,7 +220,7 @@ impl Node {
         denial: &Denial,
         revoked: &[NodeId],
         freezes: &[Denial],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
             // A denied node has no link over which it could hear of a revocation. So it asks its
@@ -239,7 +239,7 @@ impl Node {
         self.persist(Vec::new(), records, sink);
     }
 
-    fn make_void(&mut self, denial: &Denial, sink: &mut impl Sink) {
+    fn make_void(&mut self, denial: &Denial, sink: &mut dyn Sink) {
         let node = &denial.node;
         let for_ever = denial.is_for_ever();
         let denied = Event::Denied(*node);
@@ -262,7 +262,7 @@ impl Node {
         self.membership.suspicions_changed();
     }
 
-    fn own_node_denied(&mut self, denial: &Denial, sink: &mut impl Sink) {
+    fn own_node_denied(&mut self, denial: &Denial, sink: &mut dyn Sink) {
         // The denial does not cover this incarnation: the node is leaving now, or has restarted
         // since.
         if !denial.void().contains(&self.writer_incarnation()) {
@@ -276,7 +276,7 @@ impl Node {
     }
 
     /// Stops all activity, because this node was denied or retired.
-    pub(super) fn stop_taking_part(&mut self, sink: &mut impl Sink) {
+    pub(super) fn stop_taking_part(&mut self, sink: &mut dyn Sink) {
         self.recovery = None;
         self.phase = Phase::Denied;
         self.refuse_waiting(&WriteError::Denied, sink);

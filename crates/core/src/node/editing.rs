@@ -92,7 +92,7 @@ impl Node {
         (id, scope, agent): Origin,
         edit: &Edit,
         is_limited: bool,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) -> Result<(), WriteError> {
         self.may_write()?;
         self.check_clock(now)?;

@@ -83,7 +83,7 @@ impl Node {
         now: Now,
         scope: Scope,
         changed: &[EntryIx],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if !self.store(scope).has_erasures() {
             return;
@@ -152,12 +152,12 @@ impl Node {
 
     /// Erases the records of authors that are gone, where own records hide them. If slots are
     /// scarce, also erases those of other members that own deletions hide.
-    pub(super) fn erase_hidden(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn erase_hidden(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         if !self.all_read_version_2() {
             return;
         }
         // Sign first: erasures still waiting for their frame would be replaced instead of extended.
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
         let (writer, ctx) = self.writer_and_context(now, scope);
         // A member of protocol version 2 would show the values again.
         let is_short = writer.slots.are_scarce(ctx)
@@ -186,7 +186,7 @@ impl Node {
         if hidden.next().is_some() {
             writer.search_soon(now);
         }
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
     }
 
     fn erasable(&self, now: Now, scope: Scope, is_short: bool) -> Hidden {

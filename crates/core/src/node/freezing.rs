@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// Applies a freeze or an unfreeze whose signature is valid. Returns whether it was new.
-    pub(super) fn apply_freeze(&mut self, now: Now, freeze: &Denial, sink: &mut impl Sink) -> bool {
+    pub(super) fn apply_freeze(&mut self, now: Now, freeze: &Denial, sink: &mut dyn Sink) -> bool {
         let was_frozen = self.is_frozen(&freeze.node);
         let Some(entry) = self.replicas[0].store.deny(freeze, &mut |_, _| ()) else { return false };
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
@@ -81,7 +81,7 @@ impl Node {
     }
 
     /// Handles that `node` has become frozen, or has ceased to be.
-    pub(super) fn freeze_changed(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn freeze_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         let is_frozen = self.is_frozen(node);
         sink.emit(if is_frozen { Event::Frozen(*node) } else { Event::Unfrozen(*node) });
         self.update_access(now, node, sink);
@@ -105,7 +105,7 @@ impl Node {
 
     /// Holds back, releases or deletes the unread messages of `sender`, whose exclusion may have
     /// changed.
-    pub(super) fn update_held_mail(&mut self, sender: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn update_held_mail(&mut self, sender: &NodeId, sink: &mut dyn Sink) {
         if !self.is_excluded(sender) {
             return self.release_mail(sender, sink);
         }

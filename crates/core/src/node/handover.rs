@@ -55,7 +55,7 @@ impl Node {
 
     /// Bounces the direct messages whose receivers have left or were retired back to the agents
     /// that sent them.
-    pub(super) fn return_mail(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn return_mail(&mut self, now: Now, sink: &mut dyn Sink) {
         let mut on_disk = Vec::new();
         for to in self.mail.outbox.due_receivers(now.mono) {
             // A node that the operator has denied has no member record left, so no bounce can name

@@ -150,7 +150,7 @@ impl Node {
         via: PeerIx,
         lane: Lane,
         message: &Verified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.count_crossing(via, message.tag());
         self.counters.copies += message.leaves().len() as u64;
@@ -189,7 +189,7 @@ impl Node {
         self.delayed.retain(|delayed| delayed.message.header().fields.author != *author);
     }
 
-    pub(super) fn merge_delayed(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn merge_delayed(&mut self, now: Now, sink: &mut dyn Sink) {
         while let Some(at) = self.delayed.iter().position(|delayed| delayed.due <= now.mono) {
             let Delayed { via, lane, message, .. } = self.delayed.swap_remove(at);
             self.merge(now, via, lane, &message, sink);
@@ -202,7 +202,7 @@ impl Node {
         via: PeerIx,
         lane: Lane,
         message: &Verified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
@@ -259,7 +259,7 @@ impl Node {
         scope: Scope,
         author: &NodeId,
         incarnation: Incarnation,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.forget_messages(author, incarnation);
         if *author == self.id() {
@@ -279,7 +279,7 @@ impl Node {
         author: &NodeId,
         changed: &[EntryIx],
         hlc: Hlc,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let wall = self.mesh_time(now);
         self.writer.clock.observe(hlc, wall);
@@ -321,7 +321,7 @@ impl Node {
         now: Now,
         scope: Scope,
         changed: &[EntryIx],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let proofs = self.store(scope).export(changed, 64 * 1024);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
@@ -332,7 +332,7 @@ impl Node {
         }
     }
 
-    pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         let Some(live) = self.store(Scope::Mesh).record(author, Slot::MEMBER) else { return };
         let Ok(member) = Member::decode(live.record.payload) else { return };
         // The node's own proof is kept too: repair sends it before the node's own records.
@@ -401,7 +401,7 @@ impl Node {
         via: PeerIx,
         lane: Lane,
         message: &Unverified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.count_crossing(via, message.tag());
         self.counters.duplicates += 1;
@@ -427,7 +427,7 @@ impl Node {
         lane: Lane,
         scope: Scope,
         author: &NodeId,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if lane == Lane::Delta {
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
@@ -462,7 +462,7 @@ impl Node {
     }
 
     /// Counts a refused message, and lowers the reputation of the sender if the sender is at fault.
-    pub(super) fn on_refused(&mut self, now: Now, via: PeerIx, why: Refused, sink: &mut impl Sink) {
+    pub(super) fn on_refused(&mut self, now: Now, via: PeerIx, why: Refused, sink: &mut dyn Sink) {
         self.counters.refuse(why);
         sink.emit(Event::Refused(why));
         let blame = security::blame(why);

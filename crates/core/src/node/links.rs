@@ -17,6 +17,10 @@ impl Node {
     /// while it handles that input. A node that is not a member gets an index for the duration of
     /// its link. Returns `None` if the directory is full.
     pub fn add_peer(&mut self, now: Now, node: NodeId, sink: &mut impl Sink) -> Option<PeerIx> {
+        self.register_peer(now, node, sink)
+    }
+
+    fn register_peer(&mut self, now: Now, node: NodeId, sink: &mut dyn Sink) -> Option<PeerIx> {
         if let Some(peer) = self.registry.by_id(&node) {
             return Some(peer);
         }
@@ -43,11 +47,11 @@ impl Node {
         now: Now,
         node: NodeId,
         dialled: bool,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let asked_for = self.membership.dial_answered(&node, now.mono);
         let is_seed = dialled && !asked_for;
-        let Some(peer) = self.add_peer(now, node, sink) else { return };
+        let Some(peer) = self.register_peer(now, node, sink) else { return };
         let convicted = self.replicas.iter().any(|replica| replica.store.is_convicted(&node));
         if convicted || self.is_denied(&node) || self.is_frozen(&node) {
             sink.disconnect(peer, Close::Denied);
@@ -110,7 +114,7 @@ impl Node {
     /// Makes room for one more link, if possible. For a link that this node dialled another one is
     /// closed, preferably one that a peer dialled, so that peers cannot occupy all links and
     /// isolate the node.
-    fn make_room(&mut self, dialled: bool, sink: &mut impl Sink) -> bool {
+    fn make_room(&mut self, dialled: bool, sink: &mut dyn Sink) -> bool {
         let links = &self.links;
         if links.len() < self.settings.most_links() {
             return true;
@@ -127,7 +131,7 @@ impl Node {
     }
 
     /// Closes a link. The shell reports later that it is down.
-    pub(super) fn end_link(&mut self, peer: PeerIx, why: Close, sink: &mut impl Sink) {
+    pub(super) fn end_link(&mut self, peer: PeerIx, why: Close, sink: &mut dyn Sink) {
         self.forget_link(peer);
         sink.disconnect(peer, why);
     }
@@ -144,12 +148,7 @@ impl Node {
     }
 
     /// Removes a node from the directory and closes its link.
-    pub(super) fn forget_member(
-        &mut self,
-        node: &NodeId,
-        why: Close,
-        sink: &mut impl Sink,
-    ) -> bool {
+    pub(super) fn forget_member(&mut self, node: &NodeId, why: Close, sink: &mut dyn Sink) -> bool {
         if let Some(peer) = self.registry.by_id(node)
             && self.links.get(peer).is_some()
         {
@@ -179,7 +178,7 @@ impl Node {
 
     /// Updates a link when the region of `peer` became known or changed. Links inside the region
     /// carry its scope.
-    pub(super) fn region_known(&mut self, now: Now, peer: PeerIx, sink: &mut impl Sink) {
+    pub(super) fn region_known(&mut self, now: Now, peer: PeerIx, sink: &mut dyn Sink) {
         let Some(view) = self.registry.get(peer).filter(|view| view.is_member()) else {
             return;
         };
@@ -197,7 +196,7 @@ impl Node {
     }
 
     /// Compares the records with peers soon, because a partition has ended.
-    pub(super) fn compare_again(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn compare_again(&mut self, now: Now, sink: &mut dyn Sink) {
         for scope in Scope::ALL {
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             gossip.compare_again(&mut context);

@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// Queues a direct message. It is sent at the next timeout, which is due at once.
-    pub(super) fn on_send(&mut self, now: Now, id: WriteId, draft: &Draft, sink: &mut impl Sink) {
+    pub(super) fn on_send(&mut self, now: Now, id: WriteId, draft: &Draft, sink: &mut dyn Sink) {
         let waiting = self.mail.waiting.len();
         if waiting >= MAX_WAITING {
             return sink.done(id, Err(WriteError::Busy { waiting }));
@@ -109,7 +109,7 @@ impl Node {
         self.send_waiting(now, sink);
     }
 
-    fn send_waiting(&mut self, now: Now, sink: &mut impl Sink) {
+    fn send_waiting(&mut self, now: Now, sink: &mut dyn Sink) {
         while !matches!(self.phase, Phase::Recovering | Phase::Starting)
             && let Some((id, draft)) = self.mail.waiting.pop_front()
         {
@@ -181,7 +181,7 @@ impl Node {
     }
 
     /// Sends what is due, and dials the receivers without a link.
-    pub(super) fn mail_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn mail_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         self.send_waiting(now, sink);
         if self.mail.next_timeout(self.phase) > now.mono {
             return;
@@ -233,13 +233,13 @@ impl Node {
         if self.gives_discounts(to) { MAIL_DISCOUNT } else { 1 }
     }
 
-    fn dial_for_mail(&mut self, now: Now, node: NodeId, sink: &mut impl Sink) {
+    fn dial_for_mail(&mut self, now: Now, node: NodeId, sink: &mut dyn Sink) {
         self.mail.dialled.insert(node, now.mono + LINGER);
         sink.connect(node, false);
     }
 
     /// Ends the links that were dialled for direct messages, unless gossip uses them now.
-    fn end_mail_links(&mut self, now: Now, sink: &mut impl Sink) {
+    fn end_mail_links(&mut self, now: Now, sink: &mut dyn Sink) {
         let due = self.mail.dialled.iter().filter(|(_, at)| **at <= now.mono);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             let link = self.linked_peer(&node).and_then(|peer| self.links.get(peer));
@@ -256,7 +256,7 @@ impl Node {
     }
 
     /// Handles a batch of direct messages. The sender repeats it if there is no answer.
-    pub(super) fn on_mail(&mut self, now: Now, via: PeerIx, batch: &[Mail], sink: &mut impl Sink) {
+    pub(super) fn on_mail(&mut self, now: Now, via: PeerIx, batch: &[Mail], sink: &mut dyn Sink) {
         let sender = self.registry.get(via).filter(|peer| peer.is_member()).map(|peer| peer.id);
         if let Some(sender) = sender
             && self.phase == Phase::Ready
@@ -270,7 +270,7 @@ impl Node {
         now: Now,
         sender: NodeId,
         batch: &[Mail],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if self.mail.is_writing(&sender) {
             return;
@@ -304,7 +304,7 @@ impl Node {
 
     /// Gives the messages of `sender` that were held back to their readers. They get new places,
     /// because readers may have passed the old ones.
-    pub(super) fn release_mail(&mut self, sender: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn release_mail(&mut self, sender: &NodeId, sink: &mut dyn Sink) {
         if self.mail.is_writing(sender) {
             // `mail_persisted` calls this again when that write has ended.
             return;
@@ -324,7 +324,7 @@ impl Node {
         now: Now,
         id: PersistId,
         is_stored: bool,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.mail.reading.persisted(id, is_stored);
         while self.mail.writing.front().is_some_and(|first| first.id <= id)
@@ -350,7 +350,7 @@ impl Node {
     }
 
     /// Tells a sender which of its messages are stored, and which were read.
-    fn send_status(&mut self, now: Now, sender: &NodeId, sink: &mut impl Sink) {
+    fn send_status(&mut self, now: Now, sender: &NodeId, sink: &mut dyn Sink) {
         let progress = self.mail.inbox.progress(sender);
         if *sender == self.id() {
             self.apply_progress(now, sender, &progress, sink);
@@ -373,7 +373,7 @@ impl Node {
         now: Now,
         via: PeerIx,
         call: &Call,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let from = self.registry.get(via).map(|peer| peer.id).ok_or(Refused::UnknownPeer);
         match from.and_then(|from| Ok((from, Progress::decode(&call.body)?))) {
@@ -387,14 +387,14 @@ impl Node {
         now: Now,
         via: PeerIx,
         status: &Status,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if let Some(from) = self.registry.get(via).map(|peer| peer.id) {
             self.apply_progress(now, &from, &Progress::of(status), sink);
         }
     }
 
-    fn apply_progress(&mut self, now: Now, from: &NodeId, told: &Progress, sink: &mut impl Sink) {
+    fn apply_progress(&mut self, now: Now, from: &NodeId, told: &Progress, sink: &mut dyn Sink) {
         let on_disk = self.mail.outbox.on_progress(now.mono, from, told);
         if !on_disk.is_empty() {
             // After a power loss the messages are sent again, and the receiver drops duplicates.
@@ -417,7 +417,7 @@ impl Node {
     }
 
     /// On a new link, sends the inbox status and whatever is queued for `node`.
-    pub(super) fn mail_link_up(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn mail_link_up(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         self.mail.outbox.retry(now.mono, node);
         if self.mail.inbox.knows(node) {
             self.mail.inbox.told(node);
@@ -431,7 +431,7 @@ impl Node {
         self.mail.status_due = Some(self.mail.status_due.map_or(soon, |at| at.min(soon)));
     }
 
-    pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut impl Sink) {
+    pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut dyn Sink) {
         if !on_disk.is_empty() {
             self.persist(Vec::new(), to_store(on_disk), sink);
         }

@@ -1,6 +1,7 @@
 //! The state machine of one node, which connects all other modules. The caller (the shell, the
 //! simulator or a test) passes inputs with the current time and implements a [`Sink`] for the
-//! effects.
+//! effects. Only the public methods are generic over the sink. The others take `dyn Sink`, so that
+//! they are compiled once.
 //!
 //! ```text
 //!   packet   check --Job--> verify --Verified--> handle -> store.merge -> digest -> push, changed
@@ -320,7 +321,7 @@ impl Node {
             }
             Input::Send(id, draft) => self.on_send(now, id, draft, sink),
             Input::Read(id, agent, up_to) => {
-                self.remove_mail(now, id, agent, &(Default::default()..=up_to), sink);
+                self.on_mail_read(now, id, agent, &(Default::default()..=up_to), sink);
             }
             Input::Persisted(id, result) => {
                 self.on_persisted(now, id, &result, sink);
@@ -351,7 +352,7 @@ impl Node {
         self.follow_leaders(now, sink);
     }
 
-    fn on_control(&mut self, now: Now, via: PeerIx, message: &Message, sink: &mut impl Sink) {
+    fn on_control(&mut self, now: Now, via: PeerIx, message: &Message, sink: &mut dyn Sink) {
         if self.links.get(via).is_none() {
             self.counters.refuse(Refused::UnknownPeer);
             return;
@@ -393,7 +394,7 @@ impl Node {
         via: PeerIx,
         scope: ScopeId,
         message: &Message,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let Some(scope) = self.settings.scope_of(scope) else {
             return self.on_refused(now, via, Refused::Scope, sink);
@@ -455,7 +456,7 @@ impl Node {
         all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)
     }
 
-    fn on_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    fn on_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         self.merge_delayed(now, sink);
         self.restart_if_stamps_ahead(now, sink);
         self.continue_recovery(now, sink);
@@ -491,12 +492,12 @@ impl Node {
             self.refute(now, sink);
         }
         if let Some(suspicions) = due.suspicions {
-            self.suspect(now, &suspicions, sink);
+            self.write_suspicions(now, &suspicions, sink);
         }
     }
 
     /// The gossip of `scope`, and the other parts of the node that it needs.
-    fn gossip_context<'a, S: Sink>(
+    fn gossip_context<'a, S: Sink + ?Sized>(
         &'a mut self,
         scope: Scope,
         now: Now,
@@ -520,7 +521,7 @@ impl Node {
         (gossip, context)
     }
 
-    fn membership_context<'a, S: Sink>(
+    fn membership_context<'a, S: Sink + ?Sized>(
         &'a mut self,
         now: Now,
         sink: &'a mut S,

@@ -127,11 +127,11 @@ impl Node {
 
     /// Signs the queued writes, and tells the mesh that this node is stopping until its next start.
     pub fn stop(&mut self, now: Now, sink: &mut impl Sink) {
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
         if self.phase == Phase::Ready {
             self.presences.own.stopped = true;
             self.announce(now, Scope::Mesh, false, sink);
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
         }
     }
 
@@ -204,7 +204,7 @@ impl Node {
     }
 
     /// Tells the application if the new member record of `node` says that it stops.
-    pub(super) fn notice_stop(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn notice_stop(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         if self.registry.is_known(node) && self.conduct_of(node).is_some_and(|said| said.stopped) {
             sink.emit(Event::MemberStopped(*node));
             self.membership.check_soon(now.mono);
@@ -253,7 +253,7 @@ impl Node {
         now.since(*self.presences.met.get_or_insert(now)) >= wait
     }
 
-    pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.phase != Phase::Ready || self.presences.own.stopped {
             return;
         }
@@ -275,7 +275,7 @@ impl Node {
     }
 
     /// Renews the member record of an ephemeral node, and takes lapsed members off the list.
-    fn sweep(&mut self, now: Now, sink: &mut impl Sink) {
+    fn sweep(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.own_vote == OwnVote::Never && self.is_silent_for(now, &self.id(), RENEW_INTERVAL) {
             self.announce(now, Scope::Mesh, false, sink);
         }
@@ -294,7 +294,7 @@ impl Node {
 
     /// Dials a member that has stopped. It dials its peers when it restarts, but may fail to reach
     /// them: they may have moved, or be behind NAT.
-    fn dial_stopped(&mut self, now: Now, also_old: bool, sink: &mut impl Sink) {
+    fn dial_stopped(&mut self, now: Now, also_old: bool, sink: &mut dyn Sink) {
         let lately = self.mesh_time(now).0.saturating_sub(RECENT_STOP.as_millis() as u64);
         let is_due = |at: &WallMs| also_old || at.0 >= lately || self.links.is_empty();
         let due = self.presences.stopped.iter().filter(|(_, at)| is_due(at));

@@ -39,7 +39,7 @@ impl Node {
         (id, scope, agent): Origin,
         topic: Key,
         payload: &Bytes,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) -> Result<(), WriteError> {
         let len = payload.len();
         if len > MAX_VALUE {
@@ -60,7 +60,7 @@ impl Node {
     }
 
     /// Signs the next frame of messages, delivers it to the subscribers here, and sends it.
-    pub(super) fn sign_messages(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn sign_messages(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let Replica { publisher, topics, .. } = &mut self.replicas[scope as usize];
         let (frame, _) = publisher.sign(&self.settings, &*self.signer);
         let mut deliveries = Vec::new();

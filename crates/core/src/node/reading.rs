@@ -57,6 +57,17 @@ impl Node {
         places: &RangeInclusive<MailId>,
         sink: &mut impl Sink,
     ) {
+        self.on_mail_read(now, id, agent, places, sink);
+    }
+
+    pub(super) fn on_mail_read(
+        &mut self,
+        now: Now,
+        id: WriteId,
+        agent: &str,
+        places: &RangeInclusive<MailId>,
+        sink: &mut dyn Sink,
+    ) {
         let receipt = match self.mail_receipt(now, &self.id(), None) {
             Ok(receipt) => receipt,
             Err(why) => return sink.done(id, Err(why)),

@@ -172,7 +172,7 @@ impl Node {
         peer: PeerIx,
         node: NodeId,
         is_seed: bool,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let Some(recovery) = &mut self.recovery else { return };
         if is_seed {
@@ -194,7 +194,7 @@ impl Node {
         now: Now,
         from: PeerIx,
         (scope, slot): Page,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let Some(node) = self.registry.get(from).map(|peer| peer.id) else { return };
         let fresh = self.writer.started_within(ANSWER_TIMEOUT, now.mono);
@@ -230,7 +230,7 @@ impl Node {
         now: Now,
         from: PeerIx,
         answer: &Recovered,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if let Some(recovery) = &mut self.recovery
             && let Some(asked) = recovery.asked.iter_mut().find(|asked| asked.peer == from)
@@ -250,7 +250,7 @@ impl Node {
         lane: Lane,
         scope: Scope,
         message: &Verified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.count_recovered(via, lane);
         let fields = &message.header().fields;
@@ -284,7 +284,7 @@ impl Node {
         &mut self,
         scope: Scope,
         incarnation: Incarnation,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if self.store(scope).is_convicted(&self.id()) {
             self.recovery = None;
@@ -302,7 +302,7 @@ impl Node {
     }
 
     /// Ends the recovery if enough peers have answered.
-    pub(super) fn continue_recovery(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn continue_recovery(&mut self, now: Now, sink: &mut dyn Sink) {
         let Some(recovery) = &mut self.recovery else { return };
         let mut requests = recovery.settle(now.mono, self.settings.scope_id(Scope::Region));
         if !recovery.enough(now.mono) {
@@ -312,12 +312,16 @@ impl Node {
             }
             return;
         }
-        self.end_recovery(sink);
+        self.complete_recovery(sink);
     }
 
     /// Ends the recovery with those of its own records that the node has so far. If peers hold
     /// newer ones, later writes may overwrite them.
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
+        self.complete_recovery(sink);
+    }
+
+    fn complete_recovery(&mut self, sink: &mut dyn Sink) {
         let Some(recovery) = self.recovery.take() else { return };
         let peers = recovery.done.len() as u32;
         let records = recovery.records;

@@ -9,7 +9,7 @@ use crate::summary::Roles;
 
 impl Node {
     /// Takes note of new leaders, and announces whether this node is one of those of its region.
-    pub(super) fn on_roles(&mut self, now: Now, roles: &Roles, sink: &mut impl Sink) {
+    pub(super) fn on_roles(&mut self, now: Now, roles: &Roles, sink: &mut dyn Sink) {
         self.hierarchy.set_roles(roles, &self.settings);
         let own = roles.aggregators.get(&self.settings.region);
         let leads = own.is_some_and(|leaders| leaders.contains(&self.id()));
@@ -25,13 +25,13 @@ impl Node {
     }
 
     /// Updates the links if the leaders among the peers have changed.
-    pub(super) fn follow_leaders(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn follow_leaders(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.registry.take_leaders_changed() {
             self.assign_roles(now, sink);
         }
     }
 
-    fn assign_roles(&mut self, now: Now, sink: &mut impl Sink) {
+    fn assign_roles(&mut self, now: Now, sink: &mut dyn Sink) {
         for peer in self.linked().collect::<Vec<_>>() {
             self.assign_role(now, peer, sink);
         }
@@ -40,7 +40,7 @@ impl Node {
         }
     }
 
-    pub(super) fn assign_role(&mut self, now: Now, peer: PeerIx, sink: &mut impl Sink) {
+    pub(super) fn assign_role(&mut self, now: Now, peer: PeerIx, sink: &mut dyn Sink) {
         let role = self.role_of(peer);
         if self.links.get_mut(peer).is_some_and(|link| link.set_role(role)) {
             let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);

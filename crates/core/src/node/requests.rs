@@ -84,7 +84,7 @@ impl Node {
         self.accounts.charge(peer, len, rate, now.mono);
     }
 
-    pub(super) fn on_call(&self, via: PeerIx, call: &Call, sink: &mut impl Sink) {
+    pub(super) fn on_call(&self, via: PeerIx, call: &Call, sink: &mut dyn Sink) {
         if let Some(peer) = self.registry.get(via).filter(|peer| !self.is_retired(&peer.id)) {
             let may_lead = self.may_lead(&peer.id);
             sink.call(Caller { node: peer.id, region: peer.region.into(), may_lead }, call);

@@ -113,7 +113,7 @@ impl Node {
 
     /// Called when the node has caught up with a peer. Drops the records of others if its disk was
     /// outdated.
-    pub(super) fn caught_up(&mut self, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn caught_up(&mut self, scope: Scope, sink: &mut dyn Sink) {
         if self.store(scope).forgets_before().is_none_or(|time| time <= self.disk_time) {
             return;
         }

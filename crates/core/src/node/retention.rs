@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Keeps the times of the values that have become retained since the last call.
-    pub(super) fn keep_retention(&mut self, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn keep_retention(&mut self, scope: Scope, sink: &mut dyn Sink) {
         let slots = self.replicas[scope as usize].writer.slots.take_newly_retained();
         if !slots.is_empty() {
             self.retention_notes(scope, &slots).iter().for_each(|note| sink.keep(note));

@@ -130,7 +130,7 @@ impl Node {
         }
         let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());
         self.put(now, Scope::Mesh, head, &payload, sink);
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Node {
     }
 
     /// Handles a change of the list of `author`, or of its right to have one.
-    pub(super) fn retirements_changed(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn retirements_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         for node in self.read_retirements(author) {
             if !self.is_retired(&node) {
                 self.member_changed(now, &node, sink);
@@ -179,7 +179,7 @@ impl Node {
     }
 
     /// If this node is retired, closes its links after [`RETIRED_LINGER`].
-    pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.retirements.by_author.is_empty() {
             return;
         }

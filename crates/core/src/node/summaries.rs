@@ -10,7 +10,7 @@ use crate::messages::{Lane, Message, Sink};
 use crate::summary::{Aggregate, Stage, Summary};
 
 impl Node {
-    fn hierarchy_context<'a, S: Sink>(
+    fn hierarchy_context<'a, S: Sink + ?Sized>(
         &'a mut self,
         now: Now,
         sink: &'a mut S,
@@ -22,7 +22,7 @@ impl Node {
         (hierarchy, Context { now, me, may_dial, settings, registry, links, sink })
     }
 
-    pub(super) fn on_numbers(&mut self, now: Now, summary: Summary, sink: &mut impl Sink) {
+    pub(super) fn on_numbers(&mut self, now: Now, summary: Summary, sink: &mut dyn Sink) {
         let reported = self.hierarchy.reports();
         self.hierarchy.set_own(summary, now);
         if self.hierarchy.reports() != reported && self.phase == Phase::Ready {
@@ -36,7 +36,7 @@ impl Node {
         now: Now,
         via: PeerIx,
         message: &Message,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         // The sender repeats its report, so one that precedes its proof can be dropped.
         let rights = self.registry.get(via).and_then(|peer| self.rights_of(&peer.id));
@@ -55,7 +55,7 @@ impl Node {
         }
     }
 
-    pub(super) fn summaries_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn summaries_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         if !self.phase.takes_part() {
             self.hierarchy = Hierarchy::default();
         }

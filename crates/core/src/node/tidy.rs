@@ -209,7 +209,7 @@ impl ScopeWriter {
 }
 
 impl Node {
-    pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let is_excluded = self.own_exclusion().is_some();
         self.keep_retention(scope, sink);
         let is_time_confirmed = self.may_drop_expired(now, scope);
@@ -236,7 +236,7 @@ impl Node {
         if tidy.soon.take_if(|at| *at <= now.mono).is_some() || is_regular {
             if is_regular {
                 tidy.regular = Some(now.mono + TIDY_INTERVAL + self.rng.part_of(TIDY_INTERVAL));
-                self.sign_all(now, sink);
+                self.sign_pending(now, sink);
                 self.forget_unused_proofs();
                 self.forget_agreements(scope);
                 let (writer, ctx) = self.writer_and_context(now, scope);
@@ -250,7 +250,7 @@ impl Node {
         let (writer, ctx) = self.writer_and_context(now, scope);
         writer.drop_hidden_values(ctx, is_time_confirmed);
         writer.drop_expired_values(ctx);
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
     }
 
     /// Whether the other members confirm the time and the records from disk, or there are none. A
@@ -270,7 +270,7 @@ impl Node {
 
     /// Signs all own records again, replacing future timestamps with the current time, because
     /// peers refused whatever the node signed while its clock was ahead.
-    pub(super) fn sign_all_again(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn sign_all_again(&mut self, now: Now, sink: &mut dyn Sink) {
         let me = self.id();
         let now = Now { wall: self.mesh_time(now), ..now };
         for Replica { store, writer, .. } in &mut self.replicas {
@@ -288,6 +288,6 @@ impl Node {
                 writer.push(slot, &head, record.agent, record.payload, None, now);
             }
         }
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
     }
 }

@@ -73,7 +73,7 @@ impl Node {
         lane: Lane,
         scope: Scope,
         message: &Verified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let author = message.header().fields.author;
         // The author may have been denied while the signature was checked.
@@ -121,7 +121,7 @@ impl Node {
         via: PeerIx,
         scope: Scope,
         message: &Message,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if self.links.get(via).is_none_or(|link| link.in_scope(scope).is_none()) {
             return;
@@ -153,7 +153,7 @@ impl Node {
         to: PeerIx,
         scope: Scope,
         spans: &[Span],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if !self.debts.allows(to, Request::Frames, now.mono) {
             return;
@@ -183,7 +183,7 @@ impl Node {
         scope: Scope,
         to: &[PeerIx],
         reply: bool,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         let topics = self.topics(scope);
         if to.is_empty() || (topics.is_empty() && !reply) {
@@ -196,7 +196,7 @@ impl Node {
         sink.send(to, Lane::Digest, &Message::Digest(digest));
     }
 
-    pub(super) fn topics_timeout(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn topics_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let mut deliveries = Vec::new();
         let topics = &mut self.replicas[scope as usize].topics;
         let missing = topics.missing(now.mono, &mut deliveries);
@@ -221,7 +221,7 @@ impl Node {
         self.replicas.iter_mut().for_each(|replica| replica.topics.forget(author, up_to));
     }
 
-    fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut impl Sink) {
+    fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut dyn Sink) {
         let allowed = deliveries.iter().filter(|delivery| self.may_deliver(delivery));
         allowed.for_each(|delivery| sink.deliver(scope, delivery));
     }

@@ -37,7 +37,7 @@ pub struct PeerDistance {
 }
 
 impl Node {
-    pub(super) fn on_rtt(&mut self, now: Now, peer: PeerIx, rtt: Duration, sink: &mut impl Sink) {
+    pub(super) fn on_rtt(&mut self, now: Now, peer: PeerIx, rtt: Duration, sink: &mut dyn Sink) {
         if self.has_link(peer)
             && self.registry.observe_rtt(peer, rtt)
             && let Some(change) = self.topology.measured(peer, &self.registry, now.mono)
@@ -46,7 +46,7 @@ impl Node {
         }
     }
 
-    pub(super) fn rebalance(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn rebalance(&mut self, now: Now, sink: &mut dyn Sink) {
         if !self.topology.is_due(self.counters.rounds) {
             return;
         }

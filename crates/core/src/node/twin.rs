@@ -96,7 +96,7 @@ impl Node {
     }
 
     /// Gives a new peer the newest records of this process, and asks for those of a twin.
-    pub(super) fn exchange_own_records(&self, now: Now, peer: PeerIx, sink: &mut impl Sink) {
+    pub(super) fn exchange_own_records(&self, now: Now, peer: PeerIx, sink: &mut dyn Sink) {
         let Some(link) = self.links.get(peer).filter(|_| self.suspects_twin(now)) else { return };
         sink.send(&[peer], Lane::Control, &Message::Recover((Scope::Mesh, Slot(0))));
         for scope in Scope::ALL.into_iter().filter(|scope| link.in_scope(*scope).is_some()) {
@@ -133,7 +133,7 @@ impl Node {
 
     /// Stops writing, because a newer process uses the same key. If both went on, each would start
     /// higher incarnations than the other, and this could end in a fork.
-    pub(super) fn yield_to_twin(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn yield_to_twin(&mut self, now: Now, sink: &mut dyn Sink) {
         if !self.phase.takes_part() || self.is_yielding() {
             return;
         }
@@ -143,11 +143,11 @@ impl Node {
         self.twin_timeout(now, sink);
     }
 
-    pub(super) fn twin_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn twin_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         let twin = &mut self.writer.twin;
         twin.held_until.take_if(|until| *until <= now.mono);
         if twin.leaves_at.take_if(|at| *at <= now.mono).is_some() && self.phase.takes_part() {
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
             self.recovery = None;
             self.phase = Phase::KeyInUse;
             let links: Vec<_> = self.linked().collect();
@@ -161,7 +161,7 @@ impl Node {
         now: Now,
         scope: Scope,
         message: &Verified,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) -> Vec<Displaced> {
         let fields = &message.header().fields;
         let own = self.writer_incarnation();
@@ -169,7 +169,7 @@ impl Node {
             return Vec::new();
         }
         // Sign first, or queued records would be acknowledged and then lose their slots.
-        self.sign_all(now, sink);
+        self.sign_pending(now, sink);
         let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
         let is_twin =
             self.is_yielding() || self.writer.is_of_other_process(fields, own, by_mesh_time);

@@ -173,6 +173,10 @@ impl Node {
 
     /// Moves to a higher version now, if that is due. The node also checks this once a second.
     pub fn update_mesh_version(&mut self, now: Now, sink: &mut impl Sink) {
+        self.raise_version_if_due(now, sink);
+    }
+
+    fn raise_version_if_due(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.version.reached == PROTOCOL_VERSION || self.phase != Phase::Ready {
             return;
         }
@@ -194,9 +198,9 @@ impl Node {
         self.move_to(now, read_by_all.max(of_majority), sink);
     }
 
-    pub(super) fn version_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn version_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.version.check_at <= now.mono {
-            self.update_mesh_version(now, sink);
+            self.raise_version_if_due(now, sink);
         }
     }
 
@@ -222,7 +226,7 @@ impl Node {
     }
 
     /// Handles a new member record of `author`.
-    pub(super) fn version_announced(&mut self, now: Now, author: &NodeId, sink: &mut impl Sink) {
+    pub(super) fn version_announced(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         if *author == self.id() {
             return self.remember_version();
         }
@@ -259,7 +263,7 @@ impl Node {
         }
     }
 
-    fn move_to(&mut self, now: Now, version: u8, sink: &mut impl Sink) {
+    fn move_to(&mut self, now: Now, version: u8, sink: &mut dyn Sink) {
         let version = version.min(PROTOCOL_VERSION);
         if version <= self.version.reached {
             return;
@@ -275,7 +279,7 @@ impl Node {
         }
     }
 
-    fn announce_version(&mut self, now: Now, sink: &mut impl Sink) {
+    fn announce_version(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.phase == Phase::Ready && self.version.announced < self.version.reached {
             self.announce(now, Scope::Mesh, false, sink);
         }

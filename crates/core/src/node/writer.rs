@@ -311,7 +311,7 @@ impl Node {
         if is_compared { self.mesh_time(now) } else { WallMs(0) }
     }
 
-    pub(super) fn write_timeout(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn write_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         self.twin_timeout(now, sink);
         if self.writer.next_timeout(self.phase).is_some_and(|at| at <= now.mono) {
             self.writer.incarnation_sent = true;
@@ -322,7 +322,7 @@ impl Node {
     }
 
     /// Signs the next frame, and gives it to the store, the peers and the disk.
-    pub(super) fn sign_records(&mut self, now: Now, scope: Scope, sink: &mut impl Sink) {
+    pub(super) fn sign_records(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         let (frame, writes) = writer.next.sign(&self.settings, &*self.signer);
         let mut changed = Vec::new();
@@ -344,7 +344,7 @@ impl Node {
         &mut self,
         writes: Vec<(WriteId, Receipt)>,
         records: Vec<Stored>,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) -> PersistId {
         let batch = self.next_batch(writes, records, sink);
         let id = batch.id;
@@ -357,7 +357,7 @@ impl Node {
         &mut self,
         writes: Vec<(WriteId, Receipt)>,
         records: Vec<Stored>,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) -> Persist {
         sink.storing(&writes);
         let id = self.writer.store(writes);
@@ -370,7 +370,7 @@ impl Node {
         now: Now,
         id: PersistId,
         result: &Result<(), StoreFault>,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         while self.writer.storing.front().is_some_and(|s| s.id <= id) {
             let Some(stored) = self.writer.storing.pop_front() else { break };
@@ -413,7 +413,7 @@ impl Node {
         &mut self,
         scope: Scope,
         changed: &[EntryIx],
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         if !matches!(self.phase, Phase::Starting | Phase::Ready) {
             return;
@@ -432,9 +432,9 @@ impl Node {
     }
 
     /// Starts a new incarnation if the timestamps of this one are in the future.
-    pub(super) fn restart_if_stamps_ahead(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn restart_if_stamps_ahead(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.shown_phase() == Phase::Ready && self.stamps_in_the_future(now) {
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
             self.start_above(self.writer_incarnation());
         }
     }

@@ -181,7 +181,7 @@ impl Node {
         now: Now,
         by: Origin,
         request: Request,
-        sink: &mut impl Sink,
+        sink: &mut dyn Sink,
     ) {
         self.restart_if_stamps_ahead(now, sink);
         let (waiting, limit) = self.waiting_writes();
@@ -209,7 +209,7 @@ impl Node {
     }
 
     /// Moves waiting requests into the next frames, and signs the frames when they are due.
-    pub(super) fn fill_frames(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn fill_frames(&mut self, now: Now, sink: &mut dyn Sink) {
         while self.phase == Phase::Ready {
             while let Some((by, request)) = self.next_with_room() {
                 let id = by.0;
@@ -232,7 +232,7 @@ impl Node {
             if !self.has_unsigned() || !self.may_sign(now, sink) {
                 return;
             }
-            self.sign_all(now, sink);
+            self.sign_pending(now, sink);
         }
     }
 
@@ -245,7 +245,7 @@ impl Node {
 
     /// Signs the writes that arrived during a commit. A node that is stopping has signed
     /// everything, and must acknowledge nothing more.
-    pub(super) fn sign_after_commit(&mut self, now: Now, sink: &mut impl Sink) {
+    pub(super) fn sign_after_commit(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.has_unsigned() {
             self.fill_frames(now, sink);
         }
@@ -281,7 +281,7 @@ impl Node {
     }
 
     /// Whether to sign the frames now. If not, sets the time of the next check.
-    fn may_sign(&mut self, now: Now, sink: &impl Sink) -> bool {
+    fn may_sign(&mut self, now: Now, sink: &dyn Sink) -> bool {
         let now = now.mono;
         let Some(last) = self.outgoing.last_signed else { return true };
         if self.next_frames().all(|frame| frame.has_room(self.settings.batch_size)) {
@@ -323,6 +323,10 @@ impl Node {
     /// Signs and sends all records in the next frames. Call it before the node stops, because some
     /// of them are already acknowledged.
     pub fn sign_all(&mut self, now: Now, sink: &mut impl Sink) {
+        self.sign_pending(now, sink);
+    }
+
+    pub(in crate::node) fn sign_pending(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.phase != Phase::Ready {
             return;
         }
@@ -370,7 +374,7 @@ impl Node {
     }
 
     /// Refuses everything that waits for a frame.
-    pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut impl Sink) {
+    pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut dyn Sink) {
         let mut refused: Vec<WriteId> = Vec::new();
         for replica in &mut self.replicas {
             let frames = [&mut replica.writer.next, &mut replica.publisher];
