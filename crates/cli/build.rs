@@ -1,5 +1,5 @@
-//! Turns on identical code folding for a build without debug information, if the linker has it.
-//! LLD and mold do; GNU ld and Apple's linker refuse the flag.
+//! Turns on identical code folding for a release build without debug information, if the linker has
+//! it. LLD and mold do; GNU ld and Apple's linker refuse the flag.
 
 use std::env;
 use std::process::{Command, Stdio};
@@ -8,7 +8,8 @@ const FOLD: &str = "-Wl,--icf=all";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    if env::var("DEBUG").is_ok_and(|debug| debug == "false") && links_with(FOLD).is_some() {
+    let is = |name, value| env::var(name).is_ok_and(|it| it == value);
+    if is("PROFILE", "release") && is("DEBUG", "false") && links_with(FOLD).is_some() {
         println!("cargo::rustc-link-arg-bins={FOLD}");
     }
 }
