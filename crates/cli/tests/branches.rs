@@ -149,6 +149,17 @@ fn results_become_branches_and_nothing_of_the_user_changes() {
 
 #[test]
 #[ignore = "needs git"]
+fn clear_finds_git_tasks_at_the_end_of_a_long_queue() {
+    let site = Site::new();
+    site.sh("ada", "seq 11000 >../numbers");
+    site.ok("ada", "task add q --from ../numbers");
+    site.add("x", "echo x >x", "");
+    site.add("y", "cat x >y", "--after x");
+    has(&site.fails("ada", "task clear q"), "1 running or dependent git task");
+}
+
+#[test]
+#[ignore = "needs git"]
 fn what_gives_no_whole_branch_fails_with_its_cause() {
     let site = Site::new();
     site.sh("ada", "echo '*.psd filter=lfs' >.gitattributes; echo '# lib' >.gitmodules; git add .");

@@ -14,18 +14,19 @@ use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::counted;
 
-/// `task clear` reads no further if these first tasks of a queue have no git task among them.
-const MAX_SEARCHED: usize = 10_000;
-
-/// The git tasks of a queue, if there is one among its first `searched` tasks.
-async fn git_tasks(link: &Link, queue: &str, searched: usize) -> Result<Vec<Task>, Failure> {
-    let (mut found, mut after, mut seen) = (Vec::new(), 0, 0);
+/// All git tasks of a queue.
+async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
+    let (mut found, mut after) = (Vec::new(), 0);
+    // An older node cannot search, so the queue is also read after an error.
+    if matches!(may_have_git_task(link, queue).await, Ok(false)) {
+        return Ok(found);
+    }
     loop {
         let page = read::page(link, queue, None, after).await?;
         let is_last = page.len() < PAGE_SIZE;
-        (after, seen) = (page.last().map_or(after, |last| last.number), seen + page.len());
+        after = page.last().map_or(after, |last| last.number);
         found.extend(page.into_iter().filter(|task| GitTask::of(task).is_some()));
-        if is_last || (found.is_empty() && seen >= searched) {
+        if is_last {
             return Ok(found);
         }
     }
@@ -60,7 +61,7 @@ pub(super) fn note_fetched(task: &Task) -> Result<(), Failure> {
 
 /// Fails if clearing the queue could lose a branch. Otherwise returns the markers that it outdates.
 pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>, Failure> {
-    let tasks = git_tasks(link, queue, MAX_SEARCHED).await?;
+    let tasks = git_tasks(link, queue).await?;
     let done = tasks.iter().filter(|task| task.state == "done" && !lacks_branch(task));
     let markers = done.map(marker).collect::<Result<Vec<_>, _>>()?;
     let unfetched = markers.iter().filter(|file| !file.exists()).count();
@@ -87,14 +88,8 @@ pub(crate) async fn check_branches(
     queue: &str,
     ids: &[String],
 ) -> Result<(), Failure> {
-    let searched = match may_have_git_task(link, queue).await {
-        Ok(false) => return Ok(()),
-        Ok(true) => usize::MAX,
-        // An older node cannot search.
-        Err(_) => MAX_SEARCHED,
-    };
     // The wait has ended, so an outage of the leaders must not fail it now.
-    let tasks = git_tasks(link, queue, searched).await.unwrap_or_default();
+    let tasks = git_tasks(link, queue).await.unwrap_or_default();
     let is_chosen = |task: &Task| ids.is_empty() || ids.contains(&task.id);
     let Some(task) = tasks.iter().find(|task| is_chosen(task) && lacks_branch(task)) else {
         return Ok(());
