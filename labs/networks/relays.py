@@ -11,7 +11,7 @@ import time
 from labs.harness.waiting import until
 from labs.harness.wiring import run
 
-from .checks import can_claim, mail_arrives, sharing
+from .checks import can_claim, mail_arrives, sharing, shows_path
 from .lab import PUBLIC, VM, Lab, case
 from .letters import Stream, open_socket
 from .machine import Machine
@@ -151,4 +151,21 @@ def hidden_inviter(lab: Lab) -> None:
     lab.need("join", "vm", lab.vm.found())
     lab.need("join", "home", lab.home.join(lab.vm.run("invite", "--inviter").stdout.strip()))
     lab.need("join", "office", lab.office.join(lab.home.invite()))
+    sharing(lab)
+
+
+@case
+def restarted_inviter(lab: Lab) -> None:
+    """The same with the invitation that home prints at a restart, before it has a link."""
+    lab.public(lab.vm)
+    lab.behind_routers(random_ports=True)
+    lab.need("join", "vm", lab.vm.found())
+    lab.need("join", "home", lab.home.join(lab.vm.run("invite", "--inviter").stdout.strip()))
+    lab.need("shown", "home to vm", shows_path(lab.home, lab.vm, "direct"))
+    lab.home.stop()
+    lab.vm.send(signal.SIGSTOP)
+    lab.need("again", "home", lab.home.start("up"))
+    lab.vm.send(signal.SIGCONT)
+    lab.need("shown", "home to vm", shows_path(lab.home, lab.vm, "direct"))
+    lab.need("join", "office", lab.office.join(lab.home.greeting["invitation"]))
     sharing(lab)

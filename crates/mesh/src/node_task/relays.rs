@@ -233,7 +233,10 @@ impl TaskContext<'_> {
     /// The addresses of some members through which a node that joins may reach this one.
     pub(super) fn addresses_of_relays(&self) -> Vec<SocketAddr> {
         let relays = self.transport.relays().filter(|relays| relays.settings().uses_relays);
-        let mut hops = relays.map(|relays| relays.hops(false)).unwrap_or_default();
+        let Some(mut hops) = relays.map(|relays| relays.hops(false)) else { return Vec::new() };
+        if self.effects.links.is_empty() {
+            return addresses_of_public_members(self.node);
+        }
         hops.retain(|HopInfo { link, is_plain, .. }| {
             let addr = link.addr();
             // Whoever reaches a member of the same private network reaches this node as well.
@@ -248,6 +251,20 @@ impl TaskContext<'_> {
         hops.sort_by_cached_key(|hop| relay_rank(self.node, &hop.link));
         hops.iter().take(MAX_IN_INVITATION).map(|hop| hop.link.addr()).collect()
     }
+}
+
+/// Likely relays for a node that has no link yet, as after a restart: the members that have only
+/// public addresses, or that have one and are always on.
+fn addresses_of_public_members(node: &Node) -> Vec<SocketAddr> {
+    let registry = node.registry();
+    let others = registry.all().filter_map(|peer| registry.get(peer));
+    let lasting = others.filter(|peer| !node.is_ephemeral(&peer.id));
+    let public = lasting.filter_map(|peer| {
+        let mut addresses = peer.addresses.iter().copied();
+        let is_reachable = addresses.clone().all(is_public) || node.is_always_on(&peer.id);
+        addresses.find(|address| is_reachable && is_public(*address))
+    });
+    public.take(MAX_IN_INVITATION).collect()
 }
 
 /// Whether two addresses are in the same /24 or /64.
