@@ -27,7 +27,7 @@ use crate::fs::StoreError;
 
 /// The limit of the queue while the disk stalls, in bytes. Further messages are dropped, and the
 /// next compaction restores them.
-const MAX_WAITING: usize = 64 * 1024 * 1024;
+const MAX_QUEUED_BYTES: usize = 64 * 1024 * 1024;
 /// The slack before a compaction, in bytes of messages.
 const MARGIN: u64 = 16 * 1024 * 1024;
 /// The slack if the size of the live records is known.
@@ -181,7 +181,7 @@ impl OthersThread {
             // How much of the file is still live is not known.
             limit: MARGIN,
             retry: None,
-            is_asking: false,
+            has_pending_request: false,
         };
         let thread = std::thread::Builder::new().name("knhk-mesh-others".into());
         thread.spawn(move || worker.run()).map_err(unusable)?;
@@ -191,7 +191,7 @@ impl OthersThread {
     /// Queues a message for the file.
     pub fn keep(&self, message: &[u8]) {
         let mut state = self.queue.lock();
-        if state.waiting_bytes + message.len() > MAX_WAITING {
+        if state.waiting_bytes + message.len() > MAX_QUEUED_BYTES {
             state.work.incomplete = true;
             return;
         }
@@ -278,7 +278,7 @@ struct Worker {
     /// When to compact the log after a failure.
     retry: Option<Instant>,
     /// Whether a request has no answer yet.
-    is_asking: bool,
+    has_pending_request: bool,
     /// Declared after the files, so that the channel closes only after they are closed.
     requests: mpsc::Sender<Request>,
 }
@@ -286,10 +286,10 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         loop {
-            let retry = self.retry.filter(|_| !self.is_asking);
+            let retry = self.retry.filter(|_| !self.has_pending_request);
             let work = self.queue.next(retry);
             if work.incomplete {
-                self.retry = Some(Instant::now() + RETRY_DELAY);
+                self.compact_later();
             }
             if work.outdated {
                 self.next = None;
@@ -307,9 +307,8 @@ impl Worker {
             if work.limit.zip(self.log.as_ref()).is_some_and(|(max, log)| log.uncompressed > max) {
                 self.limit = 0;
             }
-            self.is_asking &= work.live.is_none();
+            self.has_pending_request &= work.live.is_none();
             if let Err(error) = self.compact(work.live) {
-                self.next = None;
                 self.fail(&error);
             }
             let bytes = self.log.as_ref().map_or(0, |log| log.bytes);
@@ -328,9 +327,15 @@ impl Worker {
         }
     }
 
-    fn fail(&mut self, error: &io::Error) {
+    /// Schedules a compaction, and aborts a running one, which may lack the same records.
+    fn compact_later(&mut self) {
+        self.next = None;
         remove_next(&self.folder);
         self.retry = Some(Instant::now() + RETRY_DELAY);
+    }
+
+    fn fail(&mut self, error: &io::Error) {
+        self.compact_later();
         self.queue.lock().status.failure = Some(error.to_string());
     }
 
@@ -339,7 +344,7 @@ impl Worker {
         let Some(next) = &mut self.next else {
             let is_long = self.log.as_ref().is_some_and(|log| log.uncompressed > self.limit);
             let is_due = self.retry.map_or(is_long, |retry| retry <= Instant::now());
-            if is_due && !self.is_asking {
+            if is_due && !self.has_pending_request {
                 // What is merged from now on goes to both files.
                 self.next = Some(Log::create_next(&self.folder, self.key.clone())?);
                 self.ask(Request::First);
@@ -362,7 +367,7 @@ impl Worker {
 
     fn ask(&mut self, request: Request) {
         // The node may have ended.
-        self.is_asking = self.requests.blocking_send(request).is_ok();
+        self.has_pending_request = self.requests.blocking_send(request).is_ok();
     }
 }
 
@@ -530,7 +535,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_file_is_replaced_by_the_living_records_and_what_comes_meanwhile() {
+    async fn a_compaction_during_which_a_message_is_dropped_is_aborted() {
+        let folder = TempDir::new().unwrap();
+        let (others, _) = open(&folder, 1);
+        (0..6).for_each(|number| others.keep(&large(number)));
+        others.note_live(0, 0);
+        let mut others = Some(others);
+        assert_eq!(next_request(&mut others).await, Some(Request::First));
+        let (others, next) = (others.unwrap(), folder.path().join("others.next"));
+        assert!(next.exists());
+        others.keep(&vec![0; MAX_QUEUED_BYTES + 1]);
+        others.answer(Vec::new());
+        others.close().await;
+        assert!(!next.exists());
+        assert_eq!(open(&folder, 1).1.len(), 6);
+    }
+
+    #[tokio::test]
+    async fn a_long_file_is_replaced_by_the_live_records_and_what_comes_meanwhile() {
         let folder = TempDir::new().unwrap();
         let (others, _) = open(&folder, 1);
         let mut others = Some(others);
