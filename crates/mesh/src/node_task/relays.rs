@@ -234,9 +234,6 @@ impl TaskContext<'_> {
     pub(super) fn addresses_of_relays(&self) -> Vec<SocketAddr> {
         let relays = self.transport.relays().filter(|relays| relays.settings().uses_relays);
         let Some(mut hops) = relays.map(|relays| relays.hops(false)) else { return Vec::new() };
-        if self.effects.links.is_empty() {
-            return addresses_of_public_members(self.node);
-        }
         hops.retain(|HopInfo { link, is_plain, .. }| {
             let addr = link.addr();
             // Whoever reaches a member of the same private network reaches this node as well.
@@ -248,23 +245,34 @@ impl TaskContext<'_> {
             let is_exposed = announced.contains(&addr) && announced.into_iter().all(is_public);
             *is_plain && is_elsewhere && (link.dialled() || is_exposed)
         });
+        if hops.is_empty() {
+            return addresses_of_public_members(self.node, |id| self.is_linked(id));
+        }
         hops.sort_by_cached_key(|hop| relay_rank(self.node, &hop.link));
         hops.iter().take(MAX_IN_INVITATION).map(|hop| hop.link.addr()).collect()
     }
 }
 
-/// Likely relays for a node that has no link yet, as after a restart: the members that have only
-/// public addresses, or that have one and are always on.
-fn addresses_of_public_members(node: &Node) -> Vec<SocketAddr> {
-    let registry = node.registry();
-    let others = registry.all().filter_map(|peer| registry.get(peer));
-    let lasting = others.filter(|peer| !node.is_ephemeral(&peer.id));
-    let public = lasting.filter_map(|peer| {
-        let mut addresses = peer.addresses.iter().copied();
-        let is_reachable = addresses.clone().all(is_public) || node.is_always_on(&peer.id);
-        addresses.find(|address| is_reachable && is_public(*address))
-    });
-    public.take(MAX_IN_INVITATION).collect()
+/// Likely relays among the members without a link, as after a restart: those that are always on
+/// and have a public address, and then those that have only public ones.
+fn addresses_of_public_members(
+    node: &Node,
+    is_linked: impl Fn(&NodeId) -> bool,
+) -> Vec<SocketAddr> {
+    let (mut always_on, mut exposed) = (Vec::new(), Vec::new());
+    for peer in node.registry().all().filter_map(|peer| node.registry().get(peer)) {
+        let needs_relays = node.reliance_of(&peer.id) != Reliance::default();
+        if needs_relays || is_linked(&peer.id) || node.is_ephemeral(&peer.id) {
+            continue;
+        }
+        let public = peer.addresses.iter().copied().find(|address| is_public(*address));
+        if node.is_always_on(&peer.id) {
+            always_on.extend(public);
+        } else if peer.addresses.iter().copied().all(is_public) {
+            exposed.extend(public);
+        }
+    }
+    always_on.into_iter().chain(exposed).take(MAX_IN_INVITATION).collect()
 }
 
 /// Whether two addresses are in the same /24 or /64.

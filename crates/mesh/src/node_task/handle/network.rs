@@ -114,7 +114,7 @@ impl NodeHandle {
         self.run(|task| task.node.addresses().to_vec()).await
     }
 
-    /// The addresses for an invitation: this node's own, then those of members that relay to it.
+    /// The addresses for an invitation: this node's own, then those of its likely relays.
     pub(crate) async fn invitation_addresses(&self) -> Option<Vec<SocketAddr>> {
         self.run(|task| [task.node.addresses(), &task.addresses_of_relays()].concat()).await
     }
