@@ -17,9 +17,13 @@ use crate::output::formatting::counted;
 /// All git tasks of a queue.
 async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
     let (mut found, mut after) = (Vec::new(), 0);
-    // An older node cannot search, so the queue is also read after an error.
-    if matches!(may_have_git_task(link, queue).await, Ok(false)) {
-        return Ok(found);
+    match may_have_git_task(link, queue).await {
+        Ok(false) => return Ok(found),
+        // An older node cannot search.
+        Err(why) if !why.is_any(&[Code::NoSuchPath, Code::NotFound, Code::Usage]) => {
+            return Err(why);
+        }
+        _ => {}
     }
     loop {
         let page = read::page(link, queue, None, after).await?;
