@@ -24,7 +24,7 @@ const BYTES_PER_TOKEN: u64 = 4 * 1024;
 /// break.
 pub(crate) const BURST: Duration = Duration::from_secs(8);
 /// How long a barred node cannot connect.
-const BARRED: Duration = Duration::from_secs(60);
+const BAR_DURATION: Duration = Duration::from_secs(60);
 const MAX_BARRED: usize = 64;
 /// The most accounts. A new one replaces the account that was charged least recently.
 const MAX_ACCOUNTS: usize = 4_096;
@@ -145,7 +145,7 @@ impl Accounts {
         if self.barred.len() == MAX_BARRED {
             self.barred.remove(0);
         }
-        self.barred.push((node, now + BARRED));
+        self.barred.push((node, now + BAR_DURATION));
     }
 
     /// The time until `node` may connect again; `None` if it is not barred.
@@ -162,11 +162,11 @@ impl Accounts {
 }
 
 /// A peer gets no answers while its debt is larger than this.
-const CREDIT: Duration = Duration::from_secs(1);
+const MAX_DEBT: Duration = Duration::from_secs(1);
 /// The price of a session without its records, which allows four a second.
-pub(crate) const SESSION: Duration = Duration::from_millis(250);
+pub(crate) const SESSION_COST: Duration = Duration::from_millis(250);
 /// The price of one page, of at most 512 KiB, of the peer's own records.
-pub(crate) const RECOVERY: Duration = Duration::from_millis(125);
+pub(crate) const RECOVERY_PAGE_COST: Duration = Duration::from_millis(125);
 /// The number of bytes of records and frame names that a peer can get in a second.
 const BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
 
@@ -203,14 +203,14 @@ impl Debts {
     }
 
     pub(crate) fn allows(&self, peer: PeerIx, request: Request, now: Time) -> bool {
-        self.is_below(CREDIT, peer, request, now)
+        self.is_below(MAX_DEBT, peer, request, now)
     }
 
     /// Whether this node may start a session with `peer`. Half of the credit is left for sessions
     /// that the peer starts. Otherwise two nodes could use it up with sessions that the other one
     /// refuses, and would never repair anything.
     pub(crate) fn allows_own_session(&self, peer: PeerIx, now: Time) -> bool {
-        self.is_below(CREDIT / 2, peer, Request::Session, now)
+        self.is_below(MAX_DEBT / 2, peer, Request::Session, now)
     }
 
     pub(crate) fn charge(&mut self, peer: PeerIx, request: Request, price: Duration, now: Time) {

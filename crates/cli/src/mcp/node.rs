@@ -31,7 +31,7 @@ pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBu
             |folder: &Path| !folder.join("node.key").exists() && !known_folders::has_node(folder);
         match folder_of(&socket).filter(|folder| is_new(folder) || belongs_to_up(folder)) {
             Some(folder) => start(folder).await?,
-            None => until_it_listens(&socket).await?,
+            None => wait_for_socket(&socket).await?,
         }
     }
     Ok(socket)
@@ -39,7 +39,7 @@ pub(super) async fn find_or_start(connection: &ConnectionFlags) -> Result<PathBu
 
 /// Starts the node again if it has stopped and does not come back.
 pub(super) async fn restart_if_stopped(socket: &Path) -> Result<(), Failure> {
-    let Err(why) = until_it_listens(socket).await else { return Ok(()) };
+    let Err(why) = wait_for_socket(socket).await else { return Ok(()) };
     start(folder_of(socket).filter(|folder| belongs_to_up(folder)).ok_or(why)?).await
 }
 
@@ -56,7 +56,7 @@ fn belongs_to_up(folder: &Path) -> bool {
         && !former_member::is_marked(folder)
 }
 
-async fn until_it_listens(socket: &Path) -> Result<(), Failure> {
+async fn wait_for_socket(socket: &Path) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
         match control::connect(socket).await {
@@ -83,7 +83,7 @@ async fn start(folder: &Path) -> Result<(), Failure> {
         Err(error) => error.to_string(),
     };
     // If several sessions start the node at once, one succeeds, and all use that node.
-    until_it_listens(&socket::in_folder(folder)).await.map_err(|_| {
+    wait_for_socket(&socket::in_folder(folder)).await.map_err(|_| {
         let help = format!("run `knhk-mesh up --data-dir {}` to see more", folder.display());
         Failure::new(Code::Unreachable, &format!("the node did not start: {said}"), &help)
     })

@@ -38,7 +38,7 @@ use crate::frame::Slot;
 use crate::identity::{PeerIx, Scope};
 use crate::links::Link;
 use crate::messages::{Lane, Message, Range, RangeContent, Ranges, Sink};
-use crate::security::{Request, SESSION, price_of};
+use crate::security::{Request, SESSION_COST, price_of};
 use crate::telemetry::Event;
 use crate::time::Time;
 
@@ -115,7 +115,7 @@ impl Gossip {
         }
         let session = Session::new(peer, id, true, context.now.mono);
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
-        context.debts.charge(peer, Request::Session, SESSION, context.now.mono);
+        context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
@@ -266,7 +266,7 @@ impl Gossip {
         from: PeerIx,
     ) -> usize {
         let now = context.now.mono;
-        context.debts.charge(from, Request::Session, SESSION, now);
+        context.debts.charge(from, Request::Session, SESSION_COST, now);
         let sessions = &mut self.sessions;
         let session = Session::new(from, theirs.session, false, now);
         sessions.add(Session { expects: theirs.step, ..session });

@@ -45,7 +45,7 @@ fn epoch(now: Now) -> i64 {
 
 impl Clocks {
     /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
-    pub(super) fn hear(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
+    pub(super) fn record(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.was_set(now) {
             *self = Clocks::default();
         }
@@ -63,7 +63,7 @@ impl Clocks {
 
     /// Forgets peers that are not witnesses any more. If enough of `witnesses` were heard, updates
     /// the offset.
-    pub(super) fn settle(
+    pub(super) fn update_offset(
         &mut self,
         witnesses: usize,
         now: Time,
@@ -122,9 +122,9 @@ mod tests {
     fn of(ahead: &[i64], witnesses: usize) -> Clocks {
         let mut clocks = Clocks::default();
         for (i, &ms) in ahead.iter().enumerate() {
-            clocks.hear(PeerIx::new(i, 0), ms, START);
+            clocks.record(PeerIx::new(i, 0), ms, START);
         }
-        clocks.settle(witnesses, Time::ZERO + WARM_UP, |_| true);
+        clocks.update_offset(witnesses, Time::ZERO + WARM_UP, |_| true);
         clocks
     }
 
@@ -169,12 +169,12 @@ mod tests {
         let mut clocks = Clocks::default();
         let later = after(WARM_UP / 2);
         for i in 0..2 {
-            clocks.hear(PeerIx::new(i, 0), 900, START);
-            clocks.hear(PeerIx::new(i, 0), 700, later);
+            clocks.record(PeerIx::new(i, 0), 900, START);
+            clocks.record(PeerIx::new(i, 0), 700, later);
         }
-        clocks.settle(2, later.mono, |_| true);
+        clocks.update_offset(2, later.mono, |_| true);
         assert_eq!(clocks.offset(later), 0);
-        clocks.settle(2, Time::ZERO + WARM_UP, |_| true);
+        clocks.update_offset(2, Time::ZERO + WARM_UP, |_| true);
         assert_eq!(clocks.offset(after(WARM_UP)), 700, "the newest of each counts");
     }
 
@@ -183,9 +183,9 @@ mod tests {
         let mut clocks = of(&[900, 900, 900], 3);
         let now = Time::ZERO + WARM_UP;
         let first = |peer: PeerIx| peer.index() == 0;
-        clocks.settle(3, now, first);
+        clocks.update_offset(3, now, first);
         assert_eq!((clocks.offset(START), clocks.all.len()), (900, 1), "too few to change it");
-        clocks.settle(1, now, first);
+        clocks.update_offset(1, now, first);
         assert_eq!(clocks.offset(START), 0);
     }
 

@@ -86,7 +86,7 @@ impl Membership {
     /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
     pub fn heard_clock(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.is_witness(peer) {
-            self.clocks.hear(peer, ahead_ms, now);
+            self.clocks.record(peer, ahead_ms, now);
         }
     }
 
@@ -227,7 +227,7 @@ impl Membership {
         self.count_members(members, context.now);
         let grows = self.grows(context.now);
         let Some(detector) = &mut self.detector else { return };
-        self.clocks.settle(detector.wanted(), context.now, |peer| detector.is_witness(peer));
+        self.clocks.update_offset(detector.wanted(), context.now, |peer| detector.is_witness(peer));
         detector.set_members(
             context.settings,
             members,

@@ -27,7 +27,7 @@ use crate::frame::{Slot, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx, ScopeId};
 use crate::messages::sink::Stored;
 use crate::messages::{Lane, Message, Page, Recovered, Sink};
-use crate::security::{RECOVERY, Request};
+use crate::security::{RECOVERY_PAGE_COST, Request};
 use crate::telemetry::Event;
 use crate::time::Time;
 
@@ -204,7 +204,7 @@ impl Node {
         {
             return;
         }
-        self.debts.charge(from, Request::Recovery, RECOVERY, now.mono);
+        self.debts.charge(from, Request::Recovery, RECOVERY_PAGE_COST, now.mono);
         let shares =
             |scope| self.links.get(from).is_some_and(|link| link.in_scope(scope).is_some());
         let store = self.store(scope);

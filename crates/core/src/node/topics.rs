@@ -13,7 +13,7 @@ use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Header, Job, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx};
 use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
-use crate::security::{Request, SESSION, price_of};
+use crate::security::{Request, SESSION_COST, price_of};
 use crate::time::Hlc;
 use crate::topics::{Delivery, Span, Topics};
 
@@ -168,7 +168,7 @@ impl Node {
         let price = if spans.is_empty() {
             topics.heads(&mut self.rng).iter().all(&mut send);
             // Charged like a session, because all logs were searched.
-            SESSION
+            SESSION_COST
         } else {
             spans.iter().flat_map(|span| topics.frames_in(span)).all(&mut send);
             price_of(len)

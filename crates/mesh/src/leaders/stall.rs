@@ -27,7 +27,7 @@ pub(super) struct Writes {
 #[derive(Default)]
 struct State {
     open: usize,
-    /// Since when writes are open and none has ended.
+    /// When the pending writes last made progress.
     waiting_since: Option<Instant>,
     /// The longest recent write. It decays with each further one.
     slowest: Duration,

@@ -21,7 +21,7 @@ pub(super) struct Compaction {
     /// While the file is rewritten: the live records that it still lacks.
     unwritten: Vec<(Scope, EntryIx)>,
     /// The same for the messages of the node's archive.
-    unarchived: Vec<Bytes>,
+    unwritten_archive: Vec<Bytes>,
     /// When the records were last measured, and the numbers of merged and held ones at that time.
     measured: Option<(Instant, (u64, usize))>,
 }
@@ -48,8 +48,8 @@ impl NodeTask {
             let of = |scope| self.node.store(scope).entries_of_others(&me).into_iter();
             let all = Scope::ALL.into_iter().flat_map(|scope| of(scope).map(move |e| (scope, e)));
             self.compaction.unwritten = all.collect();
-            self.compaction.unarchived = self.node.archived().collect();
-            self.compaction.unarchived.reverse();
+            self.compaction.unwritten_archive = self.node.archived().collect();
+            self.compaction.unwritten_archive.reverse();
             if let Some(others) = &self.effects.others {
                 self.node.besides_records().iter().for_each(|message| others.keep(message));
             }
@@ -60,7 +60,7 @@ impl NodeTask {
             let entries: Vec<EntryIx> = part.iter().map(|(_, entry)| *entry).collect();
             self.node.store(part[0].0).export(&entries, usize::MAX).messages
         });
-        let archived = std::iter::from_fn(|| self.compaction.unarchived.pop());
+        let archived = std::iter::from_fn(|| self.compaction.unwritten_archive.pop());
         let archived: Vec<_> = archived.take(RECORDS_PER_TURN - part.len()).collect();
         if let Some(others) = &self.effects.others {
             others.answer(messages.chain(archived).collect());

@@ -82,17 +82,17 @@ impl Table {
     /// Whether the quota of `node` allows `count` more claims.
     pub(super) fn has_quota(&self, node: &NodeKey, count: usize) -> bool {
         let all = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
-        let done = if self.is_version_2 { self.done_against(node) } else { 0 };
+        let done = if self.is_version_2 { self.done_quota_used(node) } else { 0 };
         all.saturating_sub(done) + 2 * count <= MAX_CLAIMS + 1
     }
 
     /// The done claims, with those of `node` counted twice.
-    fn done_against(&self, node: &NodeKey) -> usize {
+    fn done_quota_used(&self, node: &NodeKey) -> usize {
         self.done + self.done_by_node.get(node).copied().unwrap_or(0)
     }
 
     pub(super) fn mark_done(&mut self, held: Lease, left: Duration) -> Outcome {
-        if self.is_version_2 && self.done_against(&held.holder.node) >= MAX_CLAIMS {
+        if self.is_version_2 && self.done_quota_used(&held.holder.node) >= MAX_CLAIMS {
             return Outcome::Full;
         }
         let done = Lease { state: ClaimState::Done, left, ..held };

@@ -31,7 +31,7 @@ const EMPTY_CHECKS_PER_WORKER: u8 = 5;
 /// A task whose outcome is not known yet.
 struct OpenTask {
     index: usize,
-    /// When its result could first not be fetched.
+    /// When fetching its result first failed.
     unreadable_since: Option<Instant>,
 }
 
@@ -137,7 +137,7 @@ impl<'a> Collector<'a> {
                 self.open.remove(&number);
                 self.finish(index, self.job.forgotten(index))?;
             }
-            self.settle(tasks).await?;
+            self.collect_finished(tasks).await?;
             let Some(next) = last.checked_add(1) else { break };
             from = next;
         }
@@ -151,8 +151,8 @@ impl<'a> Collector<'a> {
             let tasks = self.page(self.cursor, PAGE_SIZE).await?;
             let is_end = tasks.len() < PAGE_SIZE;
             self.cursor = tasks.last().map_or(self.cursor, |last| last.number);
-            let tasks = self.admit(tasks)?;
-            self.settle(tasks).await?;
+            let tasks = self.track_new(tasks)?;
+            self.collect_finished(tasks).await?;
             self.job.bar.set_position(self.finished as u64);
             if is_end {
                 for index in self.first_unseen..self.covered {
@@ -172,7 +172,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Opens and returns the tasks that belong to the run and are seen for the first time.
-    fn admit(&mut self, tasks: Vec<Task>) -> Result<Vec<Task>, Failure> {
+    fn track_new(&mut self, tasks: Vec<Task>) -> Result<Vec<Task>, Failure> {
         let mut admitted = Vec::new();
         for task in tasks {
             let index = batch::index(&self.job.batch, &task.id);
@@ -197,7 +197,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Finishes those of these open tasks that have ended, and whose results can be fetched.
-    async fn settle(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
+    async fn collect_finished(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
         tasks.retain(|task| End::of(task) != End::Unfinished);
         for part in tasks.chunks(MAX_CONCURRENT_FETCHES) {
             let fetching: Vec<_> = part.iter().map(|task| fetch(&self.job.link, task)).collect();

@@ -26,8 +26,8 @@ const MAX_MESSAGE: usize = 2_048;
 /// The capacity of the send queue. Further packets are dropped, which QUIC treats as congestion.
 const MAX_WAITING: usize = 256;
 /// The time limit and the message limit of a stranger.
-pub(super) const STRANGER_TIME: Duration = Duration::from_secs(10);
-pub(super) const STRANGER_MESSAGES: usize = 256;
+pub(super) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MAX_UNAUTHENTICATED_MESSAGES: usize = 256;
 /// How often to check whether the WebSocket is still in use.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time to let quinn send its last packets, which carry the close reason.
@@ -116,7 +116,7 @@ async fn read(
     while let Some(Ok(message)) = stream.next().await {
         if let Some(link) = link_of_stranger {
             messages += 1;
-            match messages > STRANGER_MESSAGES {
+            match messages > MAX_UNAUTHENTICATED_MESSAGES {
                 true if link().is_none() => return,
                 true => link_of_stranger = None,
                 false => {}
@@ -152,7 +152,7 @@ async fn until_unused(
 ) {
     if let Some((_half_open, local)) = stranger {
         let linked = local.links.wait_for(link);
-        if timeout(STRANGER_TIME, linked).await.is_err() {
+        if timeout(UNAUTHENTICATED_TIMEOUT, linked).await.is_err() {
             return;
         }
     }

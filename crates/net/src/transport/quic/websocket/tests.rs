@@ -65,14 +65,14 @@ async fn web_pages_other_paths_and_plain_text_are_refused() {
 #[tokio::test]
 async fn a_stranger_is_cut_off_after_too_many_too_long_or_wrong_messages() {
     let (node, _events) = node(&settings());
-    let many = vec![Message::binary(vec![0; 9]); pump::STRANGER_MESSAGES + 1];
+    let many = vec![Message::binary(vec![0; 9]); pump::MAX_UNAUTHENTICATED_MESSAGES + 1];
     for messages in [many, vec![Message::binary(vec![0; 5_000])], vec![Message::text("hello")]] {
         let mut socket = open(&node, PATH, None).await.unwrap();
         for message in messages {
             socket.send(message).await.unwrap();
         }
         // A stranger who keeps to the rules has longer than this.
-        let ended = timeout(pump::STRANGER_TIME / 2, socket.next()).await.unwrap();
+        let ended = timeout(pump::UNAUTHENTICATED_TIMEOUT / 2, socket.next()).await.unwrap();
         assert!(!matches!(ended, Some(Ok(Message::Binary(_)))));
     }
 }
