@@ -63,7 +63,10 @@ async fn a_renewal_that_the_rate_limit_drops_is_sent_again() {
     let (net, strict) =
         (Network::in_memory(1), Config { rate_limit_per_peer: 20, ..Config::default() });
     let leader = over(&net, 0).bind(address(0)).config(strict).join().await.unwrap();
-    let node = over(&net, 1).bind(address(1)).seeds([address(0)]).join().await.unwrap();
+    // At the default interval, gossip alone would keep the leader's token bucket nearly empty.
+    let quiet = Config { interval: seconds(1), ..Config::default() };
+    let node = over(&net, 1).bind(address(1)).config(quiet).seeds([address(0)]);
+    let node = node.join().await.unwrap();
     leader.init_leaders(None).await.unwrap();
     sleep(seconds(10)).await;
     let mut held = node.claim("job", TTL).await.unwrap();
