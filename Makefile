@@ -215,7 +215,7 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 		| tar -x -C $(COMPAT)/target/debug
 	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
 		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
-		$(foreach crate,$(RELEASED_CRATES),$(addprefix --config=profile.dev.package.$(crate).,opt-level=0 debug=false))
+		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
 compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
