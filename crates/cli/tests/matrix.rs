@@ -458,27 +458,27 @@ impl Fixture {
     }
 
     fn ask(&self, line: &str, attempt: u32, more: &[&str]) -> Output {
-        let folder = self.folder.root().display().to_string();
-        let words = line.split(' ').map(|word| match word {
-            "A" => self.nodes[0].data.display().to_string(),
-            "B" => self.peer.clone(),
-            "B-ADDRESS" => self.nodes[1].address.clone(),
-            word => word
-                .replace("A/", &format!("{}/", self.nodes[0].data.display()))
-                .replace("REPO", &repository().display().to_string())
-                .replace("DIR", &folder)
-                .replace("-N", &format!("-{attempt}")),
+        let line = line.replace("-N", &format!("-{attempt}"));
+        // One pass, because a random path may contain a placeholder.
+        let words = line.split(' ').map(|word| {
+            let (first, rest) = word.split_at(word.find('/').unwrap_or(word.len()));
+            let first = match first {
+                "A" => self.nodes[0].data.display().to_string(),
+                "B" => self.peer.clone(),
+                "B-ADDRESS" => self.nodes[1].address.clone(),
+                "REPO" => repository().display().to_string(),
+                "DIR" => self.folder.root().display().to_string(),
+                other => other.to_owned(),
+            };
+            first + rest
         });
         command().args(words).args(more).finish()
     }
 }
 
 fn names_of(value: &Value) -> Vec<&str> {
-    let object = match value {
-        Value::Array(list) => &list[0],
-        other => other,
-    };
-    object.as_object().unwrap().keys().map(String::as_str).collect()
+    let object = value.get(0).unwrap_or(value).as_object();
+    object.into_iter().flatten().map(|(name, _)| name.as_str()).collect()
 }
 
 #[test]
