@@ -19,7 +19,6 @@ TARGETS = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu", "aarch64-app
 FRAMEWORKS = {"CoreFoundation": "core-foundation-sys", "Security": "security-framework-sys"}
 # With these settings, the profile `dev` optimises only the cryptography.
 UNOPTIMISED = [
-    "debug=false",
     'package."*".opt-level=0',
     "package.knhk-mesh-core.opt-level=0",
     "package.knhk-mesh-sim.opt-level=0",
