@@ -49,7 +49,7 @@ const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms 
 const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
                      equivocators_unconvicted forged_accepted kinds";
 const MEMBER: &str = "name node mesh addresses invitation invitation_addresses advice inviters \
-                      page absent_namesakes retired ephemeral admin rights";
+                      page absent_namesakes retired ephemeral admin rights invitation_until_ms";
 const PEER: &str = "name node address region state rtt_ms reputation link release protocol \
                     mesh_version admin path relay frozen rights";
 const AGENT: &str = "address node region skills state note";

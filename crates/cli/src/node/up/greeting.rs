@@ -1,6 +1,7 @@
 //! What `up` and `join` print as soon as the node is a member.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use indicatif::ProgressBar;
 use knhk_mesh::Mesh;
@@ -13,7 +14,7 @@ use crate::control::OPERATOR_FILE;
 use crate::control::service_mark::ServiceMark;
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
-use crate::output::formatting::rights_in_words;
+use crate::output::formatting::{rights_in_words, seconds_until};
 use crate::output::stdout;
 
 /// The node, as the one line of JSON describes it.
@@ -25,6 +26,9 @@ pub(super) struct Greeting {
     addresses: Vec<String>,
     /// For further machines. Null if this node does not know one.
     invitation: Option<String>,
+    /// When it expires, in milliseconds since 1970.
+    #[serde(default)]
+    invitation_until_ms: Option<u64>,
     /// The names and addresses in it.
     #[serde(default)]
     invitation_addresses: Vec<String>,
@@ -112,6 +116,7 @@ impl Greeter {
         if !self.is_new && mesh.links().await.is_ok_and(|all| all.iter().any(leaves_machine)) {
             invitation = mesh.invite(Grant::default()).await.ok().or(invitation);
         }
+        let invitation_until_ms = invitation.as_ref().map(|invitation| invitation.until.0);
         let line = match invitation {
             Some(invitation) => mesh.invitation_line(invitation).await.ok(),
             None => None,
@@ -123,6 +128,7 @@ impl Greeter {
             mesh: mesh.mesh_id().to_string(),
             addresses: addresses.iter().map(ToString::to_string).collect(),
             invitation: line.as_ref().map(ToString::to_string),
+            invitation_until_ms,
             invitation_addresses: line.as_ref().map(InvitationLine::addresses).unwrap_or_default(),
             advice: line.as_ref().and_then(InvitationLine::advice),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
@@ -190,9 +196,10 @@ impl Greeting {
         if let Some(page) = &self.page {
             text.push_str(&format!("\nTo see the mesh, open {page}\n"));
         }
-        if let Some(invitation) = invitation {
+        if let Some((invitation, until_ms)) = invitation.as_ref().zip(self.invitation_until_ms) {
+            let left = knhk_mesh::in_words(Duration::from_secs(seconds_until(until_ms)));
             text.push_str(&format!(
-                "\nTo add a machine, run there within 24 hours:\n\n  knhk-mesh join {invitation}\n"
+                "\nTo add a machine, run there within {left}:\n\n  knhk-mesh join {invitation}\n"
             ));
             text.push('\n');
             text.push_str(&describe_addresses(&self.invitation_addresses, self.advice.as_deref()));
