@@ -15,7 +15,7 @@ use super::verifier::Cache;
 use super::{Context, lock, task_client};
 use crate::protocol::attempts::{FinishAndTake, TakeRequest, WorkerKey, worker_key};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskRequest};
-use crate::protocol::{ClaimError, Holder, Name, Outcome};
+use crate::protocol::{ClaimError, Holder, Name, NodeKey, Outcome};
 
 /// A worker is in a loop if it asks within this time after a result. A prefetched task is kept
 /// for as long, and an attempt that ends as soon needs no confirmation.
@@ -24,8 +24,6 @@ const WINDOW: Duration = Duration::from_millis(50);
 const LEASE: Duration = Duration::from_secs(5);
 /// The time after which a confirmation is sent again, or follows a result that has no answer yet.
 const RESEND: Duration = Duration::from_millis(250);
-/// For how long after an empty answer the queue counts as short.
-const SHORT_FOR: Duration = Duration::from_secs(1);
 /// The most workers that are known. Further ones get their tasks from the leader.
 const MAX_WORKERS: usize = 2_048;
 /// The most prefetches that wait at leaders. They share their permits with idle workers.
@@ -67,27 +65,46 @@ struct Worker {
     is_looping: bool,
     /// How many of its requests for a task are under way.
     asking: usize,
-    found_empty_at: Option<Instant>,
+    /// How many of those have found no task at the leader, and wait there.
+    idle_requests: usize,
     prefetched: VecDeque<Prefetched>,
-    long_poll: Option<LongPoll>,
-}
-
-/// A prefetch that waits at the leader.
-struct LongPoll {
-    /// The take that waits for it.
-    waiter: Option<oneshot::Sender<()>>,
+    /// How many of its prefetches have no answer yet.
+    pending_prefetches: usize,
+    /// The requests that wait for these answers, the oldest first; at most one for each.
+    waiters: VecDeque<oneshot::Sender<Prefetched>>,
+    /// Whether one of its prefetches waits at the leader.
+    has_long_poll: bool,
 }
 
 impl Worker {
+    const fn new(take: TakeRequest, asked_at: Instant) -> Self {
+        Worker {
+            take,
+            asked_at,
+            finished: None,
+            is_looping: false,
+            asking: 0,
+            idle_requests: 0,
+            prefetched: VecDeque::new(),
+            pending_prefetches: 0,
+            waiters: VecDeque::new(),
+            has_long_poll: false,
+        }
+    }
+
     fn lease(&self) -> Duration {
         self.take.ttl.min(LEASE)
     }
 
-    /// A prefetch must not take from a short queue what the worker is asking for already.
+    /// A prefetch must not take a task for which the worker is waiting at the leader.
     fn wants_prefetch(&self) -> bool {
-        let is_short = self.found_empty_at.is_some_and(|at| at.elapsed() < SHORT_FOR);
         let is_fast = self.finished.is_some_and(|(_, took)| took < self.lease() / 4);
-        self.is_looping && is_fast && !(is_short && self.asking > 0)
+        self.is_looping && is_fast && self.idle_requests == 0
+    }
+
+    fn open_waiters(&mut self) -> usize {
+        self.waiters.retain(|waiter| !waiter.is_closed());
+        self.waiters.len()
     }
 
     fn prefetch_request(&self) -> TakeRequest {
@@ -161,12 +178,11 @@ impl State {
 
     fn begin_long_poll(&mut self, key: &Key) -> Option<TakeRequest> {
         let worker = self.workers.get_mut(key)?;
-        worker.found_empty_at = Some(Instant::now());
         let waits = !worker.take.wait.is_zero() && !worker.take.until_empty;
-        let is_idle = worker.asking == 0 && worker.long_poll.is_none();
-        (waits && is_idle && self.long_polls < MAX_LONG_POLLS).then(|| {
+        let is_free = worker.asking == 0 && !worker.has_long_poll;
+        (waits && is_free && self.long_polls < MAX_LONG_POLLS).then(|| {
             self.long_polls += 1;
-            worker.long_poll = Some(LongPoll { waiter: None });
+            worker.has_long_poll = true;
             worker.prefetch_request()
         })
     }
@@ -174,29 +190,19 @@ impl State {
     fn register(&mut self, key: &Key, take: TakeRequest) -> Option<&mut Worker> {
         let now = Instant::now();
         if !self.workers.contains_key(key) {
-            self.workers.retain(|_, it| it.asking > 0 || now < it.asked_at + FORGET_AFTER);
+            self.workers.retain(|_, it| {
+                it.asking + it.pending_prefetches > 0 || now < it.asked_at + FORGET_AFTER
+            });
             if self.workers.len() >= MAX_WORKERS {
                 return None;
             }
-            let (finished, is_looping, asking, found_empty_at, prefetched, long_poll) =
-                Default::default();
-            let take = take.clone();
-            let worker = Worker {
-                take,
-                asked_at: now,
-                finished,
-                is_looping,
-                asking,
-                found_empty_at,
-                prefetched,
-                long_poll,
-            };
-            self.workers.insert(key.clone(), worker);
+            self.workers.insert(key.clone(), Worker::new(take.clone(), now));
         }
         let worker = self.workers.get_mut(key)?;
         let has_same_authors = worker.take.authors == take.authors;
         if !has_same_authors {
             worker.prefetched.clear();
+            worker.waiters.clear();
         }
         let is_prompt = worker.finished.is_some_and(|(at, _)| now < at + WINDOW);
         worker.is_looping = has_same_authors && is_prompt;
@@ -206,11 +212,62 @@ impl State {
     }
 }
 
+/// A prefetch that has no answer yet. If it brings no task, a waiter asks the leader itself.
+struct PendingPrefetch {
+    context: Arc<Context>,
+    key: Key,
+    authors: Vec<NodeKey>,
+    /// After this, too little is left of the lease of its task.
+    usable_until: Instant,
+}
+
+impl PendingPrefetch {
+    fn begin(context: &Arc<Context>, key: &Key, take: &TakeRequest) -> Self {
+        context.with_worker(key, |worker| worker.pending_prefetches += 1);
+        let (context, key, authors) = (Arc::clone(context), key.clone(), take.authors.clone());
+        PendingPrefetch { context, key, authors, usable_until: Instant::now() + take.ttl / 2 }
+    }
+
+    /// Gives its task to a waiter, or keeps it if the worker may still come in time.
+    fn deliver(&self, task: Box<Task>, lease: TaskLease) {
+        let (state, now) = (&mut *lock(&self.context.prefetcher.state), Instant::now());
+        let Some(worker) = state.workers.get_mut(&self.key) else { return };
+        if worker.take.authors != self.authors || now >= self.usable_until {
+            worker.is_looping = false;
+            return;
+        }
+        let mut next = Prefetched { task, lease, until: now + WINDOW };
+        while let Some(waiter) = worker.waiters.pop_front() {
+            let Err(unsent) = waiter.send(next) else { return };
+            next = unsent;
+        }
+        next.until = worker.finished.map_or(now, |(at, _)| at) + WINDOW;
+        if now < next.until {
+            worker.prefetched.push_back(next);
+            self.context.start_timer(state);
+        } else {
+            worker.is_looping = false;
+        }
+    }
+}
+
+impl Drop for PendingPrefetch {
+    fn drop(&mut self) {
+        self.context.with_worker(&self.key, |worker| {
+            worker.pending_prefetches = worker.pending_prefetches.saturating_sub(1);
+            if worker.open_waiters() > worker.pending_prefetches {
+                worker.waiters.pop_front();
+            }
+        });
+    }
+}
+
 /// A worker's request for a task, while it is under way.
 pub(crate) struct Asking {
     context: Arc<Context>,
     key: Key,
     holder: Holder,
+    is_idle: bool,
 }
 
 impl Asking {
@@ -218,32 +275,29 @@ impl Asking {
         &self.holder
     }
 
-    /// The oldest task that was prefetched for the worker. If a prefetch waits at the leader, this
-    /// waits up to `wait` for it.
+    /// The oldest task that was prefetched for the worker. If a prefetch is in flight that no other
+    /// request waits for, this waits for it, up to `wait` and a quarter of its lease.
     pub(crate) async fn prefetched(&self, wait: Duration) -> Option<(Box<Task>, TaskLease)> {
-        let answered = {
+        let (waiter, delivered) = oneshot::channel();
+        let wait = {
             let state = &mut lock(&self.context.prefetcher.state);
             if state.is_repeated(&self.key.0, &self.holder) {
                 return None;
             }
             let worker = state.workers.get_mut(&self.key)?;
-            let may_wait = worker.prefetched.is_empty() && !wait.is_zero();
-            let free = worker.long_poll.as_mut().filter(|poll| may_wait && poll.waiter.is_none());
-            free.map(|poll| {
-                let (sender, answered) = oneshot::channel();
-                poll.waiter = Some(sender);
-                answered
-            })
+            if let Some(next) = worker.prefetched.pop_front() {
+                waiter.send(next).ok()?;
+            } else if !wait.is_zero() && worker.open_waiters() < worker.pending_prefetches {
+                worker.waiters.push_back(waiter);
+            } else {
+                return None;
+            }
+            wait.min(worker.lease() / 4)
         };
-        if let Some(answered) = answered {
-            // The sender is dropped when the leader has answered.
-            let _ = timeout(wait, answered).await;
-        }
-        let state = &mut lock(&self.context.prefetcher.state);
-        if state.is_repeated(&self.key.0, &self.holder) {
+        let next = timeout(wait, delivered).await.ok()?.ok()?;
+        if lock(&self.context.prefetcher.state).is_repeated(&self.key.0, &self.holder) {
             return None;
         }
-        let next = state.workers.get_mut(&self.key)?.prefetched.pop_front()?;
         // After a pause of this process, the timer may not have run yet.
         (Instant::now() < next.until + WINDOW).then_some((next.task, next.lease))
     }
@@ -277,14 +331,19 @@ impl Asking {
         state.attempts.insert(attempt, self.key.1);
     }
 
-    pub(crate) fn note_empty(&self) {
-        self.context.with_worker(&self.key, |it| it.found_empty_at = Some(Instant::now()));
+    pub(crate) fn note_empty(&mut self) {
+        if !std::mem::replace(&mut self.is_idle, true) {
+            self.context.with_worker(&self.key, |worker| worker.idle_requests += 1);
+        }
     }
 }
 
 impl Drop for Asking {
     fn drop(&mut self) {
-        self.context.with_worker(&self.key, |worker| worker.asking -= 1);
+        self.context.with_worker(&self.key, |worker| {
+            worker.asking -= 1;
+            worker.idle_requests -= usize::from(self.is_idle);
+        });
     }
 }
 
@@ -313,7 +372,7 @@ impl Context {
         let is_repeated = state.is_repeated(&key.0, &holder);
         let Some(worker) = state.register(&key, take) else { return Ok(None) };
         worker.is_looping &= !is_repeated;
-        Ok(Some(Asking { context: Arc::clone(self), key, holder }))
+        Ok(Some(Asking { context: Arc::clone(self), key, holder, is_idle: false }))
     }
 
     /// Precedes a request that has the leader take or give back a task under the nonce of `holder`.
@@ -365,18 +424,20 @@ impl Context {
         let Some((key, take)) = self.prepare_finish(&request) else {
             return self.request(request).await;
         };
-        let (mut lease, began) = (None, Instant::now());
+        let (mut prefetch, began) = (None, Instant::now());
         if let Some(take) = take {
             request.holder.nonce = self.random();
+            let lease = self.task_lease(&key.0, request.holder.clone());
+            // Drop order: a waiter that wakes after an error has to see the give-back.
+            prefetch = Some((lease, PendingPrefetch::begin(self, &key, &take)));
             request.op = FinishAndTake::of(request.op, take, true);
-            lease = Some(self.task_lease(&key.0, request.holder.clone()));
         }
         let holder = request.holder.clone();
         let outcome = self.request(request).await?;
         self.with_worker(&key, |it| it.finished = Some((Instant::now(), began.elapsed())));
-        let Some(lease) = lease else { return Ok(outcome) };
+        let Some((lease, pending)) = prefetch else { return Ok(outcome) };
         match outcome {
-            Outcome::Task(TaskOutcome::Taken(task)) => self.store(&key, task, lease, began),
+            Outcome::Task(TaskOutcome::Taken(task)) => pending.deliver(task, lease),
             Outcome::Task(TaskOutcome::Empty(counts)) => {
                 lease.keep();
                 if counts.ready == 0 {
@@ -407,37 +468,20 @@ impl Context {
         Some((key, take))
     }
 
-    /// Keeps a task that was asked for at `began`, if its worker may still come in time.
-    fn store(self: &Arc<Self>, key: &Key, task: Box<Task>, lease: TaskLease, began: Instant) {
-        let (state, now) = (&mut *lock(&self.prefetcher.state), Instant::now());
-        let Some(worker) = state.workers.get_mut(key) else { return };
-        let waiter = worker.long_poll.as_ref().and_then(|poll| poll.waiter.as_ref());
-        let has_waiter = waiter.is_some_and(|waiter| !waiter.is_closed());
-        let since = worker.finished.filter(|_| !has_waiter).map_or(now, |(at, _)| at);
-        if now < since + WINDOW && now < began + worker.lease() / 2 {
-            worker.prefetched.push_back(Prefetched { task, lease, until: since + WINDOW });
-            self.start_timer(state);
-        } else {
-            worker.is_looping = false;
-        }
-    }
-
     /// Lets the leader prefetch the next task in the commit that adds it.
     fn start_long_poll(self: &Arc<Self>, key: Key, holder: Holder) {
         let Some(take) = lock(&self.prefetcher.state).begin_long_poll(&key) else { return };
-        let context = Arc::clone(self);
+        let (context, pending) = (Arc::clone(self), PendingPrefetch::begin(self, &key, &take));
         spawn(async move {
             let holder = Holder { nonce: context.random(), ..holder };
-            let (lease, began) = (context.task_lease(&key.0, holder.clone()), Instant::now());
+            let lease = context.task_lease(&key.0, holder.clone());
             let request = TaskRequest { name: key.0.clone(), holder, op: TaskOp::Prefetch(take) };
             match context.request(request).await {
-                Ok(Outcome::Task(TaskOutcome::Taken(task))) => {
-                    context.store(&key, task, lease, began);
-                }
+                Ok(Outcome::Task(TaskOutcome::Taken(task))) => pending.deliver(task, lease),
                 Ok(_) => _ = lease.keep(),
                 Err(_) => drop(lease),
             }
-            context.with_worker(&key, |worker| worker.long_poll = None);
+            context.with_worker(&key, |worker| worker.has_long_poll = false);
             lock(&context.prefetcher.state).long_polls -= 1;
         });
     }

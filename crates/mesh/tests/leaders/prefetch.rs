@@ -6,7 +6,7 @@ use knhk_mesh::tasks::{
     AttemptEnd, NewTask, Next, Queue, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState,
 };
 use knhk_mesh_testkit::{InTime, eventually};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
 use super::seconds;
@@ -115,6 +115,62 @@ async fn a_task_that_is_added_for_a_waiting_worker_needs_no_commit_of_its_own() 
         assert!(round_trips(began) <= 2.5, "{}", round_trips(began));
         worker.finish(&task).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_take_waits_for_the_prefetch_in_flight_and_asks_the_leader_if_that_brings_nothing() {
+    let (_cluster, [mut worker, adder]) = begin(4, RTT).await;
+    let mut sibling = Worker { queue: worker.queue.clone(), node: worker.node, nonce: 100 };
+    worker.work(2).await;
+    let (task, began) = (worker.take().await, Instant::now());
+    let mut take_later = async || {
+        sleep(RTT / 2).await;
+        sibling.take().await
+    };
+    let ((), last) = tokio::join!(worker.finish(&task), take_later());
+    assert_eq!((&last.id[..], last.attempts), ("3", 1));
+    assert!(round_trips(began) <= 2.5, "{}", round_trips(began));
+
+    let finish_and_add = async {
+        worker.finish(&last).await;
+        adder.queue.add(NewTask::new("x").id("late")).await.unwrap();
+        Instant::now()
+    };
+    let (added, late) = tokio::join!(finish_and_add, take_later());
+    assert_eq!((&late.id[..], late.attempts), ("late", 1));
+    assert!(round_trips(added) <= 3.0, "{}", round_trips(added));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_take_that_is_cancelled_while_it_waits_for_a_prefetch_leaves_it_to_the_next_one() {
+    let (_cluster, [mut worker, _]) = begin(4, RTT).await;
+    let mut sibling = Worker { queue: worker.queue.clone(), node: worker.node, nonce: 100 };
+    worker.work(2).await;
+    let (task, began) = (worker.take().await, Instant::now());
+    let take_twice = async {
+        sleep(RTT / 4).await;
+        assert!(timeout(RTT / 4, sibling.take()).await.is_err());
+        sibling.take().await
+    };
+    let ((), last) = tokio::join!(worker.finish(&task), take_twice);
+    assert_eq!((&last.id[..], last.attempts), ("3", 1));
+    assert!(round_trips(began) <= 2.5, "{}", round_trips(began));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_take_that_waits_for_a_prefetch_fails_if_its_node_is_cut_off() {
+    let (cluster, [mut worker, _]) = begin(4, RTT).await;
+    worker.work(2).await;
+    let (task, began) = (worker.take().await, Instant::now());
+    cluster.net.cut([super::cluster::address(worker.node)], false);
+    let finish = worker.queue.act(&task.id, TaskAction::Finish(task.fence, "ok".into()));
+    let take = async {
+        sleep(RTT / 2).await;
+        worker.queue.take_with(TakeOptions::new(100, 7)).await
+    };
+    let (finished, taken) = tokio::join!(finish, take);
+    assert!(finished.unwrap_err().is_transient() && taken.unwrap_err().is_transient());
+    assert!(began.elapsed() < seconds(5), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

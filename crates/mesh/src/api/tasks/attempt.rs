@@ -191,14 +191,15 @@ impl Queue {
         Box::pin(async move {
             let end = Instant::now() + options.wait.min(FOREVER);
             let options = TakeOptions { wait: options.wait.min(REFRESH), ..options };
-            let asking = may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
+            let mut asking =
+                may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
             let prefetched = match &asking {
                 Some(asking) => self.take_prefetched(asking, options).await?,
                 None => None,
             };
             let next = match prefetched {
                 Some(next) => next,
-                None => Box::pin(self.take_from_leader(options, end, asking.as_ref())).await?,
+                None => Box::pin(self.take_from_leader(options, end, asking.as_mut())).await?,
             };
             if let (Some(asking), Next::Task(task)) = (&asking, &next) {
                 asking.note_attempt(task.fence);
@@ -216,9 +217,9 @@ impl Queue {
         &self,
         options: TakeOptions,
         end: Instant,
-        asking: Option<&Asking>,
+        mut asking: Option<&mut Asking>,
     ) -> Result<Next, TaskError> {
-        if let Some(asking) = asking {
+        if let Some(asking) = &asking {
             asking.until_given_back().await;
         }
         let until_empty = options.until_empty;
@@ -236,7 +237,7 @@ impl Queue {
                 Outcome::Task(TaskOutcome::Paused(pause, counts)) => (counts, Some(pause)),
                 _ => return Err(ClaimError::Unavailable.into()),
             };
-            asking.into_iter().for_each(Asking::note_empty);
+            asking.as_deref_mut().into_iter().for_each(Asking::note_empty);
             if until_empty && counts.is_empty() {
                 return Ok(Next::Nothing(counts));
             }

@@ -81,8 +81,7 @@ impl Queue {
         asking: &Asking,
         options: TakeOptions,
     ) -> Result<Option<Next>, TaskError> {
-        let wait = if options.until_empty { Duration::ZERO } else { options.wait };
-        let Some((task, lease)) = asking.prefetched(wait).await else {
+        let Some((task, lease)) = asking.prefetched(options.wait).await else {
             // If the request is a repetition, the leader has to know its nonce.
             let (context, holder) = (&self.mesh.inner.leaders.context, asking.holder());
             context.confirm_now(&self.name, |request| request.holder == *holder).await?;
