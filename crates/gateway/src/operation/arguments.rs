@@ -219,12 +219,12 @@ fn with_durations(mut fields: Map<String, Value>) -> serde_json::Result<Map<Stri
 }
 
 /// Replaces `5.0` by `5`. Both are integers in a JSON schema, but only one is for serde.
-fn with_integers(value: Value) -> Value {
-    if let Value::Object(fields) = value {
-        return fields.into_iter().map(|(name, value)| (name, with_integers(value))).collect();
-    }
-    if let Value::Array(items) = value {
-        return items.into_iter().map(with_integers).collect();
+fn with_integers(mut value: Value) -> Value {
+    let convert = |inner: &mut Value| *inner = with_integers(inner.take());
+    match &mut value {
+        Value::Object(fields) => fields.values_mut().for_each(convert),
+        Value::Array(items) => items.iter_mut().for_each(convert),
+        _ => {}
     }
     // Beyond this, the number may have been rounded.
     let exact = 2_f64.powi(53);

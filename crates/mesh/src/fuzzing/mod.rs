@@ -66,7 +66,7 @@ pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
                 for is_open in [false, true] {
                     let mut table = Table::default();
                     table.is_open = is_open;
-                    table.apply(batch.clone());
+                    table.apply(&batch);
                     exercise(table);
                 }
             }
@@ -111,7 +111,7 @@ fn exercise(mut table: Table) {
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
     let commands = table.export_commands(None, 1);
-    Table::default().apply(Batch { after: 0, elapsed: Duration::ZERO, commands });
-    table.apply(Batch { after: table.batches, elapsed: Duration::MAX, commands: Vec::new() });
+    Table::default().apply(&Batch { after: 0, elapsed: Duration::ZERO, commands: commands.into() });
+    table.apply(&Batch { after: table.batches, elapsed: Duration::MAX, commands: [].into() });
     assert_eq!(table.next_expiry(), None);
 }

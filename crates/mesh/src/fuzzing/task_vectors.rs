@@ -93,7 +93,8 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
     let commands = [&[Command::WallClock(1_800_000_000_000)], &requests[..]].concat();
     let mut table = Table::default();
     table.is_open = true;
-    let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    let mut outcomes =
+        table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.clone().into() });
     let pause = Pause { failures: 3, left: TTL };
     outcomes.push(Outcome::Task(TaskOutcome::Paused(pause, Default::default())));
     let queries = [
@@ -157,7 +158,7 @@ pub(super) fn of_signatures() -> [(&'static str, Samples); 3] {
     let mut table = Table::default();
     table.is_open = true;
     let timed = [&[Command::WallClock(1_800_000_000_000)][..], &commands].concat();
-    table.apply(Batch { after: 0, elapsed: TTL, commands: timed });
+    table.apply(&Batch { after: 0, elapsed: TTL, commands: timed.into() });
     let sample = Request::Leader("eu".into(), Query::ReadQueue(name("q"), TaskQuery::SampleInFull));
     [
         ("request", vec![("sample_in_full", encode(&sample))]),
@@ -197,7 +198,7 @@ pub(super) fn of_exclusions() -> [(&'static str, Samples); 4] {
     commands.push(Command::Exclude(nodes.into()));
     let mut table = Table::default();
     table.is_open = true;
-    table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.clone().into() });
     let query =
         TaskQuery::ChangesBy(ChangesQuery { node: [9; 32], since_ms: 1, before: None }.into());
     let changes = Answer::TaskReply(table.task_query(&name("q"), &query, Duration::ZERO));
@@ -241,7 +242,8 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let mut table = Table::default();
     table.is_open = true;
     let commands: Vec<_> = requests().into_iter().map(Command::TaskRequest).collect();
-    let mut outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands: commands.clone() });
+    let mut outcomes =
+        table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.clone().into() });
     let part = table.tasks_of("eu").remove(0);
     let others = [
         TaskOutcome::Empty(Default::default()),

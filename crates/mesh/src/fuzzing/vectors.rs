@@ -70,7 +70,7 @@ fn entry(payload: EntryPayload<Types>) -> Entry<Types> {
 }
 
 pub(super) fn batch(commands: Vec<Command>) -> Entry<Types> {
-    entry(EntryPayload::Normal(Batch { after: 5, elapsed: TTL, commands }))
+    entry(EntryPayload::Normal(Batch { after: 5, elapsed: TTL, commands: commands.into() }))
 }
 
 /// It has a claim in each state. Voters of two releases have to compute the same table.
@@ -85,8 +85,12 @@ fn table() -> Table {
         claim("released", Action::Take(TTL)),
         claim("released", Action::Release),
     ];
-    table.apply(Batch { after: 0, elapsed: TTL, commands: first });
-    table.apply(Batch { after: 1, elapsed: TTL, commands: vec![claim("held", Action::Take(TTL))] });
+    table.apply(&Batch { after: 0, elapsed: TTL, commands: first.into() });
+    table.apply(&Batch {
+        after: 1,
+        elapsed: TTL,
+        commands: [claim("held", Action::Take(TTL))].into(),
+    });
     table
 }
 

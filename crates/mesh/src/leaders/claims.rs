@@ -75,7 +75,7 @@ impl Context {
         let poll_voters = async {
             loop {
                 sleep(self.settings.failover / 4).await;
-                if self.is_retired().await {
+                if boxed(self.is_retired()).await {
                     return Err(self.no_answer(region));
                 }
                 self.leader_missed.notify_one();
@@ -111,6 +111,9 @@ impl Context {
             if let Some((group, node)) = before.clone() {
                 let replaced =
                     async { while leader() == before && groups.changed().await.is_ok() {} };
+                // Boxed on first use, because every request would carry and copy these futures.
+                let retries_end = async { boxed(self.until_retries_end(node, began)).await };
+                let resend = async { boxed(self.resend(node, &group, &query)).await };
                 tokio::select! {
                     biased;
                     answer = self.ask_once(node, group.clone(), query.clone()) => {
@@ -123,8 +126,8 @@ impl Context {
                         continue;
                     },
                     () = self.until_overdue(node) => {}
-                    () = self.until_retries_end(node, began), if is_retry => {}
-                    answer = self.resend(node, &group, &query), if is_renewal(&query) => {
+                    () = retries_end, if is_retry => {}
+                    answer = resend, if is_renewal(&query) => {
                         return Ok(answer);
                     }
                 }
@@ -159,7 +162,8 @@ impl Context {
                 request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
                     let request = typed::batch(Query::TaskRequests(vec![request]));
                     let limit = self.settings.longest_wait();
-                    let outcomes = self.handle.ask(node, request.for_group(group), limit).await;
+                    let outcomes =
+                        boxed(self.handle.ask(node, request.for_group(group), limit)).await;
                     return outcomes.ok()?.pop()?.map(Answer::Outcome);
                 }
                 request => Op::TaskRequest(request),

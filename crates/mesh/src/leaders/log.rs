@@ -17,6 +17,7 @@ use openraft::{
     Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
     SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
 };
+use postcard::experimental::serialized_size;
 use redb::Database;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -104,7 +105,7 @@ impl State {
         let mut table = self.table.clone();
         for entry in self.entries.values().filter(|e| Some(e.log_id) > self.applied.last_log_id) {
             if let EntryPayload::Normal(batch) = &entry.payload {
-                table.apply(batch.clone());
+                table.apply(batch);
             }
         }
         if table.is_open { table } else { self.inherited.clone() }
@@ -284,7 +285,7 @@ impl RaftLogReader<Types> for Log {
             return Err(failed(&io::Error::other(why.clone())));
         }
         for (_, entry) in state.entries.range(start..end) {
-            bytes += if end - start > 1 { encode(entry).len() } else { 0 };
+            bytes += if end - start > 1 { serialized_size(entry).unwrap_or(0) } else { 0 };
             if bytes > BYTES_PER_APPEND && !entries.is_empty() {
                 break;
             }
@@ -384,7 +385,7 @@ impl RaftStateMachine<Types> for Log {
                         self.snapshot_due.notify_one();
                     }
                     state.last_batch = Some(Instant::now());
-                    let outcomes = state.table.apply(batch);
+                    let outcomes = state.table.apply(&batch);
                     state.note_regional_tasks();
                     return outcomes;
                 }
@@ -473,8 +474,11 @@ mod tests {
             };
             let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
             let request = TaskRequest { name: name.clone(), holder, op: TaskOp::Add(vec![spec]) };
-            let batch =
-                Batch { after: 0, elapsed: limit, commands: vec![Command::TaskRequest(request)] };
+            let batch = Batch {
+                after: 0,
+                elapsed: limit,
+                commands: [Command::TaskRequest(request)].into(),
+            };
             let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 7), index);
             log.apply([Entry { log_id, payload: EntryPayload::Normal(batch) }]).await.unwrap();
             if index % 300 == 0 {

@@ -54,7 +54,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn apply(&mut self, batch: Batch) -> Vec<Outcome> {
+    pub(crate) fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
         if batch.after == self.batches {
             self.clock = self.clock.saturating_add(batch.elapsed);
         }
@@ -65,7 +65,7 @@ impl Table {
             self.end(&name, ClaimState::Expired);
         }
         self.tasks.advance(self.clock);
-        batch.commands.into_iter().map(|command| self.execute(command)).collect()
+        batch.commands.iter().map(|command| self.execute(command.clone())).collect()
     }
 
     fn execute(&mut self, command: Command) -> Outcome {
@@ -305,8 +305,8 @@ mod tests {
     }
 
     fn after(table: &mut Table, elapsed: Duration, nonce: u64, action: Action) -> Outcome {
-        let commands = vec![command(nonce, action)];
-        table.apply(Batch { after: table.batches, elapsed, commands }).remove(0)
+        let commands = [command(nonce, action)].into();
+        table.apply(&Batch { after: table.batches, elapsed, commands }).remove(0)
     }
 
     #[test]
@@ -359,8 +359,8 @@ mod tests {
     fn time_that_a_leader_measured_before_it_knew_a_lease_does_not_shorten_it() {
         let mut table = open();
         after(&mut table, TTL, 1, Action::Take(TTL));
-        let commands = vec![command(2, Action::Take(TTL))];
-        let outcomes = table.apply(Batch { after: 0, elapsed: TTL, commands });
+        let commands = [command(2, Action::Take(TTL))].into();
+        let outcomes = table.apply(&Batch { after: 0, elapsed: TTL, commands });
         assert!(matches!(outcomes[..], [Outcome::Taken(_)]), "{outcomes:?}");
     }
 }

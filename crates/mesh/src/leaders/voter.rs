@@ -366,7 +366,7 @@ impl Voter {
         };
         let now = Instant::now();
         let elapsed = now - last_batch.unwrap_or(now);
-        let written = self.raft.client_write(Batch { after, elapsed, commands });
+        let written = self.raft.client_write(Batch { after, elapsed, commands: commands.into() });
         let written = timeout(self.context.settings.longest_wait(), written).await;
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what)?.or_debug(what)?;

@@ -1,6 +1,7 @@
 //! Claims: the queries to a leader, the commands in its Raft log, and the types that callers see.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
@@ -219,7 +220,8 @@ pub(crate) struct Batch {
     pub(crate) after: u64,
     /// The time since the last of them.
     pub(crate) elapsed: Duration,
-    pub(crate) commands: Vec<Command>,
+    /// Shared, because openraft clones an entry for each follower and each read of the log.
+    pub(crate) commands: Arc<[Command]>,
 }
 
 /// The claims in a backup.

@@ -179,8 +179,8 @@ mod tests {
         log.write_entries(vec![Entry { log_id, payload }]).await
     }
 
-    const fn batch() -> EntryPayload<Types> {
-        EntryPayload::Normal(Batch { after: 0, elapsed: Duration::ZERO, commands: Vec::new() })
+    fn batch() -> EntryPayload<Types> {
+        EntryPayload::Normal(Batch { after: 0, elapsed: Duration::ZERO, commands: [].into() })
     }
 
     /// A log under `leader` that has two batches after each of these sets of voters.

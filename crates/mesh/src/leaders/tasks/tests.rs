@@ -35,7 +35,7 @@ impl Bench {
     }
 
     fn apply(&mut self, elapsed: Duration, commands: Vec<Command>) -> Vec<Outcome> {
-        self.0.apply(Batch { after: self.0.batches, elapsed, commands })
+        self.0.apply(&Batch { after: self.0.batches, elapsed, commands: commands.into() })
     }
 
     fn request(&mut self, nonce: u64, op: TaskOp) -> Outcome {
