@@ -104,3 +104,13 @@ fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
         text(&home.run(&join).stderr).contains("already runs").then_some(())
     });
 }
+
+#[test]
+fn a_new_member_passes_its_invitation_on_with_the_time_that_is_left() {
+    let home = Home::new();
+    start(&home, "ada", "up --bind 127.0.0.1:0");
+    let invitation = home.tell("invite --within 5h --data-dir ada").0;
+    let join = format!("join {} --bind 127.0.0.1:0 --detach --data-dir bob", invitation.trim());
+    let said = home.tell(&join).0;
+    assert!(said.contains("run there within 5 h:"), "{said}");
+}
