@@ -1,5 +1,6 @@
 //! `--advertise`, `--via`, and an invitation for a member that has lost the others.
 
+use knhk_mesh::admission::Invitation;
 use knhk_mesh_testkit::{text, until};
 use serde_json::{Value, json};
 
@@ -113,4 +114,10 @@ fn a_new_member_passes_its_invitation_on_with_the_time_that_is_left() {
     let join = format!("join {} --bind 127.0.0.1:0 --detach --data-dir bob", invitation.trim());
     let said = home.tell(&join).0;
     assert!(said.contains("run there within 5 h:"), "{said}");
+
+    home.tell("down --data-dir bob");
+    let mut expired: Invitation = invitation.trim().parse().unwrap();
+    expired.until.0 -= 6 * 3_600_000;
+    let said = home.tell(&format!("join {expired} --detach --data-dir bob")).0;
+    assert!(said.contains("is up") && !said.contains("To add a machine"), "{said}");
 }

@@ -286,6 +286,7 @@ impl Asking {
             }
             let worker = state.workers.get_mut(&self.key)?;
             if let Some(next) = worker.prefetched.pop_front() {
+                // `delivered` is ready at once, and the checks below apply to this task too.
                 waiter.send(next).ok()?;
             } else if !wait.is_zero() && worker.open_waiters() < worker.pending_prefetches {
                 worker.waiters.push_back(waiter);

@@ -94,7 +94,8 @@ impl Greeter {
         let mut invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
             Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
-                self.joined_with.clone().filter(|_| mesh.rights().is_all())
+                let unexpired = self.joined_with.clone().filter(|it| seconds_until(it.until.0) > 0);
+                unexpired.filter(|_| mesh.rights().is_all())
             }
             Err(InviteError::Frozen) => None,
             // It keeps running for a moment, to hand over what it wrote last.
