@@ -161,3 +161,26 @@ fn a_task_begins_a_trace_and_the_attempt_of_a_silent_worker_ends_with_its_lease(
     let seconds = (attempt.end_time_unix_nano - attempt.start_time_unix_nano) / 1_000_000_000;
     assert!(attempt.status.is_some() && (5..=6).contains(&seconds), "{attempt:?}");
 }
+
+#[test]
+fn writes_that_wait_for_a_later_frame_keep_the_traces_of_their_callers() {
+    // Together they exceed the burst of the rate limit.
+    const WRITES: u128 = 600;
+    let (collector, runtime) = Collector::start();
+    let telemetry = runtime.block_on(super::start(&collector, "trace_sample_rate: 0.000001", &[]));
+    let mut paused = tokio::runtime::Builder::new_current_thread();
+    paused.enable_time().start_paused(true).build().unwrap().block_on(async {
+        let node = over(&Network::in_memory(1), 0).found().join().await.unwrap();
+        telemetry.observe(&node).await.unwrap();
+        let writes = (1..=WRITES).map(|number| {
+            let node = node.in_trace(format!("00-{number:032x}-{:016x}-01", 7).parse().unwrap());
+            async move { node.set("key", vec![0; 60_000]).await.unwrap() }
+        });
+        tokio::task::JoinSet::from_iter(writes).join_all().await;
+    });
+    until("a span for each write", || {
+        let spans = &collector.lock().spans;
+        let has_span = |number: u128| spans.iter().any(|it| it.trace_id == number.to_be_bytes());
+        (1..=WRITES).all(has_span).then_some(())
+    });
+}

@@ -215,4 +215,8 @@ pub trait Sink {
     fn trace(&mut self, _scope: Scope, _len: usize) -> Option<[u8; 24]> {
         None
     }
+    /// The same for a record of the write `id`, which may have been queued during an earlier input.
+    fn trace_write(&mut self, _id: WriteId, scope: Scope, len: usize) -> Option<[u8; 24]> {
+        self.trace(scope, len)
+    }
 }

@@ -131,7 +131,7 @@ impl Node {
             if let Some((own, (head, payload))) = own.zip(outgrown) {
                 writer.push(own, &head, &agent, &payload, None, ctx.now);
             }
-            let trace = sink.trace(scope, payload.len());
+            let trace = sink.trace_write(id, scope, payload.len());
             let plain = RecordHead::new(slot.number(), kind, hlc);
             let head = RecordHead { tombstone, shared, ttl_ds, trace, ..plain };
             let waits = (has_disk && number == count).then(|| (id, key.clone()));

@@ -52,7 +52,13 @@ impl Node {
         check_stamp(hlc, wall, self.membership.clock_lead(now))?;
         self.writer.clock = clock;
         let log = &mut self.replicas[scope as usize].publisher;
-        let bytes = topics::encode(topic.as_bytes(), payload, &agent, hlc, sink.trace(scope, len));
+        let bytes = topics::encode(
+            topic.as_bytes(),
+            payload,
+            &agent,
+            hlc,
+            sink.trace_write(id, scope, len),
+        );
         let seq = log.push(Unsigned { slot: Slot::MESSAGE.into(), hlc, bytes, write: None });
         let incarnation = log.chain.incarnation;
         sink.done(id, Ok(Receipt { key: topic, incarnation, seq: Some(seq), hlc }));

@@ -53,8 +53,8 @@ pub(super) struct Effects {
     pub(super) questions: Questions,
     pub(super) spans: Arc<Spans>,
     pub(super) mail_traces: MailTraces,
-    /// The caller's trace, while the node handles a write.
-    pub(super) trace: Option<TraceContext>,
+    /// The caller's trace of each unfinished write that has one.
+    pub(super) write_traces: HashMap<WriteId, TraceContext>,
     /// Wakes the task that reads the announcements of leaders.
     pub(super) announced: Arc<Notify>,
     /// Wakes the task that repairs and removes files.
@@ -114,7 +114,7 @@ impl Effects {
             questions: Questions::default(),
             spans: shared.spans,
             mail_traces: MailTraces::default(),
-            trace: None,
+            write_traces: HashMap::new(),
             announced: shared.group_announced,
             catalogue_changed: shared.catalogue_changed,
             requests,
@@ -294,6 +294,7 @@ impl Sink for Effects {
         self.writes.ended(&result);
         self.dedup.end(id, &result);
         self.mail_traces.end(id);
+        self.write_traces.remove(&id);
         if let Some(reply) = self.replies.remove(&id) {
             // The caller may have stopped waiting; the write is made all the same.
             let _ = reply.send(result);
@@ -364,9 +365,9 @@ impl Sink for Effects {
         self.observe(|observer| observer.end(operation));
     }
 
-    fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]> {
+    fn trace_write(&mut self, id: WriteId, scope: Scope, len: usize) -> Option<[u8; 24]> {
         let (observer, _) = self.observer.as_mut()?;
-        match self.trace {
+        match self.write_traces.get(&id).copied() {
             Some(parent) => observer.trace_below(parent, scope, len),
             None => observer.trace(scope, len),
         }

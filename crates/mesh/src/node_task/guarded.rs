@@ -78,11 +78,10 @@ impl NodeTask {
         key: Option<IdempotencyKey>,
         trace: Option<TraceContext>,
     ) {
-        // The node asks its sink for the trace while it makes the record.
-        self.effects.trace = trace;
         match write {
             Write::Edit { edit, scope, agent, is_limited, reply } => {
                 if let Some(id) = self.effects.expect_stored(reply, key, false) {
+                    self.effects.write_traces.extend(trace.map(|parent| (id, parent)));
                     let write = if is_limited { Node::edit_within_share } else { Node::edit };
                     write(
                         &mut self.node,
@@ -98,6 +97,7 @@ impl NodeTask {
             }
             Write::Publish { topic, payload, scope, agent, reply } => {
                 let id = self.effects.expect_reply(reply, key);
+                self.effects.write_traces.extend(trace.map(|parent| (id, parent)));
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
             Write::Send { draft, reply } => {
@@ -110,7 +110,6 @@ impl NodeTask {
                 }
             }
         }
-        self.effects.trace = None;
     }
 
     /// Makes guarded writes now, or queues them until the state is new enough for their check.
