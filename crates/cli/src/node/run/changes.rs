@@ -114,6 +114,10 @@ impl Service<'_> {
             }
             PartitionStatus::Recovering => self.log.info(event, &[]),
             PartitionStatus::Healthy => {
+                // Every heal has a recovery, which can begin and end between two polls.
+                if matches!(before, PartitionStatus::Partitioned { .. }) {
+                    self.log.info(PartitionStatus::Recovering.name(), &[]);
+                }
                 let took = now.recovery.map(|took| took.as_millis() as u64);
                 self.log.info(event, &[("recovery_ms", took.into())]);
             }
