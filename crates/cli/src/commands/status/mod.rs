@@ -142,7 +142,7 @@ fn status(whole: &WholeStatus) -> String {
         let _ = writeln!(out, "tasks and claims stop while {only} is off or asleep, {why}");
     }
     for copies in copies.iter().filter(|_| !others.is_empty()) {
-        out.push_str(&copies_in_words(copies));
+        out.push_str(&copies_in_words(copies, status));
     }
     for problem in problems {
         let _ = writeln!(out, "PROBLEM: {}", problem.message);
@@ -153,7 +153,8 @@ fn status(whole: &WholeStatus) -> String {
     out
 }
 
-fn copies_in_words(Copies { region, current, behind, warning, .. }: &Copies) -> String {
+fn copies_in_words(copies: &Copies, status: &Status) -> String {
+    let Copies { region, current, behind, warning, .. } = copies;
     if let Some(warning) = warning {
         return format!("WARNING: {warning}\n");
     }
@@ -162,6 +163,11 @@ fn copies_in_words(Copies { region, current, behind, warning, .. }: &Copies) -> 
         [] => String::new(),
         names => format!(" (behind: {})", names.join(", ")),
     };
+    // An absent voter stays in `current`, but may lack the latest commits.
+    let current = Vec::from_iter(current.iter().map(|name| {
+        let is_asleep = status.others.iter().any(|it| it.name == *name && it.state == "asleep");
+        if is_asleep { format!("{name} (asleep)") } else { name.clone() }
+    }));
     format!("tasks and claims{of} are stored on {}{behind}\n", current.join(", "))
 }
 
@@ -264,6 +270,10 @@ mod tests {
                      WARNING: only one\n\
                      PROBLEM: the clock is wrong: set it\n";
         assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
+        let mut absent_voter = whole.clone();
+        absent_voter["copies"] = json!([{ "current": ["ada", "bob", "cat"], "behind": [] }]);
+        let shown = status(&from_value(absent_voter).unwrap());
+        assert!(shown.contains("are stored on ada, bob, cat (asleep)\n"), "{shown}");
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));
