@@ -371,6 +371,23 @@ fn a_command_outlasts_its_lease_while_the_node_is_away_and_its_result_counts() {
 }
 
 #[test]
+fn a_worker_whose_node_is_killed_says_how_to_start_it() {
+    let site = Site::new();
+    let stderr = site.folder.path("stderr");
+    let mut worker = site.command("", &["true"]);
+    worker.stdout(Stdio::null()).stderr(fs::File::create(&stderr).unwrap());
+    let _worker = worker.start();
+    site.node.tell(&["task", "add", "q", "x"]);
+    site.node.tell(&["task", "wait", "q"]);
+    site.node.kill();
+    let said = until("the remedy", || {
+        let said = fs::read_to_string(&stderr).ok()?;
+        (said.contains("  help: ") && said.ends_with('\n')).then_some(said)
+    });
+    assert!(said.contains("waiting: ") && said.contains("start it "), "{said}");
+}
+
+#[test]
 fn a_worker_says_that_it_is_paused() {
     let site = Site::new();
     let _sound = site.start("", "true");

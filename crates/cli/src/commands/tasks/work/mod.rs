@@ -218,6 +218,7 @@ impl Shared {
                 Err(why) if why.is_transient() => {
                     if !self.has_reported_outage.replace(true) {
                         self.notify(&format!("waiting: {why}")).await;
+                        self.notify(&format!("  help: {}", why.help)).await;
                     }
                 }
                 result => {
