@@ -9,6 +9,7 @@ use knhk_mesh::key_file::{self, KEY_FILE};
 use knhk_mesh::storage::text_file;
 
 use crate::failure::{Failure, Local};
+use crate::process::spawn_blocking;
 
 /// Marker file: the node of this folder is no longer a member.
 const LEFT_MARKER: &str = "left";
@@ -31,20 +32,29 @@ const IDENTITY_FILES: [&str; 8] = [
 ];
 
 /// Writes or removes the marker that the node of `folder` has left its mesh.
-pub(crate) fn mark(folder: Option<&Path>, is_gone: bool) {
-    let Some(mark) = folder.map(|folder| folder.join(LEFT_MARKER)) else { return };
-    // Without the mark, `join` says that it needs another folder.
-    let _ = match is_gone {
-        true => std::fs::write(mark, "This node has left its mesh, or was retired.\n"),
-        false => std::fs::remove_file(mark),
-    };
+///
+/// Errors are ignored: without the marker, `join` says that it needs another folder.
+pub(crate) async fn mark(folder: Option<&Path>, is_gone: bool) {
+    let text = is_gone.then_some("This node has left its mesh, or was retired.\n");
+    write_or_remove(folder, LEFT_MARKER, text).await;
 }
 
 /// Records why an ephemeral node stopped without leaving. `None` clears the record.
-pub(crate) fn set_handover_failure(folder: Option<&Path>, why: Option<&str>) {
-    let Some(note) = folder.map(|folder| folder.join(HANDOVER_FAILURE)) else { return };
-    // The log has the same text.
-    let _ = why.map_or_else(|| std::fs::remove_file(&note), |why| std::fs::write(&note, why));
+///
+/// Errors are ignored: the log has the same text.
+pub(crate) async fn set_handover_failure(folder: Option<&Path>, why: Option<&str>) {
+    write_or_remove(folder, HANDOVER_FAILURE, why).await;
+}
+
+/// Uses a blocking thread, so that a stalled disk holds up neither signals nor timeouts.
+async fn write_or_remove(folder: Option<&Path>, name: &str, text: Option<&str>) {
+    let Some(path) = folder.map(|folder| folder.join(name)) else { return };
+    let text = text.map(str::to_owned);
+    let _ = spawn_blocking(move || match text {
+        Some(text) => std::fs::write(path, text),
+        None => std::fs::remove_file(path),
+    })
+    .await;
 }
 
 /// Fails if the node that has just stopped in `folder` has data that no other member has.

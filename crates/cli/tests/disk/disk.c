@@ -3,7 +3,9 @@
 #include <fcntl.h>
 #include <signal.h>
 #include <stdatomic.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
 
 static void operate(void) {
@@ -24,4 +26,13 @@ int fsync(int file) {
     return -1;
 }
 int fdatasync(int file) { return fsync(file); }
-int unlink(const char *path) { operate(); return unlinkat(AT_FDCWD, path, 0); }
+
+int unlink(const char *path) {
+    const char *stalled = getenv("DISK_STALLED_REMOVAL");
+    if (stalled && strcmp(path, stalled) == 0) {
+        fputs("{\"event\":\"removal stalled\"}\n", stderr);
+        for (;;) pause();
+    }
+    operate();
+    return unlinkat(AT_FDCWD, path, 0);
+}

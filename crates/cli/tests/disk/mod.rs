@@ -39,6 +39,18 @@ fn a_stalled_disk_keeps_a_node_neither_from_answering_nor_from_ending() {
 }
 
 #[test]
+fn a_signal_ends_a_node_whose_disk_stalls_right_after_the_start() {
+    let folder = Folder::new();
+    let mut run = command();
+    run.env("LD_PRELOAD", faulty_disk()).env("DISK_STALLED_REMOVAL", folder.path("a/left"));
+    let node = Node::start_with(&folder.path("a"), &[], &mut run);
+    node.logged("removal stalled");
+    node.signal(Signal::TERM);
+    node.logged("stopping");
+    assert_eq!(node.exit_code(), Some(0));
+}
+
+#[test]
 fn a_signal_ends_a_node_whose_start_waits_for_the_disk() {
     let folder = Folder::new();
     let stalled = folder.write("stalled", "");

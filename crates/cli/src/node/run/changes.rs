@@ -49,7 +49,7 @@ impl Service<'_> {
         if self.is_retired.replace(is_retired) == Some(is_retired) {
             return;
         }
-        former_member::mark(self.started.node.data_dir.as_deref(), is_retired);
+        former_member::mark(self.started.node.data_dir.as_deref(), is_retired).await;
         if is_retired {
             let help = "stop it, and join with a new invitation: `knhk-mesh join INVITATION`";
             self.log.warn("this node was retired", &[("help", help.into())]);

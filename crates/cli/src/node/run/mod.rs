@@ -153,7 +153,7 @@ pub(crate) async fn serve(
     let served = super::serving::served(Nodes::new(vec![mesh.clone()]), None);
     let serving = Serving::start(socket, served, data_dir, fixed, log).await?;
     // Before the node is ready: afterwards, a stalled disk must not block the signal handlers.
-    former_member::set_handover_failure(config.node.data_dir.as_deref(), None);
+    former_member::set_handover_failure(config.node.data_dir.as_deref(), None).await;
     match greeter {
         Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
         None => {
@@ -411,7 +411,8 @@ impl<'a> Service<'a> {
             false => why.into(),
         };
         self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
-        former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why));
+        former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why))
+            .await;
     }
 
     /// Stops the node, which remains a member unless it is ephemeral.
@@ -428,8 +429,8 @@ impl<'a> Service<'a> {
         }
         self.mesh.close().await;
         if self.mesh.has_left() {
-            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), None);
-            former_member::mark(self.started.node.data_dir.as_deref(), true);
+            former_member::set_handover_failure(self.started.node.data_dir.as_deref(), None).await;
+            former_member::mark(self.started.node.data_dir.as_deref(), true).await;
             match self.log.is_interactive() {
                 true => self.log.say("this machine has left the mesh"),
                 false => self.log.info("left the mesh", &[]),

@@ -119,7 +119,7 @@ async fn join(
         let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));
         let mut joined = node()?.join().await;
         if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
-            mark(folder, true);
+            mark(folder, true).await;
             if archive_if_left()? {
                 joined = node()?.join().await;
             }
