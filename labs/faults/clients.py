@@ -137,13 +137,15 @@ class Clients:
     def read_mail(self, _: Random) -> None:
         while not self.node.gone.wait(0.4):
             asked = now()
-            unread = self.node.read("inbox") or {"messages": []}
+            unread = (self.node.read("inbox") or {"messages": []})["messages"]
+            # Mail for a retired member bounces. For any other, `mail_arrives` reports the loss.
             letters = [
                 Letter(self.node.name, asked, one["id"], int(one["message"]))
-                for one in unread["messages"]
+                for one in unread
+                if not one["message"].startswith("Not delivered to ")
             ]
             self.node.history.letters.extend(letters)
-            if letters and self.node.ask("DELETE", f"inbox/{letters[-1].id}")[0] == "ok":
+            if unread and self.node.ask("DELETE", f"inbox/{unread[-1]['id']}")[0] == "ok":
                 for letter in letters:
                     letter.removed = now()
 
