@@ -8,7 +8,7 @@ from pathlib import Path
 
 import knhk_mesh
 from conftest import PATIENCE
-from knhk_mesh import _client
+from knhk_mesh import _client, _waiting
 from test_python import fails, signal_node
 
 
@@ -71,3 +71,23 @@ def test_each_call_ends_at_its_own_deadline(ada, monkeypatch):
             assert await calls[0] is None
 
     asyncio.run(main())
+
+
+def test_permits_go_to_waiters_in_order_and_a_cancellation_loses_none():
+    async def main():
+        permits = _waiting.Permits(1)
+        assert permits.try_acquire()
+        early, late, third, fourth = [asyncio.create_task(permits.wait()) for _ in range(4)]
+        await asyncio.sleep(0)
+        early.cancel()
+        permits.release()
+        late.cancel()
+        assert not permits.try_acquire()
+        await third
+        assert early.cancelled() and late.cancelled() and not fourth.done()
+        permits.release()
+        await fourth
+        permits.release()
+        assert [permits.try_acquire(), permits.try_acquire()] == [True, False]
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))

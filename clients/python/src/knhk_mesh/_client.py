@@ -7,7 +7,7 @@ import math
 import re
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache
 from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 from urllib.parse import quote
@@ -19,7 +19,7 @@ from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
 from ._time import Duration, seconds
-from ._waiting import Waiting
+from ._waiting import Permits, Waiting
 
 # The timeout of a request, and the delay before a retry or the next poll, in seconds.
 TIMEOUT = 10.0
@@ -80,7 +80,7 @@ def _parameters(query: dict[str, object]) -> str:
             if isinstance(value, bool):
                 encoded = "true" if value else "false"
             else:
-                encoded = escape(str(value))
+                encoded = str(value) if isinstance(value, int) else escape(str(value))
             text += f"&{name}={encoded}"
     return text
 
@@ -101,8 +101,8 @@ class Client:
         self._query = _parameters(query)[1:]
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
-        self._permits = asyncio.Semaphore(MAX_SHORT_REQUESTS)
-        self._long_poll_permits = asyncio.Semaphore(MAX_LONG_POLLS)
+        self._permits = Permits(MAX_SHORT_REQUESTS)
+        self._long_poll_permits = Permits(MAX_LONG_POLLS)
         self._waiting = Waiting()
         self._connected_at = -math.inf
         self.is_closed = False
@@ -220,7 +220,7 @@ class Client:
     def head(self, method: str, path: str, query: dict[str, object]) -> str:
         return f"{method} /v1/{path}?{self._query}{_parameters(query) if query else ''}"
 
-    async def ask(
+    def ask(
         self,
         method: str,
         path: str,
@@ -229,8 +229,9 @@ class Client:
         repeat: Repeat = "always",
         waiting: float = 0,
         patient: bool = True,
+        parse: Callable[[bytes], Json] = from_json,
         **query: object,
-    ) -> Json:
+    ) -> Coroutine[None, None, Json]:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
 
         The node may take `waiting` seconds besides the usual time. A request that is not `patient`
@@ -245,64 +246,72 @@ class Client:
         if not isinstance(body, bytes):
             body = as_text(body).encode()
         if waiting:
-            head += f"\nprefer: wait={math.ceil(min(waiting, YEAR))}"
-        if patient:
-            permits = self._long_poll_permits if waiting else self._permits
-            await permits.acquire()
-            try:
-                _, answer = await self.send(head, body, None, repeat, waiting)
-            finally:
-                permits.release()
-        else:
-            _, answer = await self.send(head, body, None, repeat, waiting, patient=False)
-        return from_json(answer)
+            waiting = YEAR if waiting > YEAR else waiting
+            head += f"\nprefer: wait={math.ceil(waiting)}"
+        permits = (self._long_poll_permits if waiting else self._permits) if patient else None
+        return self._call(head, body, parse, None, repeat, waiting, patient, permits)
 
-    async def send(
+    async def open_stream(self, head: str, on_event: OnEvent, *, patient: bool = True) -> Call:
+        call: Call = await self._call(head, b"", None, on_event, "always", 0, patient, None)
+        return call
+
+    async def _call(
         self,
         head: str,
-        body: bytes = b"",
-        on_event: OnEvent | None = None,
-        repeat: Repeat = "always",
-        waiting: float = 0,
-        patient: bool = True,
-    ) -> tuple[Call, bytes]:
-        """Sends a request until it succeeds or must not be repeated, and returns its answer."""
+        body: bytes,
+        parse: Callable[[bytes], Json] | None,
+        on_event: OnEvent | None,
+        repeat: Repeat,
+        waiting: float,
+        patient: bool,
+        permits: Permits | None,
+    ) -> Json:
+        """Sends a request until it succeeds or must not be repeated.
+
+        Returns the parsed answer, or without `parse` the call.
+        """
         _check_size(head, body)
         self.check_caller()
-        failed_at = None
-        pause = 0.005
-        while True:
-            if self.is_stopping and (waiting or on_event):
-                await self.refuse_while_stopping()
-            try:
-                connection = self._connection
-                if not (connection and connection.is_open):
-                    connection = await self.connect()
-                call = connection.begin(head, body, on_event, len(self._waiting.deadlines) < 2)
-                self._waiting.add(call, TIMEOUT + min(waiting, YEAR) if waiting else TIMEOUT)
-                status = LATE
+        if permits and not permits.try_acquire():
+            await permits.wait()
+        failed_at, pause, deadlines = None, 0.005, self._waiting.deadlines
+        try:
+            while True:
+                if self.is_stopping and (waiting or on_event):
+                    await self.refuse_while_stopping()
                 try:
-                    status, answer = await call.answered
-                finally:
-                    del self._waiting.deadlines[call]
-                    if status == LATE:
-                        connection.cancel(call)
-                if status == b"200" or status == b"OPEN":
-                    return call, answer
-                error = _error_of(status, answer, connection)
-                is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
-                # A node that stops may have stored a write, or delivered a question. But it answers
-                # so to a publish only if the message has not left.
-                may_have_begun = repeat == "keyed" or waiting > 0
-                may_have_run = status == LOST or (may_have_begun and error.code in STOPPING)
-            except MeshError as not_connected:
-                error, is_safe, may_have_run = not_connected, True, False
-            failed_at = failed_at or time.monotonic()
-            retry_time = self._retry_time(error) if patient and (is_safe or not may_have_run) else 0
-            if time.monotonic() - failed_at >= min(retry_time, waiting or math.inf):
-                raise error
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, 0.1)
+                    connection = self._connection
+                    if not (connection and connection.is_open):
+                        connection = await self.connect()
+                    call = connection.begin(head, body, on_event, len(deadlines) < 2)
+                    self._waiting.add(call, TIMEOUT + waiting)
+                    status = LATE
+                    try:
+                        status, answer = await call.answered
+                    finally:
+                        del deadlines[call]
+                        if status == LATE:
+                            connection.cancel(call)
+                    if status == b"200" or status == b"OPEN":
+                        return parse(answer) if parse else call
+                    error = _error_of(status, answer, connection)
+                    is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
+                    # A node that stops may have stored a write, or delivered a question. But it
+                    # answers so to a publish only if the message has not left.
+                    may_have_begun = repeat == "keyed" or waiting > 0
+                    may_have_run = status == LOST or (may_have_begun and error.code in STOPPING)
+                except MeshError as not_connected:
+                    error, is_safe, may_have_run = not_connected, True, False
+                failed_at = failed_at or time.monotonic()
+                may_retry = patient and (is_safe or not may_have_run)
+                retry_time = self._retry_time(error) if may_retry else 0
+                if time.monotonic() - failed_at >= min(retry_time, waiting or math.inf):
+                    raise error
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, 0.1)
+        finally:
+            if permits:
+                permits.release()
 
     def _retry_time(self, error: MeshError) -> float:
         """Returns for how long a request is tried again after this error."""

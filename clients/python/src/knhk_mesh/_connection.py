@@ -95,7 +95,7 @@ class Call:
         self.connection = connection
         self.id = id
         self.on_event = on_event
-        self.answered: asyncio.Future[tuple[bytes, bytes]] = connection.loop.create_future()
+        self.answered: asyncio.Future[tuple[bytes, bytes]] = asyncio.Future(loop=connection.loop)
         self.unreported = 0
 
     def answer(self, status: bytes, body: bytes = b"") -> None:
@@ -184,8 +184,12 @@ class Connection:
 
     def _receive(self, message: bytes) -> None:
         head, _, body = message.partition(b"\n\n")
-        id, _, rest = head.partition(b"\n")[0].partition(b" ")
-        verb, _, event_id = rest.partition(b" ")
+        id, _, rest = head.partition(b" ")
+        if rest == b"200":
+            if answered := self._calls.pop(int(id), None):
+                answered.answer(rest, body)
+            return
+        verb, _, event_id = rest.partition(b"\n")[0].partition(b" ")
         call = self._calls.get(int(id))
         if call is None:
             return

@@ -6,9 +6,9 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 
-from pydantic_core import from_json
+from pydantic_core import ValidationError, from_json
 
-from ._client import TIMEOUT, Client, Json, ms, timed_out
+from ._client import TIMEOUT, Client, ms, timed_out
 from ._connection import LOST, Call, Connection
 from ._errors import MeshError
 from ._streams import Event, stream_ended
@@ -21,6 +21,8 @@ PREFETCH, FAST_LETTERS, FAST, SLOW = 64, 16, 0.002, 0.05
 MAX_REMOVALS = 128
 
 Answered = asyncio.Future[tuple[bytes, bytes]]
+
+parse_letter: Callable[[bytes], Letter] = Letter.__pydantic_validator__.validate_json
 
 
 class Removals:
@@ -133,8 +135,8 @@ class Inbox(AsyncIterator[Letter]):
         found = await (self._take() if self._client.is_current else self._peek())
         if found is None:
             raise StopAsyncIteration
-        self._read = Letter.model_validate(found)
-        return self._read
+        self._read = found
+        return found
 
     async def _should_prefetch(self) -> bool:
         # A stream with a timeout could end while this reader holds letters.
@@ -222,7 +224,7 @@ class Inbox(AsyncIterator[Letter]):
             head = self._client.head("GET", "inbox/stream", {"take_over": held})
             # After a failure, the letters stay with this reader until its next read.
             with suppress(MeshError):
-                call, _ = await self._client.send(head, on_event=self._receive, patient=False)
+                call = await self._client.open_stream(head, self._receive, patient=False)
                 self._give_back()
                 self._call = call
 
@@ -242,17 +244,19 @@ class Inbox(AsyncIterator[Letter]):
             "prefetch": PREFETCH if prefetches else None,
         }
         head = self._client.head("GET", "inbox/stream", query)
-        self._call, _ = await self._client.send(head, on_event=self._receive)
+        self._call = await self._client.open_stream(head, self._receive)
         self._prefetches = prefetches
 
-    async def _take(self) -> Json:
+    async def _take(self) -> Letter | None:
         while not self._is_closed:
             if self._call is None:
                 await self._open()
                 continue
             if self._queue.empty():
                 self._send_finished(at_once=False)
-            call, text, _ = await self._queue.get()
+                call, text, _ = await self._queue.get()
+            else:
+                call, text, _ = self._queue.get_nowait()
             if call is not self._call:
                 continue
             if text is None or not call.connection.is_open:
@@ -260,15 +264,17 @@ class Inbox(AsyncIterator[Letter]):
                 self._fast_letters = 0
                 self._give_back()
                 continue
-            event = from_json(text)
-            if "idle" in event:
-                self._give_back()
-                return None
-            return event
+            try:
+                return parse_letter(text)
+            except ValidationError:
+                if "idle" not in from_json(text):
+                    raise
+            self._give_back()
+            return None
         self._give_back()
         raise stream_ended()
 
-    async def _peek(self) -> Json:
+    async def _peek(self) -> Letter | None:
         """A node of release 0.1.0 shows each consumer the same letters."""
         unread = await self._client.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
-        return next(iter(unread["messages"]), None)
+        return next(map(Letter.model_validate, unread["messages"]), None)

@@ -30,7 +30,7 @@ from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
-from ._inbox import Inbox, Removals
+from ._inbox import Inbox, Removals, parse_letter
 from ._keeper import in_thread
 from ._paths import Reservation
 from ._payloads import to_bytes
@@ -322,10 +322,16 @@ class Mesh:
         """
         timeout = math.inf if timeout is None else timeout
         path = f"questions/{escape(address)}"
-        answer = await self._client.ask(
-            "POST", path, message, repeat="never", waiting=seconds(timeout), timeout_ms=ms(timeout)
+        answer: Letter = await self._client.ask(
+            "POST",
+            path,
+            message,
+            repeat="never",
+            waiting=seconds(timeout),
+            parse=parse_letter,
+            timeout_ms=ms(timeout),
         )
-        return Letter.model_validate(answer)
+        return answer
 
     async def reply(self, letter: Letter, message: Data) -> bool:
         """Answers a question. If the letter is no question, its sender gets a message.

@@ -1,12 +1,12 @@
 """Watches and subscriptions."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from pydantic import BaseModel
-from pydantic_core import from_json
+from pydantic_core import ValidationError, from_json
 
 from ._client import Client
 from ._connection import Call
@@ -48,7 +48,7 @@ class Events(AsyncIterator[M]):
 
     def __init__(self, client: Client, model: type[M], head: str) -> None:
         self._client = client
-        self._model = model
+        self._parse: Callable[[bytes], M] = model.__pydantic_validator__.validate_json
         self._head = head
         # The node sends no more than a window of events beyond those that were taken from here.
         self._queue: asyncio.Queue[Event | MeshError] = asyncio.Queue()
@@ -60,7 +60,7 @@ class Events(AsyncIterator[M]):
 
     async def open(self) -> None:
         position = f"\nlast-event-id: {self._last_id.decode()}" if self._last_id else ""
-        self._call, _ = await self._client.send(self._head + position, on_event=self._receive)
+        self._call = await self._client.open_stream(self._head + position, self._receive)
 
     def close(self) -> None:
         self._is_closed = True
@@ -103,7 +103,10 @@ class Events(AsyncIterator[M]):
             raise item
         call, text, size = item
         call.has_read(size)
-        event = from_json(text or b"")
-        if (count := event.get("missed", event.get("lagged"))) is not None:
-            raise _missed(count)
-        return self._model.model_validate(event)
+        try:
+            return self._parse(text or b"")
+        except ValidationError:
+            event = from_json(text or b"")
+            if (count := event.get("missed", event.get("lagged"))) is None:
+                raise
+        raise _missed(count)

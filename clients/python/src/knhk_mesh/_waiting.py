@@ -1,13 +1,48 @@
-"""How a call waits for its answer."""
+"""How a call waits for its turn and for its answer."""
 
 import asyncio
 import math
 import time
+from collections import OrderedDict
 
 from ._connection import LATE, Call
 
 # A timer that fires BLOCKED seconds late shows a blocked event loop. Calls then get GRACE more.
 BLOCKED, GRACE = 0.5, 5.0
+
+
+class Permits:
+    """A fair semaphore. Unlike that of asyncio, it needs no coroutine while a permit is free."""
+
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiters: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+
+    def try_acquire(self) -> bool:
+        if self._free == 0:
+            return False
+        self._free -= 1
+        return True
+
+    async def wait(self) -> None:
+        """Acquires a permit after `try_acquire` has failed."""
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters[granted] = None
+        try:
+            await granted
+        except BaseException:
+            self._waiters.pop(granted, None)
+            if granted.done() and not granted.cancelled():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        while self._waiters:
+            granted, _ = self._waiters.popitem(last=False)
+            if not granted.cancelled():
+                granted.set_result(None)
+                return
+        self._free += 1
 
 
 class Waiting:
@@ -39,7 +74,7 @@ class Waiting:
         now = time.monotonic()
         if now - self._timer_at > BLOCKED:
             # A request may be unsent, or its answer unread.
-            self.deadlines = {call: max(at, now + GRACE) for call, at in self.deadlines.items()}
+            self.deadlines |= {call: max(at, now + GRACE) for call, at in self.deadlines.items()}
         self._timer_at = math.inf
         for call, deadline in self.deadlines.items():
             if deadline <= now:
