@@ -105,6 +105,7 @@ impl Node {
         if waiting >= MAX_WAITING {
             return sink.done(id, Err(WriteError::Busy { waiting }));
         }
+        self.send_deferred(now, sink);
         self.mail.waiting.push_back((id, draft.clone()));
         self.send_waiting(now, sink);
     }

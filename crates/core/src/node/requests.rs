@@ -25,6 +25,7 @@ const CALL_DISCOUNT: u32 = 16;
 impl Node {
     /// Sends a request or an answer if there is a link with `to`.
     pub fn send_call(&mut self, now: Now, to: &NodeId, call: Call, sink: &mut impl Sink) {
+        self.send_deferred(now, sink);
         let Some(peer) = self.registry.by_id(to) else { return };
         let Some(link) = self.links.get_mut(peer) else { return };
         if !call.is_answer {

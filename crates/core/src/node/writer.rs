@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::frames::{NextFrame, Unsigned};
+use super::frames::{NextFrame, Sending, Unsigned};
 use super::publisher::end_of_log;
 use super::slot_limits::Agreements;
 use super::slots::{SlotContext, Slots};
@@ -321,22 +321,33 @@ impl Node {
         self.fill_frames(now, sink);
     }
 
-    /// Signs the next frame, and gives it to the store, the peers and the disk.
-    pub(super) fn sign_records(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+    /// Signs the next frame, and gives it to the store, the disk and, unless deferred, the peers.
+    pub(super) fn sign_records(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        mut sending: Sending,
+        sink: &mut dyn Sink,
+    ) {
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         let (frame, writes) = writer.next.sign(&self.settings, &*self.signer);
         let mut changed = Vec::new();
         // The node cannot refuse its own frame: if its key was convicted, its phase is `Convicted`.
-        let _ = store.merge(&frame, &mut changed, &mut |f, key| sink.changed(scope, f, key));
-        self.charge_own(now, &frame);
+        let _ = store.merge(&frame, &mut changed, &mut |kind, key| {
+            if !sending.take_repeated(kind, key) {
+                sink.changed(scope, kind, key);
+            }
+        });
         // The disk comes first, so that the sink can hold the frame back until it is stored.
         if self.settings.has_disk {
             self.persist(writes, own_records(&frame), sink);
         }
-        let me = self.id();
-        let (gossip, mut context) = self.gossip_context(scope, now, sink);
-        gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
-        self.after_merge(now, scope, &me, &changed, frame.header().fields.hlc_max, sink);
+        if matches!(sending, Sending::Now { .. }) {
+            self.charge_own(now, &frame);
+            let (gossip, mut context) = self.gossip_context(scope, now, sink);
+            gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
+        }
+        self.after_merge(now, scope, &self.id(), &changed, frame.header().fields.hlc_max, sink);
     }
 
     /// Writes a batch to disk; `writes` are acknowledged when it is stored.

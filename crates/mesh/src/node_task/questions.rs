@@ -184,6 +184,7 @@ impl TaskContext<'_> {
             self.effects.call(Caller { node: to, region, may_lead: true }, &call);
             return true;
         }
+        self.node.send_deferred(self.now, self.effects);
         let cost = self.node.count_call_to(self.now, &to, call.body.len());
         let message = Message::Call(call);
         let send = |peer| self.effects.links.send(peer, lane, message.encode()).is_ok();

@@ -11,10 +11,12 @@
 //! A write that waits for the disk is urgent unless a commit is in flight; whatever arrives during
 //! a commit shares the next frame and commit. Records that are acknowledged before they are signed
 //! have no such signal of load. They are urgent if nothing came just before them, or if a reader
-//! waits for them.
+//! waits for them. Without a token of the send budget, a small write is [`deferred`].
 //!
 //! Backpressure: while the next frame is full, writers get no receipts. So they are as fast as the
 //! links, but the wait is bounded, so that a slow peer cannot stop them.
+
+mod deferred;
 
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -34,6 +36,8 @@ use crate::messages::{Receipt, Sink};
 use crate::security::{BURST, tokens_for};
 use crate::time::{Hlc, Time};
 use crate::token_bucket::TokenBucket;
+use deferred::Deferred;
+pub(super) use deferred::Sending;
 
 /// The most writes and messages that wait for their receipts.
 pub(super) const MAX_WAITING: usize = 1_024;
@@ -67,6 +71,7 @@ pub(super) type Origin = (WriteId, Scope, String);
 pub(super) struct Outgoing {
     /// This also holds what arrived before the node was ready.
     waiting: VecDeque<(Origin, Request)>,
+    deferred: Vec<Deferred>,
     last_signed: Option<Time>,
     /// The time from which a new record counts as lone.
     quiet_at: Time,
@@ -105,6 +110,7 @@ impl Outgoing {
         let waiting = VecDeque::new();
         Outgoing {
             waiting,
+            deferred: Vec::new(),
             last_signed: None,
             quiet_at: Time::ZERO,
             is_urgent: false,
@@ -229,8 +235,11 @@ impl Node {
             }
             // A write may have been refused, or have changed nothing.
             self.outgoing.is_urgent &= self.has_unsigned();
-            if !self.has_unsigned() || !self.may_sign(now, sink) {
+            if !self.has_unsigned() {
                 return;
+            }
+            if !self.may_sign(now, sink) {
+                return self.defer_writes(now, sink);
             }
             self.sign_pending(now, sink);
         }
@@ -276,8 +285,10 @@ impl Node {
         self.replicas.iter().flat_map(|replica| [&replica.writer.next, &replica.publisher])
     }
 
+    /// Whether records wait for a signature. Deferred ones wait for their second one.
     fn has_unsigned(&self) -> bool {
-        self.next_frames().any(|frame| !frame.records.is_empty())
+        !self.outgoing.deferred.is_empty()
+            || self.next_frames().any(|frame| !frame.records.is_empty())
     }
 
     /// Whether to sign the frames now. If not, sets the time of the next check.
@@ -334,8 +345,10 @@ impl Node {
         self.outgoing.is_urgent = false;
         self.outgoing.signings += 1;
         for scope in Scope::ALL {
+            let mut repeated = self.repeat_deferred(scope);
             while !self.replicas[scope as usize].writer.next.records.is_empty() {
-                self.sign_records(now, scope, sink);
+                let repeated = core::mem::take(&mut repeated);
+                self.sign_records(now, scope, Sending::Now { repeated }, sink);
             }
             while !self.replicas[scope as usize].publisher.records.is_empty() {
                 self.sign_messages(now, scope, sink);
@@ -375,6 +388,7 @@ impl Node {
 
     /// Refuses everything that waits for a frame.
     pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut dyn Sink) {
+        self.outgoing.deferred.clear();
         let mut refused: Vec<WriteId> = Vec::new();
         for replica in &mut self.replicas {
             let frames = [&mut replica.writer.next, &mut replica.publisher];

@@ -1,13 +1,17 @@
 //! When one node signs, in virtual time.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use super::*;
 use crate::config::Config;
-use crate::crdt::Op;
-use crate::crdt::ValueKind;
+use crate::crdt::{Op, Store, ValueKind};
+use crate::frame::{Job, Unverified, verify};
 use crate::identity::{Keypair, NodeId, PeerIx};
 use crate::messages::sink::PersistId;
-use crate::messages::{Close, Input, Lane, Message, Persist};
+use crate::messages::{Call, Close, Input, Lane, Message, Persist};
 use crate::node::Restored;
+use crate::rng::Rng;
 use crate::security::Accounts;
 use crate::telemetry::Event;
 use crate::time::WallMs;
@@ -18,11 +22,15 @@ struct Driver {
     has_more: bool,
     receipts: usize,
     persisted: Option<PersistId>,
+    disk: BTreeMap<Bytes, Bytes>,
+    sent: Vec<Bytes>,
+    changes: usize,
 }
 
 impl Sink for Driver {
     fn persist(&mut self, batch: Persist) {
         self.persisted = Some(batch.id);
+        self.disk.extend(batch.records.into_iter().map(|record| (record.key, record.bytes)));
     }
     fn done(&mut self, _: WriteId, result: Result<Receipt, WriteError>) {
         assert!(result.unwrap().seq.is_some());
@@ -34,8 +42,14 @@ impl Sink for Driver {
     fn has_more(&self) -> bool {
         self.has_more
     }
-    fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
-    fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+    fn send(&mut self, _: &[PeerIx], _: Lane, message: &Message) {
+        if let Message::Signed(frame) = message {
+            self.sent.push(frame.clone());
+        }
+    }
+    fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {
+        self.changes += 1;
+    }
     fn connect(&mut self, _: NodeId, _: bool) {}
     fn disconnect(&mut self, _: PeerIx, _: Close) {}
     fn emit(&mut self, _: Event) {}
@@ -57,6 +71,7 @@ impl Author {
         let key = Box::new(Keypair::from_secret(&[1; 32]));
         let node = Node::new(settings, key, &restored, 1, now);
         let mut author = Author { node, driver: Driver::default(), now, signed_before: 0 };
+        author.handle(Input::LinkUp { node: NodeId([2; 32]), dialled: true });
         author.handle(Input::Timeout);
         author.commit();
         author.commit();
@@ -85,6 +100,34 @@ impl Author {
     fn write(&mut self) {
         let write = Op::Incr { key: Key::new(&b"k"[..]).unwrap(), by: 1 };
         self.handle(Input::Write(WriteId(0), Scope::Mesh, "", &write));
+    }
+
+    /// Leaves the send budget with a debt of about 5 ms.
+    fn use_up_tokens(&mut self) {
+        while self.node.send_budget.next() < self.now.mono + Duration::from_millis(5) {
+            self.node.spend(self.now, 0);
+        }
+    }
+
+    fn set(&mut self, key: u32, len: u32) {
+        let (key, value) = (Key::new(key.to_string()).unwrap(), vec![7; len as usize].into());
+        self.handle(Input::Write(WriteId(0), Scope::Mesh, "", &Op::Set { key, value, ttl: None }));
+    }
+
+    /// Whether a replica that gets only `messages` has the state of the node.
+    fn is_complete(&mut self, messages: impl IntoIterator<Item = Bytes>) -> bool {
+        let settings = &self.node.settings;
+        let mut replica = Store::new(Arc::clone(settings), ScopeId::MESH, 1);
+        for bytes in messages {
+            let message = verify(Job::new(Unverified::read(&bytes).unwrap(), settings.mesh));
+            replica.merge(&message.unwrap(), &mut Vec::new(), &mut |_, _| ()).unwrap();
+        }
+        replica.root() == self.node.root(Scope::Mesh)
+    }
+
+    fn call(&mut self) {
+        let call = Call { id: 1, is_answer: false, body: Bytes::new() };
+        self.node.send_call(self.now, &NodeId([2; 32]), call, &mut self.driver);
     }
 
     fn publish(&mut self) {
@@ -168,20 +211,87 @@ fn an_author_with_a_fast_disk_stays_within_the_rate_limit_of_its_peers() {
     let rate = author.node.settings.rate_limit_per_peer;
     let mut written = 0;
     while author.now.mono < Time::from_ms(10_000) {
-        let before = author.frames();
+        written += 1;
+        author.set(written % 100, 256);
+        author.pass(400);
+        author.commit();
+        assert_eq!(author.driver.receipts, written as usize, "only the disk delays a write");
+        for frame in author.driver.sent.drain(..) {
+            assert!(at_peer.allows(peer, author.now.mono));
+            at_peer.charge(peer, frame.len(), rate, author.now.mono);
+        }
+    }
+    // The burst allowance, plus nine tenths of the rate.
+    assert!((10_800..11_000).contains(&author.frames()), "{}", author.frames());
+    assert_eq!(author.driver.changes, written as usize, "a watch reports each write once");
+}
+
+#[test]
+fn deferred_writes_are_on_disk_at_once_and_reach_a_peer_without_repair() {
+    for seed in 0..16 {
+        let (mut author, mut rng) = (Author::new(true), Rng::new(seed));
+        for _ in 0..200 {
+            author.use_up_tokens();
+            match rng.below(8) {
+                0 => author.write(),
+                1 => author.set(rng.below(6), rng.below(5_000)),
+                2 | 3 => author.set(rng.below(6), rng.below(100)),
+                4 => author.pass(rng.below(1_000).into()),
+                _ => author.commit(),
+            }
+        }
+        author.pass(100_000);
+        author.node.sign_all(author.now, &mut author.driver);
+        author.commit();
+        assert!(author.is_complete(author.driver.sent.clone()), "{seed}");
+
+        let receipts = author.driver.receipts;
+        author.use_up_tokens();
+        author.set(9, 1);
+        author.commit();
+        assert_eq!(author.driver.receipts, receipts + 1);
+        assert!(author.is_complete(author.driver.disk.clone().into_values()), "{seed}");
+        assert!(!author.is_complete(author.driver.sent.clone()), "{seed}");
+        match seed % 3 {
+            0 => author.pass(2_000),
+            1 => author.call(),
+            _ => author.node.stop(author.now, &mut author.driver),
+        }
+        assert!(author.is_complete(author.driver.sent.clone()), "{seed}");
+        assert!(author.is_complete(author.driver.disk.clone().into_values()), "{seed}");
+    }
+}
+
+#[test]
+fn a_request_after_each_write_does_not_take_an_author_beyond_its_budget() {
+    let mut author = Author::new(true);
+    author.use_up_tokens();
+    let mut written = 0;
+    while author.now.mono < Time::from_ms(1_000) {
         if author.driver.receipts == written {
             written += 1;
+            author.call();
+            author.commit();
             author.write();
         }
         author.pass(100);
         author.commit();
-        for _ in before..author.frames() {
-            assert!(at_peer.allows(peer, author.now.mono));
-            at_peer.charge(peer, 0, rate, author.now.mono);
-        }
     }
-    // The burst allowance, plus nine tenths of the rate.
-    assert!((10_800..11_000).contains(&written), "{written}");
+    assert!((800..930).contains(&author.frames()), "{}", author.frames());
+}
+
+#[test]
+fn a_writer_waits_when_the_deferred_records_reach_their_limit() {
+    let mut author = Author::new(true);
+    author.use_up_tokens();
+    for key in 0..10 {
+        author.set(key, 900);
+        author.commit();
+    }
+    assert_eq!(author.driver.receipts, 3);
+    author.pass(2_000);
+    author.commit();
+    assert_eq!((author.frames(), author.driver.receipts), (1, 10));
 }
 
 #[test]

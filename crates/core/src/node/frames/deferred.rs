@@ -1,0 +1,105 @@
+//! Deferred writes: without a token of the send budget, a small write is signed and stored at once,
+//! but its frame is not sent. The next frame that is sent repeats its record (ADR 0111).
+//!
+//! The copy replaces the original in its slot, so peers never need the first frame. After a crash
+//! in between, repair brings them the original.
+
+use core::time::Duration;
+
+use super::{Node, Now, Scope, Unsigned};
+use crate::crdt::{ValueKind, key_of};
+use crate::frame::{Record, SlotId};
+use crate::identity::{Incarnation, Seq};
+use crate::messages::Sink;
+
+/// The most bytes of deferred records. Peers charge a frame above 4 KiB by its size, so batching
+/// larger records would save no tokens.
+const MAX_BYTES: usize = 3 * 1_024;
+/// Writes are deferred only if the next token comes within this time. That bounds the debt which
+/// [`Node::send_deferred`] can cause.
+const MAX_DEBT: Duration = Duration::from_millis(20);
+
+/// A record that is signed and was not sent.
+pub(super) struct Deferred {
+    scope: Scope,
+    position: (Incarnation, Seq),
+    record: Unsigned,
+}
+
+/// The kinds and keys of the repeated records in a frame. Local watches have reported them already.
+type Repeated = Vec<(ValueKind, Vec<u8>)>;
+
+/// Whether a frame of the node's own records is sent.
+pub(in crate::node) enum Sending {
+    Now { repeated: Repeated },
+    Deferred,
+}
+
+impl Sending {
+    /// Returns true once for each repeated record of this key.
+    pub(in crate::node) fn take_repeated(&mut self, kind: ValueKind, key: &[u8]) -> bool {
+        let Sending::Now { repeated } = self else { return false };
+        let at = repeated.iter().position(|value| value.0 == kind && value.1 == key);
+        at.map(|at| repeated.swap_remove(at)).is_some()
+    }
+}
+
+impl Node {
+    /// Signs and stores the next records without sending them, if only the send budget delays them.
+    pub(super) fn defer_writes(&mut self, now: Now, sink: &mut dyn Sink) {
+        let debt = self.send_budget.next().since(now.mono);
+        if debt.is_zero() || debt > MAX_DEBT || sink.has_more() || !self.writer.is_disk_idle() {
+            return;
+        }
+        for scope in Scope::ALL {
+            let next = &self.replicas[scope as usize].writer.next;
+            let deferred = &mut self.outgoing.deferred;
+            let size: usize = deferred.iter().map(|it| it.record.bytes.len()).sum();
+            let fits = size + next.size <= MAX_BYTES
+                && deferred.len() + next.records.len() < self.settings.batch_size;
+            // Other records, such as a member record, may be referred to by their position.
+            let are_writes = next.records.iter().all(|record| record.write.is_some());
+            if next.records.is_empty() || !fits || !are_writes {
+                continue;
+            }
+            deferred.extend((next.chain.next.0..).zip(&next.records).map(|(seq, it)| Deferred {
+                scope,
+                position: (next.chain.incarnation, Seq(seq)),
+                record: Unsigned { bytes: it.bytes.clone(), write: None, ..*it },
+            }));
+            self.sign_records(now, scope, Sending::Deferred, sink);
+        }
+    }
+
+    /// Sends the writes that are acknowledged and not sent yet. Call it before a request, an answer
+    /// or a direct message, whose receiver may read them next.
+    pub fn send_deferred(&mut self, now: Now, sink: &mut dyn Sink) {
+        if !self.outgoing.deferred.is_empty() {
+            self.sign_pending(now, sink);
+        }
+    }
+
+    /// Puts the deferred records of `scope` at the start of its next frame, except replaced ones.
+    pub(super) fn repeat_deferred(&mut self, scope: Scope) -> Repeated {
+        let me = self.id();
+        let replica = &mut self.replicas[scope as usize];
+        let (store, next) = (&replica.store, &mut replica.writer.next);
+        let is_newest = |slot: SlotId, position: (Incarnation, Seq)| {
+            let stored = store.record_in(&me, slot).map(|live| (live.incarnation, live.seq));
+            stored == Some(position)
+                && position.0 == next.chain.incarnation
+                && next.records.iter().all(|record| record.slot != slot)
+        };
+        let deferred = self.outgoing.deferred.extract_if(.., |it| it.scope == scope);
+        let newest = deferred.filter(|it| is_newest(it.record.slot, it.position));
+        let records: Vec<Unsigned> = newest.map(|it| it.record).collect();
+        let values = records.iter().filter_map(|it| {
+            let record = Record::stored(&it.bytes)?;
+            key_of(record.head.kind, record.payload).map(|(kind, key)| (kind, key.to_vec()))
+        });
+        let repeated = values.collect();
+        next.size += records.iter().map(|record| record.bytes.len()).sum::<usize>();
+        next.records.splice(..0, records);
+        repeated
+    }
+}
