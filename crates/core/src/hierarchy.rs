@@ -27,6 +27,8 @@ use crate::time::{Now, Time};
 const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 /// The timeout for a report or its acknowledgement.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The delay of a report after a new link, in which links with the other aggregators may come up.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
 
 /// A link is not replaced for this long after a report.
 const KEEP_LINK_FOR: Duration = Duration::from_secs(10);
@@ -41,6 +43,8 @@ pub struct Hierarchy {
     incoming: [BTreeMap<NodeId, Incoming>; 2],
     /// Whether the sum of the region has to be computed again.
     region_changed: bool,
+    /// Whether the last report of this node lacked a link that it was not allowed to dial.
+    waits_to_dial: bool,
     /// The last totals of the mesh, and when they were computed.
     totals: Option<(Time, Aggregate)>,
 }
@@ -167,6 +171,14 @@ impl Hierarchy {
         }
     }
 
+    /// Sends this node's report early, if `node` is an aggregator that lacks it.
+    pub(crate) fn report_soon(&mut self, node: &NodeId, now: Time) {
+        let own = &mut self.outgoing[Stage::Node as usize];
+        if own.receivers.get(node).is_some_and(|receiver| receiver.holds != own.version) {
+            own.due = own.due.map(|due| due.min(now + REPORT_DELAY));
+        }
+    }
+
     /// The time of the next timer.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
@@ -177,7 +189,9 @@ impl Hierarchy {
     pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let now = context.now.mono;
         let is_due = |at: &mut Option<Time>| at.take_if(|at| *at <= now).is_some();
-        if is_due(&mut self.outgoing[Stage::Node as usize].due) {
+        let may_dial_now = self.waits_to_dial && context.may_dial;
+        if is_due(&mut self.outgoing[Stage::Node as usize].due) || may_dial_now {
+            self.waits_to_dial = false;
             self.outgoing[Stage::Node as usize].due = self.reports().then(|| now + CONFIRM_EVERY);
             self.send(context, Stage::Node, 1, 0);
         }
@@ -230,6 +244,10 @@ impl Hierarchy {
                 link.used_until = link.used_until.max(now + KEEP_LINK_FOR);
                 let lane = if report.wire_len() > 4_096 { Lane::Bulk } else { Lane::Control };
                 context.sink.send(&[link.peer], lane, &Message::Report(report));
+            }
+            if stage == Stage::Node && !is_linked && !context.may_dial {
+                self.waits_to_dial = true;
+                continue;
             }
             // Inside the region, the partition detector replaces silent links.
             let wants_link = context.may_dial && (!is_linked || stage == Stage::Region);
@@ -319,5 +337,55 @@ impl Hierarchy {
         all.mesh.keys = Summary::sum(summaries.iter()).stats();
         self.totals = Some((now, all.clone()));
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::crdt::ValueKind;
+    use crate::error::WriteError;
+    use crate::identity::{PeerIx, Scope};
+    use crate::messages::sink::WriteId;
+    use crate::messages::{Close, Persist, Receipt};
+    use crate::telemetry::Event;
+    use crate::time::WallMs;
+
+    struct Dials(usize);
+
+    impl Sink for Dials {
+        fn connect(&mut self, _: NodeId, _: bool) {
+            self.0 += 1;
+        }
+        fn persist(&mut self, _: Persist) {}
+        fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
+        fn done(&mut self, _: WriteId, _: Result<Receipt, WriteError>) {}
+        fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+        fn disconnect(&mut self, _: PeerIx, _: Close) {}
+        fn emit(&mut self, _: Event) {}
+    }
+
+    #[test]
+    fn a_new_node_dials_its_aggregator_once_it_may_and_reports_once_the_link_is_up() {
+        let settings = &*Settings::new(Config::default()).unwrap();
+        let (me, aggregator) = (NodeId([1; 32]), NodeId([2; 32]));
+        let registry = &PeerRegistry::new(me, settings.into());
+        let at = |ms| Now { mono: Time::from_ms(ms), wall: WallMs(1_000) };
+        let mut hierarchy = Hierarchy::default();
+        let roles = Roles { coordinators: vec![aggregator], ..Roles::default() };
+        hierarchy.set_roles(&roles, settings);
+        hierarchy.set_own(Summary::of([("tasks", 1.0, 1.0)]), at(0));
+        let dials = [(0, false), (10, false), (20, true), (30, true)].map(|(ms, may_dial)| {
+            let (now, links, sink) = (at(ms), &mut Links::default(), &mut Dials(0));
+            let mut context = Context { now, me, may_dial, settings, registry, links, sink };
+            hierarchy.on_timeout(&mut context);
+            sink.0
+        });
+        assert_eq!(dials, [0, 0, 1, 0]);
+        hierarchy.report_soon(&NodeId([3; 32]), at(40).mono);
+        assert_eq!(hierarchy.next_timeout(), Some(at(2_020).mono));
+        hierarchy.report_soon(&aggregator, at(40).mono);
+        assert_eq!(hierarchy.next_timeout(), Some(at(140).mono));
     }
 }

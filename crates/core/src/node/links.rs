@@ -77,6 +77,7 @@ impl Node {
         let is_chosen = dialled && (asked_for || !self.was_dialled_for_mail(&node));
         let mut link = Link::new(peer, is_chosen);
         self.hierarchy.link_up(&node, &mut link, now.mono);
+        self.hierarchy.report_soon(&node, now.mono);
         self.links.add(link);
         self.assign_role(now, peer, sink);
         let (membership, mut context) = self.membership_context(now, sink);
