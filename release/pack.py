@@ -43,7 +43,10 @@ def licences_of_dependencies(target: str) -> str:
     users: dict[str, list[str]] = {}
     for package in packages:
         if package["source"] and (package["name"], f"v{package['version']}") in linked:
-            files = sorted(Path(package["manifest_path"]).parent.iterdir())
+            folder = Path(package["manifest_path"]).parent
+            # The C library in a `-sys` crate has its own licence.
+            vendored = folder.glob("*/LICENSE") if package["name"].endswith("-sys") else []
+            files = sorted([*folder.iterdir(), *vendored])
             files = [it for it in files if it.name.upper().startswith(("LICEN", "COPYING", "NOTI"))]
             texts = [file.read_text(errors="replace") for file in files if file.is_file()]
             for text in texts or [f"The package has no text of its licence: {package['license']}"]:

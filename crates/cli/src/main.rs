@@ -12,10 +12,11 @@
 //!   control                finds the nodes of this machine, and sends requests to them
 //!   supervisor             runs the commands of work and claim, and ends their descendants
 //!   flags  output  process shared options; printing; the runtime and limits of this process
-//!   failure                errors and exit codes
+//!   failure  allocator     errors and exit codes; the memory allocator
 //! ```
 #![forbid(unsafe_code)]
 
+mod allocator;
 mod commands;
 mod control;
 mod failure;
@@ -31,6 +32,7 @@ mod supervisor;
 mod usage;
 
 fn main() -> std::process::ExitCode {
+    allocator::reserve_first_arena();
     hide_panics_of_the_store_check();
     let arguments: Vec<_> = std::env::args_os().collect();
     supervisor::run_if_asked(&arguments).unwrap_or_else(|| usage::run(arguments))

@@ -6,6 +6,7 @@
 
 pub mod admission;
 pub mod backoff;
+mod capacity;
 pub mod codec;
 pub mod config;
 pub mod crdt;

@@ -4,9 +4,11 @@
 
 use core::fmt;
 use core::str::FromStr;
+use std::sync::LazyLock;
 
+use curve25519_dalek::constants::EIGHT_TORSION;
 use data_encoding::{BASE32_NOPAD, Specification};
-use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use ed25519_dalek::{Signature, Signer as _, SigningKey, Verifier as _, VerifyingKey};
 use sha2::{Digest as _, Sha256};
 
 use crate::codec::{Reader, Writer};
@@ -34,8 +36,13 @@ impl NodeId {
     /// order. All signatures in a mesh are checked by this function.
     #[must_use]
     pub fn has_signed(&self, message: &[u8], signature: &[u8; 64]) -> bool {
+        static SMALL_ORDER: LazyLock<[[u8; 32]; 8]> =
+            LazyLock::new(|| EIGHT_TORSION.map(|point| point.compress().to_bytes()));
         let signature = Signature::from_bytes(signature);
-        self.verifying_key().is_some_and(|key| key.verify_strict(message, &signature).is_ok())
+        // The same result as `verify_strict`, which decompresses R to find its order. `verify`
+        // accepts only a canonical R, so comparing bytes is enough.
+        !SMALL_ORDER.contains(signature.r_bytes())
+            && self.verifying_key().is_some_and(|key| key.verify(message, &signature).is_ok())
     }
 
     /// The first eight characters, for display.
@@ -67,7 +74,8 @@ impl FromStr for NodeId {
 }
 
 fn decode_base32(text: &str) -> Option<[u8; 32]> {
-    from_base32(text)?.try_into().ok()
+    // Every address is tried as an id, and most are names.
+    (text.len() == 52).then(|| from_base32(text)?.try_into().ok())?
 }
 
 pub(crate) fn to_base32(bytes: &[u8]) -> String {
@@ -356,6 +364,29 @@ mod tests {
         small_order[0] = 1;
         assert!(NodeId(small_order).verifying_key().is_none());
         assert!(Keypair::from_secret(&[7; 32]).node_id().verifying_key().is_some());
+    }
+
+    #[test]
+    fn signatures_with_points_of_small_order_are_judged_as_by_strict_verification() {
+        use curve25519_dalek::{EdwardsPoint, Scalar};
+        let (mut valid, mut only_lax) = (0, 0);
+        let point = |scalar: Scalar, torsion: usize| {
+            (EdwardsPoint::mul_base(&scalar) + EIGHT_TORSION[torsion % 8]).compress().to_bytes()
+        };
+        for case in 0..1_024_usize {
+            let [secret, nonce] = [64, 128].map(|bit| Scalar::from((case & bit) as u64));
+            let (key, r, text) = (point(secret, case), point(nonce, case / 8), case.to_le_bytes());
+            let hash = sha2::Sha512::digest([&r[..], &key, &text].concat());
+            let s = nonce + Scalar::from_bytes_mod_order_wide(&hash.into()) * secret;
+            let signature = Signature::from_components(r, s.to_bytes());
+            let reference = VerifyingKey::from_bytes(&key).unwrap();
+            let is_valid = reference.verify_strict(&text, &signature).is_ok();
+            assert_eq!(NodeId(key).has_signed(&text, &signature.to_bytes()), is_valid, "{case}");
+            valid += u32::from(is_valid);
+            let is_lax = !reference.is_weak() && reference.verify(&text, &signature).is_ok();
+            only_lax += u32::from(is_lax && !is_valid);
+        }
+        assert!(valid > 8 && only_lax > 8, "{valid} {only_lax}");
     }
 
     #[test]

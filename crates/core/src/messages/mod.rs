@@ -152,6 +152,7 @@ impl Message {
                 w.u8(HEARTBEAT).u8(u8::from(*heard) | u8::from(*answer) << 1);
             }
             Message::Call(Call { id, is_answer, body }) => {
+                w = Writer::with_capacity(1 + size_of::<u64>() + body.len());
                 w.u8(if *is_answer { ANSWER } else { REQUEST }).u64(*id).bytes(body);
             }
             Message::Report(report) => report.write(w.u8(REPORT)),

@@ -13,6 +13,7 @@ use hashbrown::{HashMap, HashTable};
 
 use super::names::{NameIx, Names};
 use super::{PeerInfo, RegisterError, Settings};
+use crate::capacity::growth;
 use crate::identity::{Incarnation, NodeId, PeerIx};
 use crate::time::Time;
 
@@ -245,6 +246,7 @@ impl Directory {
         let index = match self.free.pop() {
             Some(index) => index as usize,
             None if self.slots.len() < PeerIx::MAX => {
+                self.slots.reserve_exact(growth(self.slots.len(), self.slots.capacity()));
                 self.slots.push(Slot { generation: 0, row: None });
                 self.slots.len() - 1
             }

@@ -22,7 +22,7 @@ const CORE: Crate = Crate {
     root: "crates/core/src/lib.rs",
     layers: &[
         &["error", "time", "rng", "codec", "hash", "digest"],
-        &["identity", "config", "telemetry", "token_bucket", "backoff"],
+        &["identity", "config", "telemetry", "token_bucket", "backoff", "capacity"],
         &["admission", "frame", "peer_registry"],
         &["crdt", "topics", "mail", "topology", "partition", "summary"],
         &["links", "messages", "security"],
@@ -114,7 +114,7 @@ const GATEWAY: Crate = Crate {
 const CLI: Crate = Crate {
     root: "crates/cli/src/main.rs",
     layers: &[
-        &["failure"],
+        &["failure", "allocator"],
         &["flags", "output", "process"],
         &["supervisor"],
         &["control"],

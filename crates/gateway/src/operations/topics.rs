@@ -82,6 +82,8 @@ operation! {
 async fn publish(Publish { topic, content }: Publish, call: Call) -> Result<Written, Error> {
     check_topic(&topic)?;
     let receipt = call.node.publish(topic, content).await?;
+    // Let the frame leave first: waking the client takes about as long as sending it.
+    tokio::task::yield_now().await;
     Ok(written(&call.node, &receipt))
 }
 

@@ -302,7 +302,7 @@ fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message
     let lines: String =
         headers.iter().flat_map(|(name, value)| ["\n", name, ": ", value]).collect();
     let json = if *status == StatusCode::NOT_MODIFIED { "" } else { json };
-    Message::text(format!("{id} {}{lines}\n\n{json}", status.as_str()))
+    Message::text([&id.to_string(), " ", status.as_str(), &lines, "\n\n", json].concat())
 }
 
 /// Charges `answer` to the budget. If that is exhausted, the client gets `busy` instead, which is

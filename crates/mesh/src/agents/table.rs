@@ -33,7 +33,8 @@ pub(super) type Counts = [u32; AgentState::ALL.len()];
 
 #[derive(Default)]
 pub(crate) struct Table {
-    agents: BTreeMap<Arc<str>, Entry>,
+    /// Boxed, because the nodes of the tree are only about half full.
+    agents: BTreeMap<Arc<str>, Box<Entry>>,
     gone: VecDeque<Arc<str>>,
     /// The numbers of the node itself.
     own_numbers: Vec<Number>,
@@ -126,7 +127,7 @@ impl Table {
         self.gone.retain(|gone| *gone != name);
         let (reported, state) = (state, self.shown(&name, state));
         let entry = Entry { skills, state, reported, note: note.into(), numbers: Vec::new() };
-        self.agents.insert(Arc::clone(&name), entry);
+        self.agents.insert(Arc::clone(&name), Box::new(entry));
         self.index_changed = true;
         Ok(name)
     }
@@ -151,7 +152,7 @@ impl Table {
 
     fn attached(&mut self, name: &str) -> Result<&mut Entry, AgentError> {
         let is_attached = self.gone.iter().all(|gone| **gone != *name);
-        let entry = self.agents.get_mut(name).filter(|_| is_attached);
+        let entry = self.agents.get_mut(name).filter(|_| is_attached).map(Box::as_mut);
         entry.ok_or_else(|| AgentError::NotAttached(name.into()))
     }
 

@@ -25,7 +25,8 @@ pub(super) async fn until_leading(voter: &Voter) -> Option<()> {
         if voter.raft.metrics().borrow().state.is_leader() && voter.runs() {
             sleep(voter.context.settings.heartbeat).await;
         } else {
-            voter.raft.wait(None).metrics(|now| now.state.is_leader(), "").await.ok()?;
+            // The other metrics change with each entry.
+            voter.raft.server_metrics().wait_for(|now| now.state.is_leader()).await.ok()?;
             voter.raft.is_initialized().await.ok()?;
         }
     }

@@ -478,7 +478,10 @@ impl Context {
             let lease = context.task_lease(&key.0, holder.clone());
             let request = TaskRequest { name: key.0.clone(), holder, op: TaskOp::Prefetch(take) };
             match context.request(request).await {
-                Ok(Outcome::Task(TaskOutcome::Taken(task))) => pending.deliver(task, lease),
+                Ok(Outcome::Task(TaskOutcome::Taken(task))) => {
+                    context.verifier.warm_cache(&context.node.mesh, &key.0, &task);
+                    pending.deliver(task, lease);
+                }
                 Ok(_) => _ = lease.keep(),
                 Err(_) => drop(lease),
             }

@@ -253,7 +253,8 @@ impl RaftNetwork<Types> for Replica {
             && request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
         self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
         let sent = Instant::now();
-        let answer = self.transfer(typed::append(request), self.timeouts).await;
+        // Boxed, because openraft moves the future of each call several times.
+        let answer = Box::pin(self.transfer(typed::append(request), self.timeouts)).await;
         match answer {
             Err(RequestError::Timeout) => self.timeouts = MAX_TIMEOUTS.min(2 * self.timeouts),
             Ok(_) if sent.elapsed() < self.timeout() => self.timeouts = 1,

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::lock;
 use crate::protocol::signatures::Signature;
+use crate::protocol::tasks::Task;
 use crate::protocol::{Answer, Name, encode};
 
 /// A cache holds at least so many of its latest entries, and at most twice as many.
@@ -93,6 +94,15 @@ impl Verifier {
             self.note_signed(signer, &root);
         }
         is_valid
+    }
+
+    /// Verifies the signature of a prefetched task, so that its worker does not wait for that.
+    pub(super) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
+        let details = &task.details;
+        if let (Some((node, agent)), Some(signature)) = (&details.author, &details.signature) {
+            let leaf = signature.leaf_of_task(queue, &task.spec, (agent, details.priority));
+            self.verify(mesh, &NodeId(*node), leaf, signature);
+        }
     }
 
     pub(super) fn note_signed(&self, signer: &NodeId, root: &Hash) {

@@ -29,7 +29,7 @@ use super::position::Position;
 
 /// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
 /// at once, and short messages take several times as much memory in the queue as in the log.
-const CAPACITY: usize = 32 << 20;
+const CAPACITY: u32 = 32 << 20;
 /// The memory that a queued message takes in addition to its topic and content.
 const MESSAGE_OVERHEAD: usize = 160;
 
@@ -252,9 +252,9 @@ impl Pattern {
 
 type Item = Result<Message, SubscribeError>;
 
-fn cost(item: &Item) -> usize {
+fn cost(item: &Item) -> u32 {
     let len = |message: &Message| message.topic.as_bytes().len() + message.payload.len();
-    MESSAGE_OVERHEAD + item.as_ref().map_or(0, len)
+    (MESSAGE_OVERHEAD + item.as_ref().map_or(0, len)) as u32
 }
 
 fn new_item(message: &Published<'_>) -> Option<Arc<Item>> {
@@ -303,7 +303,8 @@ struct QueueState {
     read: Cursor,
     /// An unknown number of messages is missing before all others.
     has_gap: bool,
-    size: usize,
+    /// Not a `usize`, with which a queue would exceed an allocation of 128 bytes.
+    size: u32,
     /// The number of messages that were dropped before the first item.
     dropped: u64,
     waker: Option<Waker>,

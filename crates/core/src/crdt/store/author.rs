@@ -15,6 +15,7 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use super::{Age, Entry, EntryIx, NodeId, OnChange, Slot, Store};
+use crate::capacity::growth;
 use crate::digest::Position;
 use crate::error::Refused;
 use crate::frame::{Hash, SignedHeader, merkle};
@@ -149,9 +150,7 @@ impl Store {
             self.vacant -= 1;
             self.authors[free] = new;
         } else {
-            if self.authors.len() < 4 {
-                self.authors.reserve_exact(1);
-            }
+            self.authors.reserve_exact(growth(self.authors.len(), self.authors.capacity()));
             self.authors.push(new);
         }
         if let Some(index) = &mut self.index {
@@ -489,9 +488,7 @@ impl Store {
             }
             HeaderPosition::Free(at) => at,
         };
-        if self.frames.capacity() < 8 {
-            self.frames.reserve_exact(1);
-        }
+        self.frames.reserve_exact(growth(self.frames.len(), self.frames.capacity()));
         let frame = self.frames.insert(FrameState::new(Arc::clone(header))) as u32;
         self.authors[author as usize].add_frame(at, frame, header);
         Ok(frame)

@@ -159,9 +159,10 @@ impl Carriers {
     pub(super) fn wrap(
         self: &Arc<Self>,
         socket: Arc<dyn AsyncUdpSocket>,
+        uses_gro: bool,
     ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let is_ipv6 = socket.local_addr()?.is_ipv6();
-        Ok(Arc::new(Socket { carriers: Arc::clone(self), socket, is_ipv6 }))
+        Ok(Arc::new(Socket { carriers: Arc::clone(self), socket, is_ipv6, uses_gro }))
     }
 }
 
@@ -173,6 +174,7 @@ struct Socket {
     carriers: Arc<Carriers>,
     socket: Arc<dyn AsyncUdpSocket>,
     is_ipv6: bool,
+    uses_gro: bool,
 }
 
 impl Socket {
@@ -258,7 +260,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.socket.max_receive_segments()
+        if self.uses_gro { self.socket.max_receive_segments() } else { 1 }
     }
 
     fn may_fragment(&self) -> bool {

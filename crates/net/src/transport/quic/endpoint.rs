@@ -77,7 +77,7 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     let failed = |source| BindError::Socket { addr: settings.bind, source };
     let carriers = Arc::<Carriers>::default();
     let socket = socket(settings.bind, settings).map_err(failed)?;
-    let socket = carriers.wrap(socket).map_err(failed)?;
+    let socket = carriers.wrap(socket, uses_gro(settings.profile)).map_err(failed)?;
     let mut config = endpoint_config(&settings.keypair);
     config.rng_seed(settings.network.as_ref().and_then(Network::quic_seed));
     let runtime = Arc::new(TokioRuntime);
@@ -136,7 +136,21 @@ pub(super) fn system_socket(
     }
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
+    #[cfg(target_os = "linux")]
+    if !uses_gro(profile) {
+        use nix::sys::socket::{setsockopt, sockopt::UdpGroSegment};
+        // quinn turns it on. A kernel that refuses the option has no GRO.
+        let wrapped = TokioRuntime.wrap_udp_socket(socket.try_clone()?.into())?;
+        setsockopt(&socket, UdpGroSegment, &false).or_debug("GRO cannot be turned off");
+        return Ok(wrapped);
+    }
     TokioRuntime.wrap_udp_socket(socket.into())
+}
+
+/// Whether the kernel may join received datagrams (generic receive offload). For that, quinn
+/// allocates 3 MB in each endpoint.
+pub(super) fn uses_gro(profile: Profile) -> bool {
+    profile == Profile::Normal || cfg!(not(target_os = "linux"))
 }
 
 /// Raises the limits of a connection to those of a link, because the peer is admitted now.
@@ -150,7 +164,7 @@ pub(super) fn widen(connection: &Connection, profile: Profile) {
 const fn stream_credit(profile: Profile) -> VarInt {
     VarInt::from_u32(match profile {
         Profile::Normal => 8 * uni_streams(profile),
-        Profile::Lean => uni_streams(profile),
+        Profile::Lean => 3 * uni_streams(profile),
     })
 }
 
@@ -218,4 +232,33 @@ fn transport_config(settings: &Settings) -> TransportConfig {
 /// Zero, and a time that QUIC cannot express, set no timeout.
 fn idle_timeout(idle: Duration) -> Option<IdleTimeout> {
     if idle.is_zero() { None } else { IdleTimeout::try_from(idle).ok() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::io::IoSliceMut;
+
+    use quinn::udp::{RecvMeta, Transmit};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_lean_socket_gets_every_datagram_of_a_segmented_send_into_its_small_buffer() {
+        let bind = |profile| system_socket(([127, 0, 0, 1], 0).into(), profile).unwrap();
+        let (sender, lean) = (bind(Profile::Normal), bind(Profile::Lean));
+        let count = sender.max_transmit_segments().min(3);
+        let (destination, contents) = (lean.local_addr().unwrap(), &vec![7; 1_200 * count]);
+        let segment_size = (count > 1).then_some(1_200);
+        let transmit = Transmit { destination, ecn: None, contents, segment_size, src_ip: None };
+        let mut poller = Arc::clone(&sender).create_io_poller();
+        poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
+        sender.try_send(&transmit).unwrap();
+        for _ in 0..count {
+            let (mut bytes, mut meta) = ([0; 1_472], [RecvMeta::default()]);
+            let buffers = &mut [IoSliceMut::new(&mut bytes)];
+            poll_fn(|cx| lean.poll_recv(cx, buffers, &mut meta)).await.unwrap();
+            assert_eq!(meta[0].len, 1_200);
+        }
+    }
 }
