@@ -164,7 +164,7 @@ pub(super) fn widen(connection: &Connection, profile: Profile) {
 const fn stream_credit(profile: Profile) -> VarInt {
     VarInt::from_u32(match profile {
         Profile::Normal => 8 * uni_streams(profile),
-        Profile::Lean => 3 * uni_streams(profile),
+        Profile::Lean => uni_streams(profile),
     })
 }
 
