@@ -370,7 +370,7 @@ mod tests {
     fn a_new_node_dials_its_aggregator_once_it_may_and_reports_once_the_link_is_up() {
         let settings = &*Settings::new(Config::default()).unwrap();
         let (me, aggregator) = (NodeId([1; 32]), NodeId([2; 32]));
-        let registry = &PeerRegistry::new(me, settings.into());
+        let registry = &PeerRegistry::new(me, (&**settings).into());
         let at = |ms| Now { mono: Time::from_ms(ms), wall: WallMs(1_000) };
         let mut hierarchy = Hierarchy::default();
         let roles = Roles { coordinators: vec![aggregator], ..Roles::default() };
