@@ -277,7 +277,8 @@ fn a_request_after_each_write_does_not_take_an_author_beyond_its_budget() {
         author.pass(100);
         author.commit();
     }
-    assert!((800..930).contains(&author.frames()), "{}", author.frames());
+    // A frame and a request cost 1.2 of the 909 tokens of a second; the debt adds a few.
+    assert!((757..775).contains(&author.frames()), "{}", author.frames());
 }
 
 #[test]
