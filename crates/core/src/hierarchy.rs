@@ -27,7 +27,7 @@ use crate::time::{Now, Time};
 const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 /// The timeout for a report or its acknowledgement.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The delay of a report after a new link, in which links with the other aggregators may come up.
+/// The delay between a new link and the next report, so that one report serves several new links.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 
 /// A link is not replaced for this long after a report.

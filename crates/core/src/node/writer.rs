@@ -331,6 +331,8 @@ impl Node {
     ) {
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         let (frame, writes) = writer.next.sign(&self.settings, &*self.signer);
+        let only_repeats =
+            matches!(&sending, Sending::Now { repeated } if repeated.len() == frame.leaves().len());
         let mut changed = Vec::new();
         // The node cannot refuse its own frame: if its key was convicted, its phase is `Convicted`.
         let _ = store.merge(&frame, &mut changed, &mut |kind, key| {
@@ -339,7 +341,11 @@ impl Node {
             }
         });
         // The disk comes first, so that the sink can hold the frame back until it is stored.
-        if self.settings.has_disk {
+        if only_repeats {
+            // The originals have their own sync.
+            let batch = self.next_batch(writes, own_records(&frame), sink);
+            sink.persist_unsynced(batch);
+        } else if self.settings.has_disk {
             self.persist(writes, own_records(&frame), sink);
         }
         if matches!(sending, Sending::Now { .. }) {

@@ -25,7 +25,7 @@ pub(super) async fn until_leading(voter: &Voter) -> Option<()> {
         if voter.raft.metrics().borrow().state.is_leader() && voter.runs() {
             sleep(voter.context.settings.heartbeat).await;
         } else {
-            // The other metrics change with each entry.
+            // Unlike `metrics()`, this does not wake the task for each log entry.
             voter.raft.server_metrics().wait_for(|now| now.state.is_leader()).await.ok()?;
             voter.raft.is_initialized().await.ok()?;
         }

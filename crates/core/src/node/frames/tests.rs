@@ -25,10 +25,15 @@ struct Driver {
     disk: BTreeMap<Bytes, Bytes>,
     sent: Vec<Bytes>,
     changes: usize,
+    syncs: usize,
 }
 
 impl Sink for Driver {
     fn persist(&mut self, batch: Persist) {
+        self.syncs += 1;
+        self.persist_unsynced(batch);
+    }
+    fn persist_unsynced(&mut self, batch: Persist) {
         self.persisted = Some(batch.id);
         self.disk.extend(batch.records.into_iter().map(|record| (record.key, record.bytes)));
     }
@@ -279,6 +284,23 @@ fn a_request_after_each_write_does_not_take_an_author_beyond_its_budget() {
     }
     // A frame and a request cost 1.2 of the 909 tokens of a second; the debt adds a few.
     assert!((757..775).contains(&author.frames()), "{}", author.frames());
+}
+
+#[test]
+fn each_write_takes_one_sync_although_a_deferred_one_is_stored_twice() {
+    for writes in [1, 2] {
+        let mut author = Author::new(true);
+        author.use_up_tokens();
+        author.driver.syncs = 0;
+        // The second write finds the disk busy, and shares the frame that repeats the first.
+        (0..writes).for_each(|key| author.set(key, 1));
+        assert_eq!((author.frames(), author.driver.syncs), (0, 1));
+        author.pass(30_000);
+        assert_eq!((author.frames(), author.driver.syncs), (1, writes as usize));
+        assert_eq!(author.driver.receipts, 0);
+        author.commit();
+        assert_eq!(author.driver.receipts, writes as usize);
+    }
 }
 
 #[test]
