@@ -390,7 +390,10 @@ fn a_worker_whose_node_is_killed_says_how_to_start_it() {
 #[test]
 fn a_worker_says_that_it_is_paused() {
     let site = Site::new();
-    let _sound = site.start("", "true");
+    // The healthy worker stays busy, so that the broken one gets all further tasks.
+    let _healthy = site.start("", "echo $$ >pids; exec sleep 600");
+    site.add("long", &[]);
+    pids(&site.folder.path("pids"), 1);
     let said = site.folder.path("said");
     let mut broken = site.command("", &["false"]);
     broken.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
