@@ -86,6 +86,23 @@ async fn a_node_that_moves_is_back_in_seconds_and_all_but_one_may_move_at_once()
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_absence_counts_from_the_last_message_and_not_from_the_end_of_the_link() {
+    let net = Network::in_memory(2);
+    let nodes = without_founder(&net, 3).await;
+    sleep(Duration::from_secs(25)).await;
+    net.cut([nodes[2].local_addr()], false);
+    for seconds in (5..=50).step_by(5) {
+        sleep(Duration::from_secs(5)).await;
+        let overview = nodes[0].overview().await.unwrap();
+        let member = overview.members.iter().find(|member| member.name == "n2").unwrap();
+        let Presence::Asleep { since: Some(since) } = member.presence else {
+            panic!("after {seconds} s: {member:?}");
+        };
+        assert!(since.as_secs().abs_diff(seconds) <= 2, "{since:?} after {seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_nodes_find_each_other_after_minutes_apart() {
     let net = Network::in_memory(2);
     let nodes = without_founder(&net, 2).await;

@@ -1,5 +1,6 @@
 //! Read-only accessors of a [`Node`].
 
+use core::time::Duration;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -25,6 +26,13 @@ impl Node {
     #[must_use]
     pub fn reaches(&self, peer: PeerIx, now: Now) -> Option<bool> {
         self.membership.detector()?.watches(peer, now.mono)
+    }
+
+    /// For how long `peer` has not been heard, without pauses of this process; `None` if this node
+    /// does not watch that peer.
+    #[must_use]
+    pub fn silence_of(&self, peer: PeerIx, now: Now) -> Option<Duration> {
+        self.membership.detector()?.silence_of(peer, now.mono)
     }
 
     /// Members that failed so long ago that they do not count any more.

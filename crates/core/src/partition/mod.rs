@@ -328,6 +328,12 @@ impl Detector {
         self.contacts.iter().filter(is_silent).map(|contact| now.since(contact.heard)).min()
     }
 
+    /// For how long `peer` has not been heard; `None` if it is not a witness.
+    pub(crate) fn silence_of(&self, peer: PeerIx, now: Time) -> Option<Duration> {
+        let contact = self.contact(peer).filter(|contact| contact.is_witness)?;
+        Some(now.since(contact.heard))
+    }
+
     /// Whether a witness has a link and is not heard over it.
     #[must_use]
     pub fn has_silent_link(&self, now: Time) -> bool {

@@ -100,7 +100,11 @@ pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Pre
     };
     // A member that this process never heard was read from the disk or from another member.
     let heard = view.node.registry().get(peer).filter(|known| known.last_seen > known.registered);
-    let since = heard.map(|known| view.now.mono.since(known.last_seen));
+    // The registry counts a dead link as a contact until its idle timeout.
+    let since = heard.map(|known| match view.node.silence_of(peer, view.now) {
+        Some(silence) if is_linked => silence,
+        silence => view.now.mono.since(known.last_seen).max(silence.unwrap_or_default()),
+    });
     if view.node.is_ephemeral(id) {
         // It keeps links only with lasting members, so only those of its region can miss it.
         let node = view.node;
