@@ -277,6 +277,18 @@ fn a_command_that_cannot_start_costs_no_attempt() {
 }
 
 #[test]
+fn a_missing_program_is_reported_before_a_task_comes() {
+    let site = Site::new();
+    fs::write(site.folder.path("plain"), "true").unwrap();
+    for (program, warns) in [("no-such-program", true), ("./plain", true), ("true", false)] {
+        let output = site.command("--until-empty", &[program]).finish();
+        let said = text(&output.stderr);
+        assert!(output.status.success(), "{said}");
+        assert_eq!(said.contains(&format!("warning: {program} is not found")), warns, "{said}");
+    }
+}
+
+#[test]
 fn endless_output_fails_its_task_and_a_blocked_stderr_holds_nothing_up() {
     let site = Site::new();
     site.add("endless", &[]);

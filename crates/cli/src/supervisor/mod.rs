@@ -19,6 +19,7 @@ pub(crate) mod tree;
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -64,6 +65,18 @@ pub(crate) fn grace(ttl: Duration) -> Duration {
 /// resets it. Returns only if the exec fails.
 pub(crate) fn die_of_interrupt() {
     let _ = own_binary("interrupt").exec();
+}
+
+/// Whether `program` is found with the folder and the PATH of this process.
+pub(crate) fn is_executable(program: &str) -> bool {
+    let is_program = |file: &Path| {
+        file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    match std::env::var_os("PATH") {
+        _ if program.contains('/') => is_program(program.as_ref()),
+        Some(path) => std::env::split_paths(&path).any(|folder| is_program(&folder.join(program))),
+        None => true,
+    }
 }
 
 /// The error for a command that cannot be started.

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use knhk_mesh_gateway::operations::GetStatus;
 
-use super::tool::{is_executable, run};
+use super::tool::run;
 use crate::control;
 use crate::failure::{Failure, Local};
+use crate::supervisor::is_executable;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node may take to answer. It is the default of systemd.

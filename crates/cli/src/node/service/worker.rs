@@ -9,7 +9,6 @@ use knhk_mesh::config::is_name;
 use serde_json::json;
 
 use super::init_system::{self, InitSystem};
-use super::tool::is_executable;
 use super::{Node, Startup, failed, launchd, plist, unit};
 use crate::control::coding_client::Client;
 use crate::control::known_folders;
@@ -109,7 +108,7 @@ impl Worker<'_> {
         self.node.check("install --work QUEUE")?;
         let program = self.options.client().map(Client::program);
         let program = program.or(self.command.first().map(String::as_str));
-        if let Some(program) = program.filter(|program| !is_executable(program)) {
+        if let Some(program) = program.filter(|program| !supervisor::is_executable(program)) {
             return Err(supervisor::not_started(program.as_ref(), &"no such program"));
         }
         let file = self.file()?;

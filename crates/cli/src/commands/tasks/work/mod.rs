@@ -103,6 +103,14 @@ struct Shared {
     paused_for: Cell<Option<u32>>,
 }
 
+/// The program of the command, if it cannot be started now.
+fn missing_program(work: &Work) -> Option<&str> {
+    let program = work.command.first()?.to_str()?;
+    let is_in_worktree =
+        work.options.has_worktrees() && program.contains('/') && !program.starts_with('/');
+    (!is_in_worktree && !supervisor::is_executable(program)).then_some(program)
+}
+
 pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
@@ -110,6 +118,13 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     work.options.check.as_deref().map_or(Ok(()), check::parse)?;
     work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
+    // Not an error: the program may be installed before the first task comes.
+    if let Some(program) = missing_program(&work).filter(|_| !json) {
+        eprint(&format!(
+            "warning: {} is not found or not executable, so no task can run\n",
+            escaped(program)
+        ));
+    }
     let repository = match work.options.has_worktrees() {
         true => Some(Repository::for_worker().await?),
         false => None,
