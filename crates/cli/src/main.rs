@@ -16,6 +16,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+#[cfg(target_os = "linux")]
 mod allocator;
 mod commands;
 mod control;
@@ -32,6 +33,7 @@ mod supervisor;
 mod usage;
 
 fn main() -> std::process::ExitCode {
+    #[cfg(target_os = "linux")]
     allocator::reserve_first_arena();
     hide_panics_of_the_store_check();
     let arguments: Vec<_> = std::env::args_os().collect();
