@@ -34,7 +34,7 @@ mod usage;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]
-    allocator::reserve_first_arena();
+    allocator::configure();
     hide_panics_of_the_store_check();
     let arguments: Vec<_> = std::env::args_os().collect();
     supervisor::run_if_asked(&arguments).unwrap_or_else(|| usage::run(arguments))
