@@ -103,14 +103,6 @@ struct Shared {
     paused_for: Cell<Option<u32>>,
 }
 
-/// The program of the command, if it cannot be started now.
-fn missing_program(work: &Work) -> Option<&str> {
-    let program = work.command.first()?.to_str()?;
-    let is_in_worktree =
-        work.options.has_worktrees() && program.contains('/') && !program.starts_with('/');
-    (!is_in_worktree && !supervisor::is_executable(program)).then_some(program)
-}
-
 pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
@@ -119,9 +111,11 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
     // Not an error: the program may be installed before the first task comes.
-    if let Some(program) = missing_program(&work).filter(|_| !json) {
+    let program = work.command.first().and_then(|program| program.to_str());
+    if let Some(program) = program.filter(|it| !json && !supervisor::is_executable(it)) {
         eprint(&format!(
-            "warning: {} is not found or not executable, so no task can run\n",
+            "warning: {} is not found or not executable, so this worker ends at its first task\n  \
+             help: check its name, its permissions and PATH\n",
             escaped(program)
         ));
     }
