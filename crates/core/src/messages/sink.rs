@@ -162,6 +162,9 @@ pub trait Sink {
     /// Announces the writes in the batch of the next [`Sink::persist`]. They have not been sent to
     /// any peer yet.
     fn storing(&mut self, _writes: &[(WriteId, Receipt)]) {}
+    /// The frame that was just sent repeats deferred writes, which may be acknowledged already. A
+    /// sink that holds it back should also hold back later requests and answers.
+    fn sent_deferred(&mut self) {}
     /// Keeps a verified message of another node for the next start, which gets it in
     /// [`Restored::others`](crate::node::Restored::others). Peers hold it as well, so nobody waits
     /// for the disk. By default nothing is kept.

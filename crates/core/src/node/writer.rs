@@ -331,8 +331,7 @@ impl Node {
     ) {
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
         let (frame, writes) = writer.next.sign(&self.settings, &*self.signer);
-        let only_repeats =
-            matches!(&sending, Sending::Now { repeated } if repeated.len() == frame.leaves().len());
+        let repeats = if let Sending::Now { repeated } = &sending { repeated.len() } else { 0 };
         let mut changed = Vec::new();
         // The node cannot refuse its own frame: if its key was convicted, its phase is `Convicted`.
         let _ = store.merge(&frame, &mut changed, &mut |kind, key| {
@@ -341,7 +340,7 @@ impl Node {
             }
         });
         // The disk comes first, so that the sink can hold the frame back until it is stored.
-        if only_repeats {
+        if repeats == frame.leaves().len() {
             // The originals have their own sync.
             let batch = self.next_batch(writes, own_records(&frame), sink);
             sink.persist_unsynced(batch);
@@ -352,6 +351,9 @@ impl Node {
             self.charge_own(now, &frame);
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
+        }
+        if repeats > 0 {
+            sink.sent_deferred();
         }
         self.after_merge(now, scope, &self.id(), &changed, frame.header().fields.hlc_max, sink);
     }

@@ -204,10 +204,17 @@ impl Effects {
         while let Some(message) = self.withheld.release(id) {
             self.send_bytes(&message.to, message.lane, &message.bytes);
         }
+        self.release_calls();
         for (_, reply, is_new) in self.denials.extract_if(.., |(last, ..)| *last <= id) {
             let answer = result.clone().map(|()| is_new).map_err(AdmissionError::NotStored);
             // The caller may have stopped waiting.
             let _ = reply.send(answer);
+        }
+    }
+
+    pub(super) fn release_calls(&mut self) {
+        while let Some(call) = self.withheld.release_call() {
+            self.send_bytes(&call.to, call.lane, &call.bytes);
         }
     }
 
@@ -232,6 +239,11 @@ impl Effects {
         }
     }
 
+    fn observe_and_encode(&mut self, to: &[PeerIx], lane: Lane, message: &Message) -> Bytes {
+        self.observe(|observer| observer.sent(to.len(), lane, message));
+        self.lie.map_or_else(|| message.encode(), |lie| lie(message).encode())
+    }
+
     fn send_bytes(&mut self, to: &[PeerIx], lane: Lane, bytes: &Bytes) {
         for &peer in to {
             // A closed link needs no answer: the node is told about its end.
@@ -253,15 +265,22 @@ impl Sink for Effects {
         if let Message::Mail(batch) = message
             && let Some(contexts) = self.mail_traces.ahead_of(batch)
         {
-            self.send(to, lane, &contexts);
-        }
-        self.observe(|observer| observer.sent(to.len(), lane, message));
-        // The next handshake sends the newest digest.
-        self.hello_digest.update(message);
-        let bytes = self.lie.map_or_else(|| message.encode(), |lie| lie(message).encode());
-        if !self.withheld.holds(to, lane, (message, &bytes)) {
+            // Never withheld, because they must arrive before the mail.
+            let bytes = self.observe_and_encode(to, lane, &contexts);
             self.send_bytes(to, lane, &bytes);
         }
+        // The next handshake sends the newest digest.
+        self.hello_digest.update(message);
+        let bytes = self.observe_and_encode(to, lane, message);
+        if matches!(message, Message::Call(_)) && self.withheld.holds_call(to, lane, &bytes) {
+            self.release_calls();
+        } else if !self.withheld.holds(to, lane, (message, &bytes)) {
+            self.send_bytes(to, lane, &bytes);
+        }
+    }
+
+    fn sent_deferred(&mut self) {
+        self.withheld.set_barrier();
     }
 
     fn storing(&mut self, writes: &[(WriteId, Receipt)]) {

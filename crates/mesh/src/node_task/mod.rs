@@ -135,6 +135,8 @@ impl NodeTask {
     async fn run(mut self) {
         let end = self.handle_inputs().await;
         self.context().end_questions();
+        self.effects.withheld.expire_barriers();
+        self.effects.release_calls();
         let mut grace = Duration::ZERO;
         if matches!(end, End::Stopped(_)) {
             self.flush().await;
@@ -236,6 +238,7 @@ impl NodeTask {
         if self.node.next_timeout() <= self.clock.now().mono {
             self.input(Input::Timeout);
         }
+        self.effects.release_calls();
         for node in self.effects.dialler.dial_due(Instant::now(), &self.transport) {
             self.input(Input::DialFailed(node));
         }
@@ -245,7 +248,8 @@ impl NodeTask {
     fn next_timer(&self) -> Instant {
         let dial = self.effects.dialler.next_due();
         let node = self.clock.instant(self.node.next_timeout());
-        dial.into_iter().chain(self.effects.questions.next_due).fold(node, Instant::min)
+        let others = [dial, self.effects.questions.next_due, self.effects.withheld.next_deadline()];
+        others.into_iter().flatten().fold(node, Instant::min)
     }
 
     /// If the addresses of this machine changed or it slept, announces them and dials again.

@@ -29,6 +29,7 @@ use super::TaskContext;
 use super::budget::Class;
 use super::inboxes::{Asker, DirectMessage, Ending, ReplyError};
 use super::spans::Step;
+use super::withheld::Barrier;
 use crate::protocol::{Answer, InboxRequest, Question, Request, Unanswerable, encode};
 
 /// The longest wait for an answer: as long as a message waits for its receiver.
@@ -39,6 +40,8 @@ const MAX_ASKED: usize = 65_536;
 const MOST_DELAY: Duration = Duration::from_secs(5);
 /// The pause while a link is dialled or its lane is full.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The first pause of a question or an answer at a barrier. Later ones back off up to [`PAUSE`].
+const BARRIER_POLL: Duration = Duration::from_micros(500);
 /// How often the links with open questions are checked. One that is silent twice is lost.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
 const NEW_LINK: Duration = Duration::from_secs(2);
@@ -78,6 +81,8 @@ pub(crate) struct Outgoing {
     body: Bytes,
     /// When it may be sent, once it has been charged to the link's budget.
     turn: Option<Instant>,
+    /// The first barrier that it met. It waits for no later one.
+    barrier: Option<Barrier>,
     made: Instant,
 }
 
@@ -91,7 +96,7 @@ impl Outgoing {
     }
 
     fn new(body: Vec<u8>) -> Self {
-        Outgoing { body: body.into(), turn: None, made: Instant::now() }
+        Outgoing { body: body.into(), turn: None, barrier: None, made: Instant::now() }
     }
 
     pub(crate) fn age(&self) -> Duration {
@@ -172,6 +177,14 @@ impl TaskContext<'_> {
         if turn > now {
             return Ok(Tried::Later(turn, outgoing));
         }
+        if to != self.node.id() {
+            self.node.send_deferred(self.now, self.effects);
+            let withheld = &self.effects.withheld;
+            outgoing.barrier = outgoing.barrier.or_else(|| withheld.barrier());
+            if outgoing.barrier.is_some_and(|barrier| withheld.is_active(barrier)) {
+                return Ok(Tried::Later(now + outgoing.age().clamp(BARRIER_POLL, PAUSE), outgoing));
+            }
+        }
         let call = Call { id, is_answer, body: outgoing.body.clone() };
         let is_sent = self.put(to, Lane::Bulk, call);
         Ok(if is_sent { Tried::Sent(()) } else { Tried::Later(now + PAUSE, outgoing) })
@@ -184,7 +197,6 @@ impl TaskContext<'_> {
             self.effects.call(Caller { node: to, region, may_lead: true }, &call);
             return true;
         }
-        self.node.send_deferred(self.now, self.effects);
         let cost = self.node.count_call_to(self.now, &to, call.body.len());
         let message = Message::Call(call);
         let send = |peer| self.effects.links.send(peer, lane, message.encode()).is_ok();

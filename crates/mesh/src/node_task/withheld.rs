@@ -2,9 +2,13 @@
 //!
 //! Otherwise a crash could leave the write at a peer, and no key on the disk. The client would
 //! retry, and the write would count twice. Later records wait too, because a counter's record
-//! contains all earlier increments. Everything else is sent at once.
+//! contains all earlier increments.
+//!
+//! A frame that waits may also repeat acknowledged writes (ADR 0111). Then requests and answers
+//! wait at a [`Barrier`], because their receiver may read those writes next.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::codec::Reader;
@@ -14,10 +18,22 @@ use knhk_mesh_core::messages::sink::PersistId;
 use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Hlc;
+use tokio::time::Instant;
 
 /// The most bytes that wait for a stalled disk. Further messages are dropped, and resent by the
 /// protocol.
 const CAPACITY: usize = 16 << 20;
+/// A stalled disk must not stop heartbeats and renewals.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(20);
+/// The most bytes of calls that wait. They are released at once, and must fit the control lane.
+const CALL_CAPACITY: usize = 16 << 10;
+
+/// Lasts until a batch is stored, or until its deadline.
+#[derive(Clone, Copy)]
+pub(super) struct Barrier {
+    batch: PersistId,
+    deadline: Instant,
+}
 
 /// A message that waits until a batch is stored.
 pub(super) struct Waiting {
@@ -34,7 +50,11 @@ pub(super) struct Withheld {
     /// The batches with keys that are not stored yet, and the earliest timestamps of their writes.
     batches: VecDeque<(PersistId, Hlc)>,
     waiting: VecDeque<Waiting>,
+    barrier: Option<Barrier>,
+    /// The requests and answers that wait, each with the barrier at which it arrived.
+    calls: VecDeque<(Barrier, Waiting)>,
     size: usize,
+    calls_size: usize,
 }
 
 impl Withheld {
@@ -47,6 +67,31 @@ impl Withheld {
     /// The disk gets a batch with keys, whose writes have timestamps from `earliest` on.
     pub(super) fn storing(&mut self, batch: PersistId, earliest: Hlc) {
         self.batches.push_back((batch, earliest));
+    }
+
+    /// Makes later requests and answers follow the messages that wait now.
+    pub(super) fn set_barrier(&mut self) {
+        let deadline = Instant::now() + BARRIER_TIMEOUT;
+        self.barrier = self.waiting.back().map(|last| Barrier { batch: last.batch, deadline });
+    }
+
+    /// The barrier at which a new request or answer has to wait.
+    pub(super) fn barrier(&self) -> Option<Barrier> {
+        self.barrier.filter(|barrier| self.is_active(*barrier))
+    }
+
+    pub(super) fn is_active(&self, Barrier { batch, deadline }: Barrier) -> bool {
+        self.waiting.front().is_some_and(|first| first.batch <= batch) && Instant::now() < deadline
+    }
+
+    /// Returns whether a request or answer was queued for [`Withheld::release_call`].
+    pub(super) fn holds_call(&mut self, to: &[PeerIx], lane: Lane, bytes: &Bytes) -> bool {
+        let last = self.calls.back().map(|(barrier, _)| *barrier);
+        let Some(barrier) = self.barrier().or(last) else { return false };
+        self.calls_size += bytes.len();
+        let call = Waiting { batch: barrier.batch, to: to.into(), lane, bytes: bytes.clone() };
+        self.calls.push_back((barrier, call));
+        true
     }
 
     /// Returns whether `message` may not be sent yet. If so, [`Withheld::release`] returns it.
@@ -85,5 +130,86 @@ impl Withheld {
         let released = self.waiting.pop_front()?;
         self.size -= released.bytes.len();
         Some(released)
+    }
+
+    /// Returns the next request or answer if its barrier has ended, or if too many wait.
+    pub(super) fn release_call(&mut self) -> Option<Waiting> {
+        let is_full = self.calls_size > CALL_CAPACITY;
+        self.calls.front().filter(|(barrier, _)| is_full || !self.is_active(*barrier))?;
+        let (_, released) = self.calls.pop_front()?;
+        self.calls_size -= released.bytes.len();
+        Some(released)
+    }
+
+    /// Lets [`Withheld::release_call`] return all requests and answers.
+    pub(super) fn expire_barriers(&mut self) {
+        self.calls.iter_mut().for_each(|(barrier, _)| barrier.deadline = Instant::now());
+    }
+
+    /// When the next request or answer is released at the latest.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.calls.front().map(|(barrier, _)| barrier.deadline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hold_frame(withheld: &mut Withheld, batch: u64) {
+        let (batch, bytes) = (PersistId(batch), Bytes::new());
+        withheld.waiting.push_back(Waiting { batch, to: Vec::new(), lane: Lane::Delta, bytes });
+    }
+
+    fn holds_call(withheld: &mut Withheld, body: impl Into<Bytes>) -> bool {
+        withheld.holds_call(&[], Lane::Control, &body.into())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_follows_the_earlier_frames_with_acknowledged_writes_and_no_others() {
+        let withheld = &mut Withheld::default();
+        withheld.set_barrier();
+        hold_frame(withheld, 1);
+        assert!(!holds_call(withheld, "no acknowledged write waits"));
+        withheld.set_barrier();
+        assert!(holds_call(withheld, "first"));
+        hold_frame(withheld, 2);
+        withheld.set_barrier();
+        assert!(holds_call(withheld, "second"));
+        hold_frame(withheld, 3);
+        for (batch, call) in [(1, "first"), (2, "second")] {
+            assert!(withheld.release_call().is_none());
+            assert!(withheld.release(PersistId(batch)).is_some());
+            assert_eq!(withheld.release_call().unwrap().bytes, call);
+        }
+        assert!(!holds_call(withheld, "third"));
+        assert_eq!((withheld.calls_size, withheld.next_deadline()), (0, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_disk_delays_calls_once_and_drops_none() {
+        let withheld = &mut Withheld::default();
+        hold_frame(withheld, 1);
+        withheld.set_barrier();
+        assert!(holds_call(withheld, "heartbeat"));
+        assert_eq!(withheld.next_deadline(), Some(Instant::now() + BARRIER_TIMEOUT));
+        tokio::time::advance(BARRIER_TIMEOUT).await;
+        assert!(holds_call(withheld, "renewal"));
+        assert_eq!(withheld.release_call().unwrap().bytes, "heartbeat");
+        assert_eq!(withheld.release_call().unwrap().bytes, "renewal");
+        assert!(!holds_call(withheld, "next heartbeat"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_leave_early_and_in_order_if_too_many_wait_or_the_node_stops() {
+        let withheld = &mut Withheld::default();
+        hold_frame(withheld, 1);
+        withheld.set_barrier();
+        assert!(holds_call(withheld, "first"));
+        assert!(holds_call(withheld, vec![0; CALL_CAPACITY]));
+        assert_eq!(withheld.release_call().unwrap().bytes, "first");
+        assert!(withheld.release_call().is_none());
+        withheld.expire_barriers();
+        assert_eq!(withheld.release_call().unwrap().bytes.len(), CALL_CAPACITY);
     }
 }

@@ -26,6 +26,7 @@ struct Driver {
     sent: Vec<Bytes>,
     changes: usize,
     syncs: usize,
+    frames_with_repeats: usize,
 }
 
 impl Sink for Driver {
@@ -40,6 +41,9 @@ impl Sink for Driver {
     fn done(&mut self, _: WriteId, result: Result<Receipt, WriteError>) {
         assert!(result.unwrap().seq.is_some());
         self.receipts += 1;
+    }
+    fn sent_deferred(&mut self) {
+        self.frames_with_repeats += 1;
     }
     fn is_busy(&self) -> bool {
         self.is_busy
@@ -291,12 +295,13 @@ fn each_write_takes_one_sync_although_a_deferred_one_is_stored_twice() {
     for writes in [1, 2] {
         let mut author = Author::new(true);
         author.use_up_tokens();
-        author.driver.syncs = 0;
+        (author.driver.syncs, author.driver.frames_with_repeats) = (0, 0);
         // The second write finds the disk busy, and shares the frame that repeats the first.
         (0..writes).for_each(|key| author.set(key, 1));
         assert_eq!((author.frames(), author.driver.syncs), (0, 1));
         author.pass(30_000);
         assert_eq!((author.frames(), author.driver.syncs), (1, writes as usize));
+        assert_eq!(author.driver.frames_with_repeats, 1);
         assert_eq!(author.driver.receipts, 0);
         author.commit();
         assert_eq!(author.driver.receipts, writes as usize);
