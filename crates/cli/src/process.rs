@@ -46,12 +46,17 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
     run(Builder::new_multi_thread(), Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
+/// When an idle thread of a node's blocking pool ends. The threads take turns, so with tokio's 10 s
+/// the pool never shrinks under load, and each thread keeps its own heap (ADR 0112).
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
+
 /// Runs a node, with one worker thread for every four cores unless `TOKIO_WORKER_THREADS` is set.
 /// One task owns the node, and waking a second thread takes longer than most requests (ADR 0071).
 pub(crate) fn block_on_node_runtime<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let mut builder = Builder::new_multi_thread();
+    builder.thread_keep_alive(THREAD_KEEP_ALIVE);
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         if cores <= 4 {
@@ -69,7 +74,11 @@ fn block_on_beside_one_worker<T>(
 ) -> Result<T, Failure> {
     let help = "raise the limits of threads and open files (ulimit -u -n)";
     let failed = |error: std::io::Error| Failure::new(Local::Runtime, &error, help);
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let runtime = Builder::new_current_thread()
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
+        .enable_all()
+        .build()
+        .map_err(failed)?;
     let handle = runtime.handle().clone();
     let (_running, ended) = oneshot::channel::<()>();
     let worker = move || {
