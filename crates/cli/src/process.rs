@@ -46,8 +46,8 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
     run(Builder::new_multi_thread(), Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
-/// When an idle thread of a node's blocking pool ends. The threads take turns, so with tokio's 10 s
-/// the pool never shrinks under load, and each thread keeps its own heap (ADR 0112).
+/// The idle timeout of a node's blocking threads, each of which keeps its own heap (ADR 0112).
+/// They get work round-robin, so with tokio's default of 10 s the pool never shrinks under load.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 /// Runs a node, with one worker thread for every four cores unless `TOKIO_WORKER_THREADS` is set.
