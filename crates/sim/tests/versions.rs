@@ -55,23 +55,19 @@ fn a_mesh_moves_when_its_last_member_is_upgraded_also_if_that_one_failed_long_ag
     }
 }
 
-/// What a node of protocol version 2 announces.
-fn of_version_2() -> Announced {
-    let mut announced = Announced::new(1);
-    announced.protocol = 2;
-    announced
-}
-
 #[test]
-fn a_mesh_stays_at_version_2_until_its_last_member_reads_version_3() {
+fn a_mesh_stays_at_each_version_until_its_last_member_reads_the_next() {
     let mut outdated = [Author::new(&[1; 32], 1)];
     let mut world = mixed(&mut outdated, 3);
-    announce(&mut world, &mut outdated[0], Some(of_version_2()));
-    world.run_for(seconds(60));
-    assert_eq!(versions(&world), [2; 4]);
-    announce(&mut world, &mut outdated[0], Some(Announced::new(2)));
-    world.run_for(seconds(10));
-    assert_eq!(versions(&world), [3; 4]);
+    for version in 2..=PROTOCOL_VERSION {
+        let mut announced = Announced::new(version - 1);
+        announced.protocol = version;
+        announce(&mut world, &mut outdated[0], Some(announced));
+        world.run_for(seconds(10));
+        assert_eq!(versions(&world), [version; 4]);
+        world.run_for(seconds(50));
+        assert_eq!(versions(&world), [version; 4]);
+    }
 }
 
 #[test]
