@@ -60,7 +60,9 @@ pub use operations::status::{Digest, Status, WholeStatus};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
-pub use operations::{agents, changes, claims, exposed, files, health, life, peers, topology};
+pub use operations::{
+    agents, changes, claims, exposed, files, health, life, merge, peers, topology,
+};
 pub use operations::{inspection, logs, queues, reservations, tasks, tokens, workers};
 pub use proxy::Forwarder;
 pub use server::{Loopback, Token, serve};

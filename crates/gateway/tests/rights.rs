@@ -161,6 +161,7 @@ fn admin_body(id: &str) -> Value {
         "freeze" => json!({ "frozen": true }),
         "retire" => json!({ "node": "ada" }),
         "create_token" => json!({ "agent": "eve", "allow": ["write:x"] }),
+        "merge_unmerged" => json!({ "path": "/unmerged.jsonl" }),
         "start_leaders" => json!({ "recover": true }),
         _ => json!({}),
     }

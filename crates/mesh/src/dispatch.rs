@@ -151,6 +151,9 @@ impl Dispatcher {
             Request::CopyPart(region, copy, offset) => {
                 leaders.on_copy_part(asker.0, &region, (copy, offset)).await
             }
+            Request::CompareLog(group, end) => leaders.on_compare_log(&group, end).await,
+            Request::DiscardLog(group, id) => leaders.on_discard_log(asker.0, &group, id).await,
+            Request::MissingContents(id, applied) => leaders.on_missing_contents(id, applied).await,
             Request::Join(group) => leaders.on_join(asker.0, group).await,
             Request::Voter(id, rpc) => leaders.on_rpc(asker.0, id, *rpc).await,
             Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,

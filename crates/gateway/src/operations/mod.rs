@@ -21,6 +21,7 @@ pub mod life;
 pub mod logs;
 pub mod mail;
 pub mod many;
+pub mod merge;
 mod openapi;
 pub(crate) mod paths;
 pub mod peers;
@@ -63,6 +64,7 @@ table! {
     agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ReportNumber;
     exposed: Expose;
     claims: ListClaims, ActOnClaim, ReopenClaim, ListLeaders, StartLeaders;
+    merge: MergeUnmerged;
     reservations: ActOnPaths;
     queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;
     tasks: ListTasks, GetTask, ActOnTask, TakeTask, GiveBackTask;

@@ -10,11 +10,13 @@ use serde::{Deserialize, Serialize};
 pub struct Copies {
     /// The region; null for the mesh.
     pub region: Option<String>,
-    /// The names of the voters, and then of the learners for which acknowledgements wait.
+    /// The names of the voters, and then of the learners, that have everything, with the long
+    /// bodies and results. It is empty while no leader confirms that.
     pub current: Vec<String>,
-    /// The names of the learners that are catching up, or have just fallen asleep.
+    /// The names of the other voters and learners.
     pub behind: Vec<String>,
-    /// Why there is only one copy, if another member may keep a second.
+    /// Why there is only one copy although another member may keep a second, or why the copies are
+    /// not confirmed or compared.
     pub warning: Option<String>,
     /// The result of the last `leaders recover` at this node since its start.
     pub recovery: Option<Recovery>,
@@ -39,6 +41,9 @@ pub struct Recovery {
     pub done_claims: u64,
     /// The names of the voters and learners that offered no copy, and may have a newer one.
     pub unreached: Vec<String>,
+    /// Whether there are such nodes, and no other member has offered a copy either.
+    #[serde(default)]
+    pub was_alone: bool,
 }
 
 impl From<leaders::Copies> for Copies {
@@ -50,7 +55,8 @@ impl From<leaders::Copies> for Copies {
 
 impl From<leaders::Recovery> for Recovery {
     fn from(recovery: leaders::Recovery) -> Self {
-        let leaders::Recovery { tasks, done_tasks, held_claims, done_claims, .. } = recovery;
+        let leaders::Recovery { tasks, done_tasks, held_claims, done_claims, was_alone, .. } =
+            recovery;
         let (source, from) = match recovery.source {
             RecoverySource::Copy(name) => ("copy", Some(name)),
             RecoverySource::OtherRecovery(name) => ("other_recovery", Some(name)),
@@ -58,6 +64,6 @@ impl From<leaders::Recovery> for Recovery {
             _ => ("nothing", None),
         };
         let (source, unreached) = (source.into(), recovery.unreached);
-        Recovery { source, from, tasks, done_tasks, held_claims, done_claims, unreached }
+        Recovery { source, from, tasks, done_tasks, held_claims, done_claims, unreached, was_alone }
     }
 }

@@ -27,8 +27,8 @@ pub struct NodeChange {
     /// `value`, `file`, `task` or `claim`.
     pub kind: &'static str,
     /// For a value or a file, `written` or `deleted`. For a task, `added`, `taken`, `finished`,
-    /// `failed`, `cancelled`, `retried`, `cleared` or `merged` from a backup. For a claim, `held`,
-    /// `done` or `reopened`.
+    /// `failed`, `cancelled`, `retried`, `cleared` or `merged` from another copy. For a claim,
+    /// `held`, `done`, `reopened` or `merged`.
     pub action: &'static str,
     /// The key, or the name of the file, the queue or the claim.
     pub name: Bytes,
@@ -70,7 +70,7 @@ impl NodeChange {
         scope: Scope,
         WorkChange { at_ms, name, id, kind, number, agent }: WorkChange,
     ) -> Self {
-        let has_count = matches!(kind, WorkKind::Cleared | WorkKind::Merged);
+        let has_count = matches!(kind, WorkKind::Cleared | WorkKind::Merged) && number > 0;
         let (kind, action) = match kind {
             WorkKind::Added => ("task", "added"),
             WorkKind::Taken => ("task", "taken"),
@@ -79,7 +79,8 @@ impl NodeChange {
             WorkKind::Cancelled => ("task", "cancelled"),
             WorkKind::Retried => ("task", "retried"),
             WorkKind::Cleared => ("task", "cleared"),
-            WorkKind::Merged => ("task", "merged"),
+            WorkKind::Merged if has_count => ("task", "merged"),
+            WorkKind::Merged => ("claim", "merged"),
             WorkKind::Held => ("claim", "held"),
             WorkKind::Done => ("claim", "done"),
             WorkKind::Reopened => ("claim", "reopened"),

@@ -349,7 +349,8 @@ impl FileWriter {
         let (blobs, name) =
             (&self.mesh.inner.blobs, content.stored_name(stem, self.mesh.node_id()));
         blobs.begin_upload(content);
-        let has_copy = blobs.ensure_task_content_copy(content).await?;
+        let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
+        let has_copy = blobs.ensure_task_content_copy(content, copies).await?;
         let shortfall = (!has_copy).then(|| "no other lasting member has taken a copy".into());
         let file = FileInfo::of_task(&name).ok_or(FileError::NotFound(name))?;
         Ok(StoredFile { file, shortfall })
@@ -418,7 +419,7 @@ impl FileWriter {
             }
             let inner = &self.mesh.inner;
             inner.blobs.sweep().await?;
-            Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders.context)).await;
+            Box::pin(task_storage::collect_all(&inner.blobs, &inner.leaders)).await;
             loop {
                 let reserved;
                 (reserved, intake) = blocking(move || (intake.reserve(size), intake)).await;

@@ -26,6 +26,7 @@ pub(crate) mod life;
 pub(crate) mod mail;
 pub(crate) mod many;
 mod members;
+mod merge;
 mod network;
 pub(crate) mod options;
 pub mod peer_registry;

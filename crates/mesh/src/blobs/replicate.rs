@@ -89,7 +89,12 @@ impl Blobs {
     }
 
     /// Waits until `peer` has a copy, and verifies a random range of it.
-    async fn confirm(&self, peer: &Peer, content: Content, name: &str) -> Result<(), String> {
+    pub(super) async fn confirm(
+        &self,
+        peer: &Peer,
+        content: Content,
+        name: &str,
+    ) -> Result<(), String> {
         if !peer.is_here {
             return Err(FetchError::Absent.to_string());
         }

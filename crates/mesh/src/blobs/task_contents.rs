@@ -6,15 +6,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::Blobs;
-use super::peers::peers_in_version;
+use super::peers::{Peer, peers_for, peers_in_version};
 use super::replicate::COPIES;
+use super::shares::share_of;
 use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::protocol::files::Content;
+use crate::protocol::files::{Content, Reply};
 
 /// How long an upload is protected while no task refers to it.
 const UPLOAD_GRACE: Duration = Duration::from_secs(3_600);
@@ -24,6 +27,8 @@ const STARTUP_GRACE: Duration = Duration::from_secs(600);
 /// the leaders comes later than `CONFIRMATION_TTL`.
 const COPY_GRACE: Duration = Duration::from_secs(30);
 const CONFIRMATION_TTL: Duration = Duration::from_secs(10);
+/// The shortest wait for further copies once one is confirmed.
+const SLOWER_COPY_WAIT: Duration = Duration::from_millis(500);
 /// An absent holder still counts for this long, so that a restart causes no copying.
 const ABSENCE_GRACE: Duration = Duration::from_secs(60);
 /// How long one round may spend on copies, and the delay after a failed one.
@@ -70,6 +75,24 @@ pub(crate) struct Candidates {
     epoch: u64,
 }
 
+impl Candidates {
+    /// Keeps the contents that `is_needed` names, although the leaders have answered that they are
+    /// not in use.
+    pub(crate) fn protect_unused(
+        &mut self,
+        answers: &[(bool, u64)],
+        is_needed: impl Fn(&Content) -> bool,
+    ) {
+        for (content, _) in
+            self.contents.iter().zip(answers).filter(|(_, (is_in_use, _))| !is_in_use)
+        {
+            if self.unprotected.contains(content) && is_needed(content) {
+                self.unprotected.remove(content);
+            }
+        }
+    }
+}
+
 impl Blobs {
     /// Protects a content until [`Blobs::end_upload`].
     pub(crate) fn begin_upload(&self, content: Content) {
@@ -100,15 +123,72 @@ impl Blobs {
         }
     }
 
-    /// Replicates a content, unless a copy was confirmed recently. Returns whether another member
-    /// has one.
-    pub(crate) async fn ensure_task_content_copy(&self, content: Content) -> Result<bool, Stopped> {
+    /// Replicates a content, unless a copy was confirmed recently. It goes to the nodes that are
+    /// `in_sync` with the log, or else to others. Returns whether another member has one.
+    pub(crate) async fn ensure_task_content_copy(
+        &self,
+        content: Content,
+        in_sync: Vec<NodeId>,
+    ) -> Result<bool, Stopped> {
         let other = self.lock().tasks.contents.get(&content).and_then(|tracked| tracked.other);
         if other.is_some_and(|(_, at)| at.elapsed() < CONFIRMATION_TTL) {
             return Ok(true);
         }
         let is_lasting = !self.handle.is_ephemeral().await.ok_or(Stopped)?;
-        self.copy_task_content(content, COPIES - usize::from(is_lasting)).await
+        let wanted = COPIES - usize::from(is_lasting);
+        let holders = self.copy_to_all(content, in_sync).await?;
+        let Some(holder) = holders.first().filter(|_| holders.len() >= wanted) else {
+            return self.copy_task_content(content, wanted).await;
+        };
+        if let Some(tracked) = self.lock().tasks.contents.get_mut(&content) {
+            tracked.other = Some((*holder, Instant::now()));
+        }
+        Ok(true)
+    }
+
+    /// Asks `nodes` for copies at once, and returns those that have one. A node that is much slower
+    /// than the first is not waited for, and completes its copy by itself.
+    async fn copy_to_all(
+        &self,
+        content: Content,
+        nodes: Vec<NodeId>,
+    ) -> Result<Vec<NodeId>, Stopped> {
+        if nodes.is_empty() {
+            return Ok(nodes);
+        }
+        let mut peers =
+            self.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
+        peers.retain(|peer| nodes.contains(&peer.id));
+        let confirm = async |peer: Peer| self.confirm(&peer, content, "").await.map(|()| peer.id);
+        let mut asked = FuturesUnordered::from_iter(peers.into_iter().map(&confirm));
+        let (began, mut holders) = (Instant::now(), Vec::new());
+        while holders.is_empty()
+            && let Some(answer) = asked.next().await
+        {
+            holders.extend(answer);
+        }
+        let deadline = Instant::now() + began.elapsed().max(SLOWER_COPY_WAIT);
+        while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
+            holders.extend(answer);
+        }
+        Ok(holders)
+    }
+
+    /// Copies a content that `owner` has stored into this node's store. Returns whether it is here.
+    pub(crate) async fn fetch_task_content(
+        self: &Arc<Self>,
+        content: Content,
+        owner: NodeId,
+    ) -> Option<bool> {
+        let store = self.store.as_ref()?;
+        if store.keep(&content) {
+            return Some(true);
+        }
+        let share = self.handle.read(move |view| share_of(view.node, owner)).await?;
+        self.note_shares(store).await?;
+        let mut state = self.begin_copy(content, None, share)?;
+        let ended = state.wait_for(|state| !matches!(state, Reply::Copying(_))).await;
+        Some(*ended.ok()? == Reply::Kept)
     }
 
     async fn copy_task_content(&self, content: Content, wanted: usize) -> Result<bool, Stopped> {

@@ -2,6 +2,8 @@
 //! answers of proxies, and the write-ahead logs. They are here because these types are private.
 
 #[cfg(test)]
+mod merge_vectors;
+#[cfg(test)]
 mod task_vectors;
 #[cfg(test)]
 mod vectors;
@@ -110,7 +112,7 @@ fn exercise(mut table: Table) {
     let all = Name { region: String::new(), text: String::new() };
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
-    let commands = table.export_commands(None, 1);
+    let commands = table.successor_commands(None, 1, 7);
     Table::default().apply(&Batch { after: 0, elapsed: Duration::ZERO, commands: commands.into() });
     table.apply(&Batch { after: table.batches, elapsed: Duration::MAX, commands: [].into() });
     assert_eq!(table.next_expiry(), None);

@@ -30,7 +30,7 @@ pub(super) type Samples = Vec<(&'static str, Vec<u8>)>;
 
 const TTL: Duration = Duration::new(30, 500);
 
-fn group() -> GroupId {
+pub(super) fn group() -> GroupId {
     GroupId { epoch: 2, random: 300, region: "eu".into(), signature: vec![5, 6] }
 }
 
@@ -50,12 +50,12 @@ fn vote() -> Vote<u64> {
     Vote::new_committed(3, 7)
 }
 
-fn log_id(index: u64) -> LogId<u64> {
+pub(super) fn log_id(index: u64) -> LogId<u64> {
     LogId::new(CommittedLeaderId::new(3, 7), index)
 }
 
 /// Voter 7 is being replaced by voter 8.
-fn members() -> Membership<u64, NodeKey> {
+pub(super) fn members() -> Membership<u64, NodeKey> {
     let voters = vec![BTreeSet::from([7]), BTreeSet::from([8])];
     Membership::new(voters, BTreeMap::from([(7, [1; 32]), (8, [2; 32])]))
 }
@@ -250,7 +250,7 @@ fn entries() -> Samples {
     all.map(|(name, entry)| (name, encode(&entry))).into()
 }
 
-fn announcement() -> Announcement {
+pub(super) fn announcement() -> Announcement {
     let voters = vec![(7, [1; 32]), (8, [2; 32])];
     let trailer = Trailer::default();
     Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters, trailer }
@@ -312,6 +312,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::of_prefetches())
         .chain(super::task_vectors::of_exclusions())
         .chain(super::task_vectors::of_inspection())
+        .chain(super::merge_vectors::all())
         .chain(of_copies())
     {
         for (name, bytes) in samples {

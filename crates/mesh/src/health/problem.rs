@@ -68,8 +68,8 @@ pub enum Problem {
     /// No leader with a majority of the voters answers this node.
     #[error(
         "tasks and claims are stopped, because this node reaches no majority of the leaders. \
-         Start those that are asleep; `knhk-mesh leaders` names them. If they are gone for good, \
-         run `knhk-mesh leaders recover`"
+         Check its network, and start those that are asleep; `knhk-mesh leaders` names them. If \
+         they are gone for good, see docs/RECOVERY.md"
     )]
     NoMajority,
     /// A node speaks another version of the protocol, so that there can be no link with it.
@@ -322,14 +322,15 @@ pub enum Problem {
         /// The name of that member.
         other: String,
     },
-    /// The leaders were recovered from a copy that lacked some of what this node had.
+    /// A copy of the claims and tasks on this node had diverged, and some of it was not merged.
     #[error(
-        "the leaders were recovered without what only this node had accepted (tasks: {tasks}, \
+        "the mesh went on without what only this node had accepted (tasks: {tasks}, \
          results: {results}, done claims: {claims}). {}",
         match file {
             Some(file) => format!(
-                "{} lists them: add what is still needed with `knhk-mesh task add`, and delete \
-                 that file",
+                "{} lists them. Remove the lines that are not needed, run `knhk-mesh leaders \
+                 merge FILE` on an admin, and then delete the file. If there is a folder \
+                 `unmerged` beside it, that belongs to the file",
                 file.display()
             ),
             None => "Add again what is still needed; a restart ends this notice".into(),

@@ -23,7 +23,7 @@ pub(super) type Verdict = Option<Outcome>;
 const fn needed(op: &TaskOp) -> Option<Verb> {
     Some(match op {
         TaskOp::GiveBack | TaskOp::Paths(_, Action::Release) => return None,
-        TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_) => Verb::Add,
+        TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_) | TaskOp::MergeCopy(_) => Verb::Add,
         TaskOp::Act(_, TaskAction::Cancel | TaskAction::Retry) => Verb::Manage,
         TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
         TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Log(..) => Verb::Work,
@@ -112,6 +112,9 @@ impl Voter {
         }
         if matches!(request.op, TaskOp::Merge(_)) && !self.may_merge(from.node).await.ok_or(None)? {
             return Err(Some(Outcome::Refused(Refusal::NotMergeable)));
+        }
+        if let TaskOp::MergeCopy(merge) = &mut request.op {
+            self.screen_merge(&request.name, merge).await.ok_or(None)?;
         }
         self.keep_in_region(from, request).await
     }

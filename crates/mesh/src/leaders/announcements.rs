@@ -216,7 +216,7 @@ impl Context {
     }
 
     /// The voters of `known` that have said that their logs do not vote any more.
-    fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
+    pub(super) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
         let own = self.own_voter(&known.group).map(|voter| voter.log.owner.id);
         let seats = lock(&self.seats);
         let is_lost = |(id, node): &&(VoterId, NodeKey)| match *node == self.me {

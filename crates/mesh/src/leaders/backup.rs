@@ -13,16 +13,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::Phase;
 use tokio::time::sleep;
 
+use super::merging::{Items, of_claims};
 use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
 use crate::error::{Stopped, VersionError};
 use crate::fs::blocking;
 use crate::protocol::copies::Origin;
+use crate::protocol::merge::{Events, MergeItem, MergeTerms};
 use crate::protocol::tasks::{Part, Task, TaskOp, TaskRequest};
 use crate::protocol::{
     Action, ClaimError, ClaimState, Holder, Lease, Name, Outcome, SavedClaims, typed,
@@ -34,32 +36,69 @@ use crate::storage::restored::{self, Note};
 const UNKNOWN_EPOCHS: u16 = 4;
 /// How often a restored node looks for leaders.
 const POLL_EVERY: Duration = Duration::from_millis(250);
+/// For how long it waits for its leader to move to protocol version 4, if no member is outdated.
+const VERSION_WAIT: Duration = Duration::from_secs(10);
+
+fn item_without_events(task: Task) -> MergeItem {
+    MergeItem::Task { task: task.into(), events: Events::default(), seen: 0 }
+}
 
 impl Context {
-    /// The tasks of `region`, read page by page.
-    async fn tasks(&self, region: &str) -> Result<Vec<Part>, ClaimError> {
-        let (mut parts, mut name) = (Vec::new(), Name { region: region.into(), text: "".into() });
+    pub(super) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+        let (mut all, mut name) =
+            (BTreeSet::new(), Name { region: region.into(), text: "".into() });
         loop {
-            let queues = match self.task_query(&name, typed::queues()).await {
-                Ok(queues) if !queues.is_empty() => queues,
-                Ok(_) | Err(ClaimError::Version(_)) => return Ok(parts),
-                Err(error) => return Err(error),
-            };
-            for (queue, _) in queues {
+            let before = all.len();
+            for (queue, _) in self.task_query(&name, typed::queues()).await? {
                 name.text = queue;
-                let mut after = 0;
-                loop {
-                    let page = self.page(&name, (None, after), true).await?;
-                    let Some(last) = page.last().filter(|last| last.number > after) else { break };
-                    after = last.number;
-                    parts.push((name.clone(), page));
-                }
+                all.insert(name.clone());
+            }
+            if all.len() == before {
+                return Ok(all);
             }
         }
     }
 
+    /// The tasks of `region`, read page by page.
+    async fn tasks(&self, region: &str) -> Result<Vec<Part>, ClaimError> {
+        let names = match self.queue_names(region).await {
+            Err(ClaimError::Version(_)) => return Ok(Vec::new()),
+            names => names?,
+        };
+        let mut parts = Vec::new();
+        for name in names {
+            let mut after = 0;
+            loop {
+                let page = self.page(&name, (None, after), true).await?;
+                let Some(last) = page.last().filter(|last| last.number > after) else { break };
+                after = last.number;
+                parts.push((name.clone(), page));
+            }
+        }
+        Ok(parts)
+    }
+
+    /// What a group that lacks protocol version 4, and so cannot merge `copy`, is missing of it.
+    pub(super) async fn missing_items(
+        &self,
+        region: &str,
+        copy: &Table,
+        origin: &Origin,
+    ) -> Result<Items, ClaimError> {
+        let (done, mut claims) = (self.done_claims(region).await?, copy.done_items(region));
+        claims.retain(
+            |it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)),
+        );
+        let claims = claims.into_iter().map(|item| (of_claims(region), item));
+        let tasks = self.missing_tasks(region, copy.tasks_of(region), origin).await?;
+        let tasks = tasks.into_iter().flat_map(|(name, tasks)| {
+            tasks.into_iter().map(move |task| (name.clone(), item_without_events(task)))
+        });
+        Ok(claims.chain(tasks).collect())
+    }
+
     /// The tasks in `own` that the leaders of `region` lack, or have in an earlier state.
-    pub(super) async fn missing_tasks(
+    async fn missing_tasks(
         &self,
         region: &str,
         mut own: Vec<Part>,
@@ -87,13 +126,14 @@ impl Context {
         Ok(own)
     }
 
-    pub(super) async fn done_claims(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+    async fn done_claims(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
         let all = self.leases(region, "").await?.into_iter();
         Ok(all.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect())
     }
 
     /// Gives the leaders of `region` what only `saved` has, if they began with something older.
-    async fn merge_backup(&self, region: &str, saved: &SavedClaims) -> Option<()> {
+    /// Returns what is left, and the terms of the merge.
+    async fn merge_backup(&self, region: &str, saved: &SavedClaims) -> Option<(Items, MergeTerms)> {
         // The leader of the backup's group may answer already for the one that it has recovered.
         let known = loop {
             let group = self.answering_group(region).await;
@@ -110,8 +150,24 @@ impl Context {
         }
         if let Some(origin) = known.trailer.origin {
             let is_source = origin.as_of_ms == saved.taken && known.group.was_founded_by(self.me);
-            if is_source || !(origin.as_of_ms..=origin.founded_ms).contains(&saved.taken) {
-                return Some(());
+            // A group cannot be older than what it began with, unless its founder's clock was slow.
+            let founded_ms = Some(origin.founded_ms).filter(|founded| *founded >= origin.as_of_ms);
+            if is_source
+                || !(origin.as_of_ms..=founded_ms.unwrap_or(u64::MAX)).contains(&saved.taken)
+            {
+                return Some(Default::default());
+            }
+            let began = tokio::time::Instant::now();
+            loop {
+                match self.merge_saved(region, saved, &origin).await {
+                    Ok(left) => return Some(left),
+                    Err(ClaimError::Stopped(_)) => return None,
+                    Err(ClaimError::Version(VersionError::MeshNotSeen { .. }))
+                        if began.elapsed() < VERSION_WAIT => {}
+                    Err(error) if error.is_transient() => {}
+                    Err(_) => break,
+                }
+                self.pause_before_retry(4 * POLL_EVERY).await;
             }
             loop {
                 match self.merge_tasks(region, saved, &origin).await {
@@ -129,9 +185,44 @@ impl Context {
         while self.repeat_done(region, saved).await.is_err() {
             self.pause_before_retry(4 * POLL_EVERY).await;
         }
-        Some(())
+        Some(Default::default())
     }
 
+    /// The merge of protocol version 4. A restore is a deliberate act, so it adds unfinished tasks.
+    async fn merge_saved(
+        &self,
+        region: &str,
+        saved: &SavedClaims,
+        origin: &Origin,
+    ) -> Result<(Items, MergeTerms), ClaimError> {
+        self.check_may_lead().await?;
+        let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
+        let parts = saved.tasks.iter().filter(|(name, _)| name.region == region);
+        let of_tasks = parts.clone().flat_map(|(_, tasks)| tasks).map(|task| task.fence);
+        let last_fence = leases.clone().map(|lease| lease.fence).chain(of_tasks).max().unwrap_or(0);
+        let shared_until_ms = origin.last_added_ms;
+        let terms = MergeTerms { last_fence, adds_unfinished: true, shared_until_ms };
+        let age = Duration::from_millis(self.clock.now().0.saturating_sub(saved.taken));
+        let done = leases.filter(|lease| lease.state == ClaimState::Done && lease.left > age);
+        let done = done.map(|lease| MergeItem::Done {
+            lease: lease.seen_at(age).into(),
+            events: Events::default(),
+        });
+        let mut left = self.merge_leaving(&of_claims(region), done.collect(), terms).await?;
+        for (name, tasks) in parts {
+            let items = tasks.iter().cloned().map(item_without_events).collect();
+            left.extend(self.merge_leaving(name, items, terms).await?);
+        }
+        Ok((left, terms))
+    }
+
+    async fn check_may_lead(&self) -> Result<(), ClaimError> {
+        let may_lead = self.handle.read(|view| view.node.may_lead(&view.node.id()));
+        let why = "the pass of this node does not allow it to lead";
+        may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(ClaimError::Invalid(why))
+    }
+
+    /// The merge of protocol version 3.
     async fn merge_tasks(
         &self,
         region: &str,
@@ -140,13 +231,8 @@ impl Context {
     ) -> Result<(), ClaimError> {
         let own = saved.tasks.iter().filter(|part| part.0.region == region).cloned().collect();
         let missing = self.missing_tasks(region, own, origin).await?;
-        let me = NodeId(self.me);
-        let may_lead =
-            self.handle.read(move |view| view.node.may_lead(&me)).await.ok_or(Stopped)?;
         for (name, tasks) in missing {
-            if !may_lead {
-                return Err(ClaimError::Invalid("the pass of this node does not allow it to lead"));
-            }
+            self.check_may_lead().await?;
             let holder = Holder { node: self.me, agent: String::new(), nonce: 0 };
             match self.request(TaskRequest { name, holder, op: TaskOp::Merge(tasks) }).await? {
                 Outcome::Applied => {}
@@ -281,7 +367,8 @@ impl Leaders {
                 self.is_restored.store(false, std::sync::atomic::Ordering::Relaxed);
             }
             if let Some(saved) = saved {
-                context.merge_backup(context.region_of(scope), saved).await?;
+                let (left, terms) = context.merge_backup(context.region_of(scope), saved).await?;
+                self.list_unmerged(left, terms).await.or_warn("unmerged tasks cannot be listed")?;
             }
         }
         while context.handle.phase().await? == Phase::Recovering {

@@ -53,7 +53,7 @@ impl VoterView {
 /// of them.
 fn obstacle(
     voters: &[VoterView],
-    own_disk: Option<Obstacle>,
+    (own_disk, is_offline): (Option<Obstacle>, bool),
     recover: impl Fn(&VoterView) -> String,
 ) -> Obstacle {
     use SeatState::{Copy, Disk, Lost, Votes};
@@ -94,10 +94,17 @@ fn obstacle(
             }
             all => (format!("the voters {} do not answer", names(all)), format!("{waits} of them")),
         };
-        let remedy = format!(
-            "start {them}, or check the network. Only if that can never be done, {}",
-            recover(best)
-        );
+        // A recovery on a machine that is only offline would split the mesh.
+        let remedy = match is_offline {
+            true => format!(
+                "this node reaches no other member, so check its network first, and start {them}. \
+                 If that can never be done, see docs/RECOVERY.md"
+            ),
+            false => format!(
+                "start {them}, or check the network. Only if that can never be done, {}",
+                recover(best)
+            ),
+        };
         new(ObstacleKind::VotersAbsent, format!("claims are stopped, because {cause}"), remedy)
     } else if copy.is_empty() {
         let cause = format!(
@@ -179,7 +186,8 @@ impl Leaders {
             };
             format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
         };
-        obstacle(&voters, self.own_disk(scope), recover)
+        let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
+        obstacle(&voters, (self.own_disk(scope), is_offline), recover)
     }
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.

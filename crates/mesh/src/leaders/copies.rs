@@ -1,9 +1,12 @@
 //! Reports where the claims and tasks are stored, and what a recovery has kept.
 
+use std::time::Duration;
+
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 
 use super::members::{is_outdated, label, reaches};
+use super::probe::Verdict;
 use super::table::Table;
 use super::{Leaders, lock};
 #[cfg(doc)]
@@ -12,18 +15,22 @@ use crate::health::Problem;
 use crate::node_task::NodeView;
 use crate::protocol::{Announcement, NodeKey};
 
-/// The machines that store the claims and tasks of one group, as its leader announced last:
-/// [`Mesh::copies`].
+/// The leader's answer to a probe confirms its announcement for this long, if there is no link.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
+
+/// The machines that store the claims and tasks of one group: [`Mesh::copies`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Copies {
     /// The region of the group; `None` for the mesh.
     pub region: Option<String>,
-    /// The names of the voters, and then of the learners for which acknowledgements wait.
+    /// The names of the voters, and then of the learners, that have everything, with the long
+    /// bodies and results. It is empty while no leader confirms that.
     pub current: Vec<String>,
-    /// The names of the learners that are catching up, or have just fallen asleep.
+    /// The names of the other voters and learners.
     pub behind: Vec<String>,
-    /// Why there is only one copy, if another member may keep a second.
+    /// Why there is only one copy although another member may keep a second, or why the copies are
+    /// not confirmed or compared.
     pub warning: Option<String>,
     /// The result of the last [`Mesh::recover_leaders`] since this node started.
     pub recovery: Option<Recovery>,
@@ -45,6 +52,8 @@ pub struct Recovery {
     pub done_claims: u64,
     /// The names of the voters and learners that offered no copy, and may have a newer one.
     pub unreached: Vec<String>,
+    /// Whether there are such nodes, and no other member has offered a copy either.
+    pub was_alone: bool,
 }
 
 /// What a recovered group began with.
@@ -68,37 +77,77 @@ impl Recovery {
             (tasks, done_tasks) = (tasks + counts.total(), done_tasks + counts.done);
         }
         let (held_claims, done_claims) = table.held_and_done();
-        Recovery { source, tasks, done_tasks, held_claims, done_claims, unreached }
+        Recovery {
+            source,
+            tasks,
+            done_tasks,
+            held_claims,
+            done_claims,
+            unreached,
+            was_alone: false,
+        }
     }
 }
 
 impl Leaders {
     /// The copies of the groups of the mesh and of the own region.
     pub(crate) fn copies(&self, view: &NodeView<'_>) -> Vec<Copies> {
+        self.probe(CONFIRMED_FOR / 2, |leader| reaches(view, leader.0).is_none());
+        Scope::ALL.into_iter().filter_map(|scope| self.copies_of(view, scope)).collect()
+    }
+
+    fn copies_of(&self, view: &NodeView<'_>, scope: Scope) -> Option<Copies> {
         let names = |nodes: &[NodeKey]| {
             let mut names = Vec::from_iter(nodes.iter().map(|node| label(view.node, *node)));
             names.sort_unstable();
+            names.dedup();
             names
         };
-        let of = |scope| {
-            let known = self.context.announced(self.context.region_of(scope))?;
-            let voters = Vec::from_iter(known.voters.iter().map(|(_, node)| *node));
-            let learners = &known.trailer.learners;
-            let current = [names(&voters), names(&learners.in_sync)].concat();
-            let warning = match &current[..] {
-                [only] => why_only_one(view, &known)
-                    .map(|why| format!("{} have only one copy, on {only}: {why}", subject(&known))),
-                _ => None,
-            };
-            Some(Copies {
-                region: Some(known.group.region.clone()).filter(|region| !region.is_empty()),
-                current,
-                behind: names(&learners.behind),
-                warning,
-                recovery: lock(&self.recoveries.last)[scope as usize].clone(),
-            })
+        let known = self.context.announced(self.context.region_of(scope))?;
+        let (subject, learners) = (subject(&known), &known.trailer.learners);
+        let is_confirmed = self.is_confirmed(view, &known);
+        let is_current = |node: &NodeKey| is_confirmed && reaches(view, *node) != Some(false);
+        let voters = known.voters.iter().map(|(_, node)| *node);
+        let voters = voters.filter(|node| !learners.behind.contains(node));
+        let (voters, absent): (Vec<_>, Vec<_>) = voters.partition(is_current);
+        let (in_sync, lagging): (Vec<_>, Vec<_>) =
+            learners.in_sync.iter().copied().partition(is_current);
+        let current = [names(&voters), names(&in_sync)].concat();
+        let behind = names(&[absent, lagging, learners.behind.clone()].concat());
+        let mut warning = match &current[..] {
+            [] => Some(format!(
+                "no copy of {subject} is known to be current, because no leader confirms one; \
+                 they were last stored on {}",
+                behind.join(", ")
+            )),
+            [only] => why_only_one(view, &known)
+                .map(|why| format!("{subject} have only one copy, on {only}: {why}")),
+            _ => None,
         };
-        Scope::ALL.into_iter().filter_map(of).collect()
+        if let Some(text) = warning.as_mut().filter(|_| !self.uncompared(scope).is_empty()) {
+            *text += &format!(
+                ". Its log was not compared with that of {} since its start",
+                names(&self.uncompared(scope)).join(", ")
+            );
+        }
+        let region = Some(known.group.region.clone()).filter(|region| !region.is_empty());
+        let recovery = lock(&self.recoveries.last)[scope as usize].clone();
+        Some(Copies { region, current, behind, warning, recovery })
+    }
+
+    /// Whether the leader that announced `known` still works.
+    fn is_confirmed(&self, view: &NodeView<'_>, known: &Announcement) -> bool {
+        let scope = known.group.scope();
+        let probes = self.known(scope);
+        match reaches(view, known.leader) {
+            _ if known.leader == self.context.me => {
+                self.voter(scope).is_some_and(|it| it.has_quorum())
+            }
+            Some(reaches) => reaches && !probes.fails(),
+            None => probes
+                .last
+                .is_some_and(|(it, at)| it == Verdict::Works && at.elapsed() < CONFIRMED_FOR),
+        }
     }
 
     /// The problem if a member that is here has had no copy for a while, and neither has another.

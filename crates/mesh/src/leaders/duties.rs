@@ -50,6 +50,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if wants_version_2 && voter.may_use_version(2).await {
             voter.propose(Command::Upgrade).await;
         }
+        voter.overtake_lost_announcement().await;
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {
             announced = announce(&voter).await;
         }
@@ -90,6 +91,18 @@ fn spread<V: Copy, R: Ord>(voters: &mut Vec<V>, region_of: impl Fn(&V) -> R) {
     let mut regions = BTreeSet::new();
     let (first, rest): (Vec<V>, Vec<V>) = voters.iter().partition(|v| regions.insert(region_of(v)));
     *voters = [first, rest].concat();
+}
+
+impl Voter {
+    /// A log that was lost may have announced a later term, which members would follow for ever.
+    async fn overtake_lost_announcement(&self) -> Option<()> {
+        let own = announcement(self)?;
+        let known = self.context.announced(&own.group.region).filter(|it| it.group == own.group)?;
+        let is_lost = (known.leader == own.leader && own.voters.len() == 1)
+            || self.context.lost_seats(&known).len() == known.voters.len();
+        (is_lost && (known.term, known.index) > (own.term, own.index)).then_some(())?;
+        self.campaign_above(known.term.0).await
+    }
 }
 
 fn needs_tick(voter: &Voter) -> bool {

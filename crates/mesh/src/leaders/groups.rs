@@ -185,6 +185,7 @@ impl Leaders {
         }
         let epoch = self.last_epoch().unwrap_or(0).saturating_add(1);
         let mut recovery = self.found(scope, epoch, operator, newest).await?;
+        recovery.was_alone = !offers.has_copy() && !offers.unreached.is_empty();
         for node in offers.unreached {
             recovery.unreached.push(context.name_of(node).await?);
         }
@@ -254,7 +255,8 @@ impl Leaders {
         let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
         let (founded_ms, last_added_ms) = (context.clock.now().0, table.tasks.last_added_ms());
         let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
-        let parts = table.export_commands((scope == Scope::Region).then_some(&group.region), epoch);
+        let region = (scope == Scope::Region).then_some(&group.region[..]);
+        let parts = table.successor_commands(region, epoch, context.unique_random());
         let voter = self.join(group, table).await?;
         voter.learners.origin.get_or_init(|| origin);
         for part in parts {

@@ -25,6 +25,7 @@ impl Leaders {
         query: Query,
     ) -> Option<Answer> {
         let voter = self.find_voter(|owner| owner.group.region == region)?;
+        voter.comparison.until_started().await;
         let is_probe = matches!(query, Query::Silent | Query::Quota(..) | Query::Changes(_, None));
         let answer = self.answer_query(&voter, from, query).await?;
         if !is_probe {
@@ -55,7 +56,8 @@ impl Leaders {
             let mut checked = Vec::with_capacity(all.len());
             for mut request in all {
                 let is_valid = request.holder.node == from.node.0
-                    && (from.may_lead || !matches!(request.op, TaskOp::Merge(_)))
+                    && (from.may_lead
+                        || !matches!(request.op, TaskOp::Merge(_) | TaskOp::MergeCopy(_)))
                     && task_client::check(&request).is_ok()
                     && self.allows_name(from, region, &request.name);
                 checked.push(match is_valid {
@@ -110,7 +112,7 @@ impl Leaders {
         Some(Answer::Joined(voter.log.owner.id))
     }
 
-    fn find_voter(&self, wanted: impl Fn(&Owner) -> bool) -> Option<Arc<Voter>> {
+    pub(super) fn find_voter(&self, wanted: impl Fn(&Owner) -> bool) -> Option<Arc<Voter>> {
         lock(&self.voters).iter().flatten().find(|voter| wanted(&voter.log.owner)).cloned()
     }
 

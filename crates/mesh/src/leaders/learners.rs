@@ -34,7 +34,10 @@ pub(super) struct LearnerState {
     /// Those that are not about to become voters. They get no heartbeats, so a laptop stays quiet.
     pub(super) passive: Mutex<BTreeSet<VoterId>>,
     pub(super) in_sync: watch::Sender<BTreeSet<VoterId>>,
-    announced: Mutex<Learners>,
+    /// Whether each of the other voters and learners has the long bodies and results.
+    pub(super) has_contents: Mutex<BTreeMap<VoterId, bool>>,
+    /// A member that is here and should have a copy, if none has been in sync for a while.
+    pub(super) overdue: Mutex<Option<NodeKey>>,
     /// Set if this node has founded the group.
     pub(super) origin: OnceLock<Origin>,
 }
@@ -77,23 +80,38 @@ impl Voter {
             || self.members().voter_ids().any(|voter| voter == id)
     }
 
-    /// Changes what the next announcement says about the learners.
-    pub(super) fn change_learners(&self, change: impl FnOnce(&mut Learners)) {
-        let mut announced = lock(&self.learners.announced);
-        let before = announced.clone();
-        change(&mut announced);
-        if *announced != before {
-            // The clock keeps it rising across a restart.
-            announced.revision = self.context.clock.now().0.max(before.revision + 1);
+    /// The learners that are current, and the voters and learners that are not.
+    fn copies(&self) -> Learners {
+        let (members, in_sync) = (self.members(), self.learners.in_sync.borrow().clone());
+        let (seats, has_contents) = (self.seats(), lock(&self.learners.has_contents).clone());
+        let mut copies = Learners { overdue: *lock(&self.learners.overdue), ..Learners::default() };
+        for (id, node) in members.nodes().filter(|(id, _)| **id != self.log.owner.id) {
+            if seats.contains_key(id) {
+                let is_silent = !self.answers(*id) && self.silence_of(*id) >= self.max_lag();
+                copies
+                    .behind
+                    .extend((is_silent || has_contents.get(id) == Some(&false)).then_some(node));
+            } else if in_sync.contains(id) && has_contents.get(id) == Some(&true) {
+                copies.in_sync.push(*node);
+            } else if seats.len() == 1 && seats.contains_key(&self.log.owner.id) {
+                copies.behind.push(*node);
+            }
         }
+        copies
+    }
+
+    fn max_lag(&self) -> Duration {
+        2 * self.context.settings.failover
     }
 
     /// The end of the announcement. Each leader passes on the origin that it has heard.
     pub(super) fn trailer(&self) -> Trailer {
         let group = &self.log.owner.group;
         let known = self.context.announced(&group.region).filter(|known| known.group == *group);
-        let origin = self.learners.origin.get().copied().or(known.and_then(|it| it.trailer.origin));
-        Trailer { learners: lock(&self.learners.announced).clone(), origin }
+        let Trailer { learners: before, origin } = known.map(|it| it.trailer).unwrap_or_default();
+        let mut learners = Learners { revision: before.revision, ..self.copies() };
+        learners.revision = before.revision.saturating_add((learners != before).into());
+        Trailer { learners, origin: self.learners.origin.get().copied().or(origin) }
     }
 }
 
@@ -111,7 +129,7 @@ pub(super) async fn track(voter: Arc<Voter>) {
         };
         if learners.is_empty() {
             tracker = Tracker::default();
-            publish(&voter, &learners, BTreeSet::new());
+            publish(&voter, BTreeSet::new()).await;
             if server.changed().await.is_err() {
                 return;
             }
@@ -127,8 +145,7 @@ pub(super) async fn track(voter: Arc<Voter>) {
             };
             (now.last_applied.map(|last| last.index), Vec::from_iter(learners.keys().map(report)))
         };
-        let max_lag = 2 * voter.context.settings.failover;
-        publish(&voter, &learners, tracker.update(Instant::now(), applied, &reports, max_lag));
+        publish(&voter, tracker.update(Instant::now(), applied, &reports, voter.max_lag())).await;
         let is_behind = reports.iter().any(|report| report.matched < applied);
         if is_behind || timeout(CHECK_EVERY, metrics.changed()).await.is_ok() {
             sleep(CHECK_BEHIND_EVERY).await;
@@ -149,12 +166,13 @@ async fn present(voter: &Voter, mut all: BTreeMap<VoterId, NodeKey>) -> Option<B
     here.await
 }
 
-fn publish(voter: &Voter, all: &BTreeMap<VoterId, NodeKey>, in_sync: BTreeSet<VoterId>) {
-    let nodes = |wanted: bool| {
-        all.iter().filter(|(id, _)| in_sync.contains(id) == wanted).map(|(_, node)| *node).collect()
-    };
-    voter.change_learners(|it| (it.in_sync, it.behind) = (nodes(true), nodes(false)));
+async fn publish(voter: &Voter, in_sync: BTreeSet<VoterId>) {
+    let has_new = !in_sync.is_subset(&voter.learners.in_sync.borrow());
     voter.learners.in_sync.send_if_modified(|old| std::mem::replace(old, in_sync) != *old);
+    if has_new {
+        // Only an append shows that a learner has come back with less than it had.
+        let _ = voter.raft.trigger().heartbeat().await;
+    }
 }
 
 /// The state of a learner at one moment.

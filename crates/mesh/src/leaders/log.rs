@@ -2,6 +2,7 @@
 //! data folder, each change is on disk before it is acknowledged. The log has a file of its own, so
 //! that writes of records never delay it.
 
+mod history;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -100,14 +101,25 @@ impl State {
         self.applied.last_log_id
     }
 
+    fn unapplied(&self) -> impl DoubleEndedIterator<Item = &Entry<Types>> {
+        let first = self.last_applied().map_or(0, |last| last.index.saturating_add(1));
+        self.entries.range(first..).map(|(_, entry)| entry)
+    }
+
     /// The table after all entries, also those that are not known to be committed.
-    pub(super) fn newest_table(&self) -> Table {
+    fn with_unapplied(&self) -> Table {
         let mut table = self.table.clone();
-        for entry in self.entries.values().filter(|e| Some(e.log_id) > self.applied.last_log_id) {
+        for entry in self.unapplied() {
             if let EntryPayload::Normal(batch) = &entry.payload {
                 table.apply(batch);
             }
         }
+        table
+    }
+
+    /// The same, or the table that the group inherits while its import is incomplete.
+    pub(super) fn newest_table(&self) -> Table {
+        let table = self.with_unapplied();
         if table.is_open { table } else { self.inherited.clone() }
     }
 

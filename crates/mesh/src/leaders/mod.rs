@@ -22,6 +22,8 @@ mod bootstrap;
 mod check;
 mod choice;
 mod claims;
+mod comparison;
+mod contents;
 mod copies;
 mod duties;
 mod exclusion;
@@ -32,6 +34,8 @@ mod holds;
 mod learners;
 pub(crate) mod log;
 mod members;
+mod merge_check;
+mod merging;
 mod prefetch_service;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
@@ -53,6 +57,7 @@ pub(crate) mod table;
 pub(crate) mod task_client;
 mod tasks;
 mod timeouts;
+pub(crate) mod unmerged;
 mod vanished;
 pub(crate) mod verifier;
 mod voter;
@@ -62,9 +67,10 @@ pub(crate) mod workers;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -80,6 +86,7 @@ use crate::fs::StoreError;
 use crate::node_task::NodeHandle;
 use crate::protocol::copies::Learners;
 use crate::protocol::{Announcement, GroupId, NodeKey};
+use crate::storage::blob_store::BlobStore;
 use log::Log;
 use repair::LogFault;
 use table::Table;
@@ -91,10 +98,12 @@ pub use crate::lease::Deadline;
 pub use crate::protocol::{Action, ClaimError, ClaimInfo, ClaimState, Group};
 pub use check::ClaimsCheck;
 pub use claims::{Claim, ClaimChanges};
+pub(crate) use contents::Missing;
 pub use copies::{Copies, Recovery, RecoverySource};
 pub use groups::FoundError;
 pub use hand_over::{KeptSeat, WhyKept};
 pub(crate) use log::inspect as inspect_log;
+pub use merging::{MergeError, Merged};
 pub(crate) use tasks::FORGOTTEN_AT_ONCE;
 
 /// The capacity of the queue of voters that are about to stop.
@@ -178,8 +187,12 @@ pub(crate) struct Context {
     seats: Mutex<check::Seats>,
     /// Notified when a request gets no answer from a leader.
     leader_missed: Notify,
-    /// Notified when a voter has stopped by itself.
+    /// Notified when a voter has stopped by itself, or has to give up its log.
     voter_failed: Notify,
+    /// Where the long bodies and results are. Weak, so that it closes with the node.
+    pub(crate) store: OnceLock<Weak<BlobStore>>,
+    /// By scope.
+    pub(crate) missing: [watch::Sender<contents::Missing>; 2],
 }
 
 /// The deadlines of the states of a hand-over. A state holds until its deadline.
@@ -229,6 +242,8 @@ impl Context {
             seats: Mutex::default(),
             leader_missed: Notify::new(),
             voter_failed: Notify::new(),
+            store: OnceLock::new(),
+            missing: Default::default(),
         }
     }
 
@@ -240,6 +255,11 @@ impl Context {
 
     pub(crate) fn random(&self) -> u64 {
         lock(&self.rng).next_u64()
+    }
+
+    /// A number that no other start draws, even with the same seed and a clock that was set back.
+    fn unique_random(&self) -> u64 {
+        getrandom::u64().unwrap_or_else(|_| self.random())
     }
 
     /// The region in the names of claims and groups of `scope`, which is empty for the mesh.
@@ -265,6 +285,7 @@ pub(crate) struct Logs {
     logs: Vec<(Log, bool)>,
     restored: Option<crate::storage::restored::Note>,
     superseded: superseded::Superseded,
+    unmerged: unmerged::Unmerged,
 }
 
 impl Logs {
@@ -275,8 +296,9 @@ impl Logs {
         }
         let restored = crate::storage::restored::Note::read(folder)?;
         let path = folder.to_owned();
-        let superseded = crate::fs::blocking(move || superseded::Superseded::read(&path)).await;
-        Ok(Logs { folder: Some(folder.to_owned()), logs, restored, superseded })
+        let read = move || (superseded::Superseded::read(&path), unmerged::Unmerged::read(&path));
+        let (superseded, unmerged) = crate::fs::blocking(read).await;
+        Ok(Logs { folder: Some(folder.to_owned()), logs, restored, superseded, unmerged })
     }
 }
 
@@ -291,6 +313,8 @@ pub(crate) struct Leaders {
     tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     recoveries: recovery::Recoveries,
     superseded: superseded::Superseded,
+    unmerged: unmerged::Unmerged,
+    is_stopping: std::sync::atomic::AtomicBool,
     has_stopped: watch::Sender<bool>,
     is_restored: std::sync::atomic::AtomicBool,
     /// Whether the node was started from a secret. It then returns as itself after a lost disk.
@@ -301,7 +325,7 @@ impl Leaders {
     /// Resumes the voters of the logs. Nothing else happens before [`Leaders::run`].
     pub(crate) async fn start(
         context: Context,
-        Logs { folder, logs, restored, superseded }: Logs,
+        Logs { folder, logs, restored, superseded, unmerged }: Logs,
     ) -> Arc<Leaders> {
         let leaders = Arc::new(Leaders {
             context: Arc::new(context),
@@ -311,13 +335,19 @@ impl Leaders {
             tasks: Default::default(),
             recoveries: recovery::Recoveries::default(),
             superseded,
+            unmerged,
+            is_stopping: false.into(),
             has_stopped: watch::Sender::new(false),
             is_of_fleet: false.into(),
             is_restored: restored.is_some().into(),
         });
         for (log, is_original) in logs {
             let mut tasks = leaders.tasks[log.owner.group.scope() as usize].lock().await;
-            leaders.resume(log, is_original, &mut tasks).await;
+            leaders.resume(log.clone(), is_original, &mut tasks).await;
+            if !is_original {
+                log.close().await;
+                tokio::spawn(boxed(Arc::clone(&leaders).resume_copy(log)));
+            }
         }
         if let Some(note) = restored {
             tokio::spawn(boxed(Arc::clone(&leaders).finish_restore(note)));
@@ -340,6 +370,7 @@ impl Leaders {
             () = self.review_superseded() => {}
             () = self.context.ask_voters() => {}
         }
+        self.is_stopping.store(true, std::sync::atomic::Ordering::Relaxed);
         for scope in Scope::ALL {
             self.stop_voter(scope, &mut *self.tasks[scope as usize].lock().await).await;
         }
@@ -372,6 +403,9 @@ impl Leaders {
             tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
             tasks.spawn(boxed(snapshots::take_when_due(Arc::clone(&voter))));
             tasks.spawn(boxed(space::reclaim(Arc::clone(&voter))));
+            tasks.spawn(boxed(comparison::at_start(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter)).map(drop)));
             tasks.spawn(boxed(repair::watch(Arc::clone(&voter))));
             lock(&self.voters)[scope as usize] = Some(Arc::clone(&voter));
             lock(&self.context.own_voters)[scope as usize] = Arc::downgrade(&voter);
@@ -382,6 +416,8 @@ impl Leaders {
     async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {
         let Some(voter) = self.voter(scope) else { return };
         tasks.shutdown().await;
+        voter.comparison.end_start();
+        self.context.missing[scope as usize].send_replace(contents::Missing::default());
         // It may have stopped by itself.
         let _ = voter.raft.shutdown().await;
         voter.log.close().await;
@@ -467,7 +503,9 @@ impl Leaders {
             && voter.silence_of_leader() >= RETIRE_AFTER;
         if is_replaced || known.group > owner.group {
             self.stop_voter(scope, &mut tasks).await;
-            if !is_replaced {
+            // A single voter may have lost entries that only this learner has.
+            let is_learner = members.voter_ids().count() == 1 && !voter.is_voter();
+            if !is_replaced || (is_learner && voter.log.state().end().head != 0) {
                 self.set_aside(&voter.log).await.or_warn("a superseded log cannot be saved")?;
             }
             log::remove(self.folder.as_ref()?, scope)

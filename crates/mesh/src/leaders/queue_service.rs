@@ -46,7 +46,7 @@ impl Voter {
     }
 
     async fn usable_version(&self) -> u8 {
-        for version in [3, 2] {
+        for version in [4, 3, 2] {
             if self.may_use_version(version).await {
                 return version;
             }
@@ -146,7 +146,8 @@ impl Voter {
         name: &Name,
         task_query: &TaskQuery,
     ) -> Option<Answer> {
-        if task_query.version() >= 3 && self.is_current() && !self.may_use_version(3).await {
+        let version = task_query.version();
+        if version >= 3 && self.is_current() && !self.may_use_version(version).await {
             return Some(Answer::Outcome(Outcome::Outdated));
         }
         let pending = self.log.state().table.tasks.pending_for_query(name, task_query);

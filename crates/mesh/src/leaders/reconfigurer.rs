@@ -265,13 +265,20 @@ impl Reconfigurer {
         limit: Duration,
     ) -> BTreeMap<NodeKey, VoterId> {
         let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
-            let (handle, request) = (self.voter.context.handle.clone(), typed::join(group.clone()));
+            let (voter, group) = (Arc::clone(&self.voter), group.clone());
             async move {
+                let handle = &voter.context.handle;
+                let join = async {
+                    if group == voter.log.owner.group {
+                        voter.compare_with(node).await?;
+                    }
+                    handle.ask(node, typed::join(group), limit).await
+                };
                 tokio::select! {
                     biased;
-                    answer = handle.ask(node, request, limit) => (node, answer),
+                    answer = join => (node, answer),
                     // Nodes that stop together must not wait for each other.
-                    () = until_unlinked(&handle, node), if state == State::Here => {
+                    () = until_unlinked(handle, node), if state == State::Here => {
                         (node, Err(RequestError::Refused))
                     }
                 }

@@ -19,7 +19,7 @@ use super::copies::Recovery;
 use super::log::Log;
 use super::members::{reaches, reads_version};
 use super::table::Table;
-use super::{FoundError, Leaders, lock};
+use super::{Context, FoundError, Leaders, lock};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
@@ -96,6 +96,41 @@ pub(super) struct Offers {
     another_goes_first: bool,
     /// The voters and learners that gave no answer.
     pub(super) unreached: BTreeSet<NodeKey>,
+}
+
+impl Offers {
+    pub(super) const fn has_copy(&self) -> bool {
+        self.newest.is_some()
+    }
+}
+
+impl Context {
+    /// The table of the log on `node`, unless that has moved on from `position`.
+    pub(super) async fn fetch_copy(
+        &self,
+        scope: Scope,
+        node: NodeKey,
+        position: LogPosition,
+    ) -> Option<Table> {
+        let (mut bytes, mut failures) = (Vec::new(), 0);
+        while failures < TRIES && (bytes.len() as u64) < MAX_TABLE {
+            let region = self.region_of(scope).to_owned();
+            let request = typed::copy_part(region, position, bytes.len() as u64);
+            match self.handle.ask(node, request, 20 * self.settings.failover).await {
+                Ok(part) if part.len() < PART_BYTES => {
+                    bytes.extend(part);
+                    let table = blocking(move || Table::decode(&bytes)).await;
+                    return table.or_warn("a member sent a malformed copy of the claims");
+                }
+                Ok(part) => {
+                    bytes.extend(part);
+                    failures = 0;
+                }
+                Err(_) => failures += 1,
+            }
+        }
+        None
+    }
 }
 
 impl Leaders {
@@ -178,32 +213,10 @@ impl Leaders {
             return Ok(own.map(|own| (own, self.context.me)));
         };
         drop(own);
-        if let Some(table) = self.fetch(scope, node, position).await {
+        if let Some(table) = self.context.fetch_copy(scope, node, position).await {
             return Ok(Some((LogCopy { position, table }, node)));
         }
         Err(FoundError::CopyNotFetched { member: self.context.name_of(node).await? })
-    }
-
-    async fn fetch(&self, scope: Scope, node: NodeKey, position: LogPosition) -> Option<Table> {
-        let context = &self.context;
-        let (mut bytes, mut failures) = (Vec::new(), 0);
-        while failures < TRIES && (bytes.len() as u64) < MAX_TABLE {
-            let region = context.region_of(scope).to_owned();
-            let request = typed::copy_part(region, position, bytes.len() as u64);
-            match context.handle.ask(node, request, 20 * context.settings.failover).await {
-                Ok(part) if part.len() < PART_BYTES => {
-                    bytes.extend(part);
-                    let table = blocking(move || Table::decode(&bytes)).await;
-                    return table.or_warn("a member sent a malformed copy of the claims");
-                }
-                Ok(part) => {
-                    bytes.extend(part);
-                    failures = 0;
-                }
-                Err(_) => failures += 1,
-            }
-        }
-        None
     }
 
     /// The claims and tasks of `scope` that this node has, also in a log that does not vote.

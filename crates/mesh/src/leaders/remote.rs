@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::LeaderSettings;
+use super::comparison::Comparison;
 use super::log::{BYTES_PER_REQUEST, Log};
 use super::timeouts::{Progress, until_new_link, until_overdue};
 use crate::dropped::Dropped;
@@ -77,6 +78,7 @@ pub(super) struct Peers {
     pub(super) settings: LeaderSettings,
     pub(super) log: Log,
     pub(super) catch_up: Arc<Progress>,
+    pub(super) comparison: Arc<Comparison>,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -144,6 +146,9 @@ impl Replica {
     /// Sends entries or a chunk. While the link works, this waits for up to so many `timeouts`.
     async fn transfer<R>(&self, rpc: Typed<R, Rpc>, timeouts: u32) -> Result<R, RequestError> {
         let (Remote { handle, node, .. }, timeout) = (&self.remote, self.timeout());
+        if !self.peers.comparison.allows(*node) {
+            return Err(RequestError::Refused);
+        }
         tokio::select! {
             biased;
             answer = self.remote.ask(rpc, MAX_TIMEOUTS * timeout) => answer,
@@ -239,7 +244,9 @@ impl RaftNetwork<Types> for Replica {
         self.taken = None;
         // A new leader, a hand-over or a change of the voters is told at once.
         let are_batches = request.entries.iter().all(|entry| match &entry.payload {
-            EntryPayload::Normal(batch) => !matches!(batch.commands[..], [Command::Tick]),
+            EntryPayload::Normal(batch) => {
+                !matches!(batch.commands[..], [Command::Tick] | [Command::Begin(_), ..])
+            }
             _ => false,
         });
         let last_batch = request.entries.last().filter(|_| are_batches).map(|entry| entry.log_id);

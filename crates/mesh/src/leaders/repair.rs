@@ -4,6 +4,7 @@
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
@@ -88,6 +89,16 @@ impl Leaders {
     async fn repair(&self, scope: Scope) {
         let mut tasks = self.tasks[scope as usize].lock().await;
         if let Some(voter) = self.voter(scope) {
+            if voter.comparison.is_outdated.load(Relaxed) {
+                let why =
+                    "the group has gone on with other voters, in a part of the log that was lost";
+                tracing::warn!(target: "knhk_mesh", why, "this node gives up its log of claims");
+                if let Err(why) = self.discard(&voter.log, &mut tasks).await {
+                    let group = voter.log.owner.group.clone();
+                    self.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string())));
+                }
+                return;
+            }
             if voter.runs() {
                 return self.set_log_fault(scope, None);
             }

@@ -27,11 +27,27 @@ impl Voter {
             .any(|id| members.membership().get_node(&id) == Some(&node))
     }
 
+    /// Whether `rpc` could replace entries that this voter has committed alone. Its sender then has
+    /// another history, and `comparison.rs` decides between the two.
+    fn would_overwrite(&self, rpc: &Rpc) -> bool {
+        let vote = match rpc {
+            Rpc::Append(request) => request.vote,
+            Rpc::Snapshot(request) => request.vote,
+            Rpc::Vote(request) => request.vote,
+            _ => return false,
+        };
+        let is_alone = || self.members().voter_ids().eq([self.log.owner.id]);
+        self.comparison.is_asking() || self.leads().is_some_and(|own| vote > own && is_alone())
+    }
+
     pub(super) fn takes(&self, from: NodeKey, rpc: &Rpc) -> bool {
         let (context, group) = (&self.context, &self.log.owner.group);
         if matches!(rpc, Rpc::FoundGroup(_) | Rpc::FoundWith(_)) {
             let is_mesh_voter = context.announced("").is_some_and(|mesh| mesh.names(from));
             return is_mesh_voter && !group.region.is_empty();
+        }
+        if self.would_overwrite(rpc) {
+            return false;
         }
         let mut recruiter = lock(&self.recruiter);
         if self.knows(from) {

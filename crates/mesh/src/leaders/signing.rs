@@ -20,7 +20,7 @@ enum GroupSigner {
 
 impl Context {
     /// Fails if [`Context::sign_group`] would.
-    pub(super) async fn check_may_found(&self, given: Option<&Keypair>) -> Result<(), FoundError> {
+    pub(crate) async fn check_may_found(&self, given: Option<&Keypair>) -> Result<(), FoundError> {
         self.group_signer(given).await.map(drop)
     }
 

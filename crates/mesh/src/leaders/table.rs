@@ -4,7 +4,9 @@
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
 //! batch before it, so this clock is never faster than real time, whoever leads.
 
+mod events;
 mod exclusion;
+mod merge;
 mod version_2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -51,6 +53,8 @@ pub(crate) struct Table {
     done: usize,
     #[serde(skip)]
     done_by_node: BTreeMap<NodeKey, usize>,
+    #[serde(skip)]
+    claim_events: events::ClaimEvents,
 }
 
 impl Table {
@@ -65,7 +69,9 @@ impl Table {
             self.end(&name, ClaimState::Expired);
         }
         self.tasks.advance(self.clock);
-        batch.commands.iter().map(|command| self.execute(command.clone())).collect()
+        let outcomes = batch.commands.iter().map(|command| self.execute(command.clone())).collect();
+        self.tasks.events_mut().end_batch();
+        outcomes
     }
 
     fn execute(&mut self, command: Command) -> Outcome {
@@ -91,7 +97,15 @@ impl Table {
             }
             Command::Exclude(nodes) => self.exclude(nodes),
             Command::Moved(region) => self.tasks.forget_region(&region),
-            Command::Import(_) | Command::Tasks(_) | Command::Tick => {}
+            Command::Begin(random) => {
+                self.is_version_2 = true;
+                self.tasks.begin_events(random);
+            }
+            Command::Events(chunk) if !self.is_open && self.version() >= 4 => {
+                self.tasks.events_mut().cursor.is_inherited = true;
+                self.import_events(chunk);
+            }
+            Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
         }
         Outcome::Applied
     }
@@ -180,6 +194,7 @@ impl Table {
 
     fn end(&mut self, name: &Name, state: ClaimState) {
         if let Some(lease) = self.remove(name) {
+            self.claim_events.done.remove(name);
             self.note(Lease { state, left: Duration::ZERO, ..lease });
         }
     }
@@ -230,6 +245,10 @@ impl Table {
             next = next.saturating_add(1);
         }
         Some((page, next))
+    }
+
+    pub(crate) const fn last_fence(&self) -> u64 {
+        self.last_fence
     }
 
     /// The epoch of the last fence.

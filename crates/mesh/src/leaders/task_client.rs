@@ -20,12 +20,13 @@ use crate::error::{Stopped, VersionError};
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
 use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
+use crate::protocol::merge::MergeItem;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
     TaskRequest, TaskSpec, TaskState,
 };
-use crate::protocol::{Action, Answer, ClaimError, Name, Outcome, Query, Typed, typed};
+use crate::protocol::{Action, Answer, ClaimError, ClaimState, Name, Outcome, Query, Typed, typed};
 
 /// The longest error of an attempt, in bytes.
 pub(crate) const MAX_ERROR: usize = 1_024;
@@ -104,6 +105,23 @@ fn check_take(take: &TakeRequest) -> Checked {
     require(take.others.len() <= MAX_OTHERS, "too many workers")
 }
 
+fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
+    details.signatures().try_for_each(check_signature)?;
+    check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
+}
+
+fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
+    match item {
+        MergeItem::Task { task, .. } => check_merged_task(task),
+        MergeItem::Done { lease, .. } => {
+            let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();
+            require(is_done && lease.name.region == queue.region, "only a done claim is merged")?;
+            claims::check(&lease.name, &lease.holder, Action::Done)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Validates a request. Its sender does so, and the leader does it again.
 pub(super) fn check(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -149,10 +167,11 @@ pub(super) fn check(request: &TaskRequest) -> Checked {
         }
         TaskOp::Merge(tasks) => {
             require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
-            tasks.iter().try_for_each(|Task { spec, result, details, .. }| {
-                details.signatures().try_for_each(check_signature)?;
-                check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
-            })
+            tasks.iter().try_for_each(check_merged_task)
+        }
+        TaskOp::MergeCopy(merge) => {
+            require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
+            merge.items.iter().try_for_each(|item| check_merge_item(name, item))
         }
         TaskOp::Finish(id, _, result, signature) => {
             check_id(id).and(check_payload(result)).and(check_signature(signature))
@@ -219,7 +238,7 @@ impl Context {
     ) -> Result<Answer, ClaimError> {
         let scope = usize::from(!region.is_empty());
         // During an upgrade, each request tries version 3 before it falls back.
-        if version >= 3
+        if version == 3
             && let Some((why, until)) = &lock(&self.task_client.refused)[scope]
             && Instant::now() < *until
         {
@@ -229,14 +248,14 @@ impl Context {
         let answer = async {
             if understood.load(Ordering::Relaxed) < version {
                 // Version 2 replies lack details, so try 3 unless a voter is outdated.
-                self.require_version(region, version, version < 3).await?;
+                self.require_version(region, version, version != 3).await?;
             }
             match self.ask_paced(region, query, bytes).await? {
                 Answer::Outcome(Outcome::Outdated) => {
                     self.require_version(region, version, true).await?;
                     // A leader must not talk a node into dropping signatures.
                     let may_fall_back = self.handle.read_now(|view| accepts_unsigned(view.node));
-                    if version >= 3 && !may_fall_back.await.ok_or(Stopped)? {
+                    if version == 3 && !may_fall_back.await.ok_or(Stopped)? {
                         return Err(ClaimError::Unavailable);
                     }
                     Err(VersionError::MeshNotSeen { needed: version }.into())
@@ -247,7 +266,8 @@ impl Context {
         let answer = answer.await;
         match &answer {
             Ok(_) => drop(understood.fetch_max(version, Ordering::Relaxed)),
-            Err(ClaimError::Version(why)) if version >= 3 => {
+            Err(ClaimError::Version(_)) if version > 3 => {}
+            Err(ClaimError::Version(why)) if version == 3 => {
                 understood.fetch_min(version - 1, Ordering::Relaxed);
                 lock(&self.task_client.refused)[scope] =
                     Some((why.clone(), Instant::now() + RECHECK));
@@ -273,6 +293,9 @@ impl Context {
         match &answer {
             Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
                 admit(tasks.iter().map(Task::weight).sum()).await;
+            }
+            Answer::TaskReply(TaskReply::Events(rows)) => {
+                admit(rows.iter().map(|row| 40 + row.id.len()).sum()).await;
             }
             Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
                 admit(task.spec.weight()).await;

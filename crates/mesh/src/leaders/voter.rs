@@ -19,6 +19,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::comparison::Comparison;
 use super::learners::LearnerState;
 use super::log::{BYTES_PER_REQUEST, Log};
 use super::reconfigurer::Stop;
@@ -27,7 +28,9 @@ use super::timeouts::Progress;
 use super::workers::Workers;
 use super::{Context, lock};
 use crate::dropped::Dropped;
-use crate::protocol::{Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId};
+use crate::protocol::{
+    Action, Answer, Batch, Command, NodeKey, Outcome, PAGE, Query, Rpc, Types, VoterId,
+};
 
 /// The most commands that wait for the log.
 const MAX_PROPOSALS: usize = 4_096;
@@ -50,6 +53,7 @@ pub(super) struct Voter {
     postponed: Notify,
     pub(super) workers: Mutex<Workers>,
     pub(super) learners: LearnerState,
+    pub(super) comparison: Arc<Comparison>,
     /// Advances whenever another member takes a part of a snapshot or of a backlog of entries.
     catch_up: Arc<Progress>,
     /// The node that has asked for this log, until the log names it as a voter.
@@ -72,6 +76,8 @@ struct Timers {
     elections: u32,
     /// The vote under which this process last committed a batch. Its table is current since then.
     committed: Option<Vote<VoterId>>,
+    /// The vote under which it last began sequences of event ids.
+    begun: Option<Vote<VoterId>>,
     /// The vote under which this voter has resigned, and when it resumes if no other one takes
     /// over.
     resigned: Option<(Vote<VoterId>, Instant)>,
@@ -109,7 +115,14 @@ impl Voter {
         });
         let catch_up = Arc::new(Progress::new());
         let (handle, settings) = (context.handle.clone(), context.settings);
-        let peers = Peers { handle, settings, log: log.clone(), catch_up: Arc::clone(&catch_up) };
+        let comparison = Arc::new(Comparison::of(&log));
+        let peers = Peers {
+            handle,
+            settings,
+            log: log.clone(),
+            catch_up: Arc::clone(&catch_up),
+            comparison: Arc::clone(&comparison),
+        };
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
         let raft = raft.await.map_err(io::Error::other)?;
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
@@ -120,6 +133,7 @@ impl Voter {
             rtts: BTreeMap::new(),
             elections: 0,
             committed: None,
+            begun: None,
             resigned: None,
             rng: Rng::new(context.random()),
         });
@@ -134,6 +148,7 @@ impl Voter {
             postponed,
             workers,
             learners,
+            comparison,
             catch_up,
             recruiter,
             spans_regions,
@@ -357,8 +372,27 @@ impl Voter {
         }
     }
 
-    async fn write(&self, commands: Vec<Command>) -> Option<Vec<Outcome>> {
+    /// Whether a batch with `commands` has to begin new sequences of event ids: each term does, and
+    /// the first tasks or done claims of a mesh that has moved to version 4.
+    async fn begins_events(&self, vote: Vote<VoterId>, commands: &[Command]) -> bool {
+        let (version, is_open) = {
+            let table = &self.log.state().table;
+            (table.version(), table.is_open)
+        };
+        let is_event =
+            |it: &Command| matches!(it, Command::TaskRequest(_) | Command::Claim(.., Action::Done));
+        match version {
+            4.. => lock(&self.timers).begun != Some(vote),
+            _ => is_open && commands.iter().any(is_event) && self.may_use_version(4).await,
+        }
+    }
+
+    async fn write(&self, mut commands: Vec<Command>) -> Option<Vec<Outcome>> {
         let vote = self.leads().filter(|_| self.has_quorum())?;
+        // The table shows its version only once the entries of earlier terms are applied.
+        self.until_applied(vote).await?;
+        let begins = self.begins_events(vote, &commands).await;
+        commands.splice(..0, begins.then(|| Command::Begin(self.context.unique_random())));
         self.hear_leader();
         let (after, last_batch) = {
             let state = self.log.state();
@@ -370,13 +404,27 @@ impl Voter {
         let written = timeout(self.context.settings.longest_wait(), written).await;
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what)?.or_debug(what)?;
-        lock(&self.timers).committed = Some(vote);
+        {
+            let timers = &mut lock(&self.timers);
+            timers.committed = Some(vote);
+            timers.begun = if begins { Some(vote) } else { timers.begun };
+        }
         let mut state = self.log.state();
         if state.table.batches == after + 1 && now.elapsed() < self.outage() {
             // Otherwise the clock of the table would stand still during each commit.
             state.last_batch = Some(now);
         }
-        Some(written.data)
+        Some(written.data.into_iter().skip(begins.into()).collect())
+    }
+
+    async fn until_applied(&self, vote: Vote<VoterId>) -> Option<()> {
+        if lock(&self.timers).committed == Some(vote) || self.seats().len() > 1 {
+            return Some(());
+        }
+        let wait = self.raft.wait(Some(self.context.settings.longest_wait()));
+        let applied =
+            wait.metrics(|now| now.last_applied.map(|it| it.index) >= now.last_log_index, "");
+        applied.await.ok().map(drop)
     }
 
     /// Makes this voter the only one of a new group, and commits a chunk of its initial table.
@@ -426,7 +474,11 @@ impl Voter {
             }
             Rpc::Append(request) => {
                 let answer = self.raft.append_entries(request).await;
-                Answer::Append(answer.or_debug("this voter cannot take entries")?)
+                let answer = answer.or_debug("this voter cannot take entries")?;
+                if answer.is_success() {
+                    self.comparison.end();
+                }
+                Answer::Append(answer)
             }
             Rpc::Snapshot(request) if request.offset > MAX_SNAPSHOT => return None,
             Rpc::Snapshot(request) => match self.raft.install_snapshot(request).await {

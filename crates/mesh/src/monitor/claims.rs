@@ -69,5 +69,5 @@ pub(super) fn assess(
     let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.own_disk(scope));
     let problem = failure.or_else(|| own_disk().map(Problem::Voters));
     let problem = problem.or_else(|| leaders.one_copy(view.node));
-    (claims, problem.into_iter().chain(leaders.unmerged()).collect())
+    (claims, problem.into_iter().collect())
 }

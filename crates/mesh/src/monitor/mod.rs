@@ -157,6 +157,7 @@ impl Monitor {
         let (claims, of_claims) = claims::assess(view, &self.leaders, &names);
         let mut problems = writes::problems(view, status, claims, &names);
         problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
+        problems.extend(self.leaders.unmerged());
         let (undelivered, of_mail) = mail::assess(view, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
         let quotas = quotas::all(view, slots, self, &undelivered);

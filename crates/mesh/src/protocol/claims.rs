@@ -10,7 +10,8 @@ use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Excluded;
-use super::tasks::{Part, Task, TaskOutcome, TaskQuery, TaskRequest};
+use super::merge::EventChunk;
+use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskQuery, TaskRequest};
 use super::{GroupId, NodeKey, VoterId};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -164,6 +165,11 @@ pub(crate) enum Command {
     WallClock(u64),
     /// Replaces the list of the nodes that are frozen or denied. Since version 3.
     Exclude(Excluded),
+    /// The random number from which this leader counts the ids of events. It also marks the table
+    /// as one of version 4. Older voters cannot read it, or the next command.
+    Begin(u64),
+    /// A chunk of the events of the group that a new one continues.
+    Events(EventChunk),
 }
 
 impl Command {
@@ -174,6 +180,7 @@ impl Command {
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
+            Command::Events(_) => PART_BYTES,
             _ => 64,
         }
     }

@@ -1,9 +1,10 @@
 //! What protocol version 3 adds to Raft groups: their learners, their origin, and the copies that
-//! members offer to a recovery.
+//! members offer to a recovery. Version 4 adds the comparison of logs.
 
-use openraft::LogId;
+use openraft::{LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
 
+use super::merge::EventId;
 use super::{Announcement, GroupId, NodeKey, VoterId};
 
 /// The end of an [`Announcement`], which a node of version 2 neither writes nor reads.
@@ -18,8 +19,9 @@ pub(crate) struct Trailer {
 pub(crate) struct Learners {
     /// Rises with each change, so that the newer of two announcements is the greater one.
     pub(crate) revision: u64,
-    /// Those for which acknowledgements wait.
+    /// Those for which acknowledgements wait, and that have the long bodies and results.
     pub(crate) in_sync: Vec<NodeKey>,
+    /// The other learners, and the voters that lack something.
     pub(crate) behind: Vec<NodeKey>,
     /// A member that is here and should have a copy, if none has been in sync for a while.
     pub(crate) overdue: Option<NodeKey>,
@@ -62,6 +64,37 @@ pub(crate) struct Offer {
     /// Whether the member recovers this group itself, and goes first.
     pub(crate) goes_first: bool,
     pub(crate) copy: Option<LogPosition>,
+    /// The newest announcement of the group that it knows.
+    pub(crate) announced: Option<Announcement>,
+}
+
+/// The end of a log. A disk that goes back in time can give one log id to two entries, but not one
+/// event id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LogEnd {
+    pub(crate) last: Option<LogId<VoterId>>,
+    /// The id of the last batch; 0 before version 4.
+    pub(crate) head: EventId,
+}
+
+/// What a member tells the only voter about its log of their group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LogReport {
+    /// `None` if the member lacks version 4.
+    pub(crate) id: Option<VoterId>,
+    pub(crate) end: LogEnd,
+    /// The term of its vote.
+    pub(crate) term: u64,
+    /// Whether it has all of the log that it was compared with.
+    pub(crate) contains_other: bool,
+    pub(crate) members: Option<StoredMembership<VoterId, NodeKey>>,
+}
+
+/// The answer to [`Request::CompareLog`](super::Request::CompareLog).
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LogComparison {
+    /// `None` if the member has no log of this group.
+    pub(crate) log: Option<LogReport>,
     /// The newest announcement of the group that it knows.
     pub(crate) announced: Option<Announcement>,
 }

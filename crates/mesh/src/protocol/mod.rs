@@ -13,6 +13,7 @@ pub(crate) mod copies;
 mod groups;
 mod inbox;
 pub(crate) mod inspection;
+pub(crate) mod merge;
 mod raft_runtime;
 pub(crate) mod signatures;
 pub(crate) mod streams;
@@ -101,6 +102,14 @@ pub(crate) enum Request {
     CopyPart(String, copies::LogPosition, u64),
     /// From any member to any other: its quotas, and the unread messages of its agents.
     Usage,
+    /// From the only voter of a group to any member that may lead: how that member's log relates to
+    /// one with this end. Since version 4, like all that follow.
+    CompareLog(GroupId, copies::LogEnd),
+    /// From the same voter: the log with this id has diverged, and has to be merged and replaced.
+    DiscardLog(GroupId, VoterId),
+    /// From a leader to a voter or learner: which long bodies and results it lacks, once it has
+    /// applied the entry with this index.
+    MissingContents(VoterId, u64),
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -164,4 +173,6 @@ pub(crate) enum Answer {
     Offer(Box<copies::Offer>),
     CopyPart(Vec<u8>),
     Usage(Usage),
+    LogComparison(Box<copies::LogComparison>),
+    MissingContents(Vec<attempts::Fingerprint>),
 }

@@ -1,5 +1,5 @@
 //! Tasks, path reservations and the claim operations of version 2: the requests to a leader, and
-//! their form in its Raft log. All of this needs protocol version 2, or 3 where it says so.
+//! their form in its Raft log. This needs protocol version 2, or a later one where it says so.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use super::attempts::{
 use super::changes::{ChangesQuery, Marks, WorkChange};
 use super::files::StoredName;
 use super::inspection::{FailureGroup, LastHour, Search};
+use super::merge::{EventRow, Merge, MergeItem, MergeOutcome};
 use super::signatures::Signature;
 use super::{Action, Holder, Name, NodeKey, TraceContext};
 
@@ -231,26 +232,6 @@ impl Task {
         self.error.truncate(end_of(&self.error));
     }
 
-    /// Whether this is another copy of the task `known`, and has an end that `known` lacks. A
-    /// result outweighs a failure, and a failure counts unless there was a later attempt.
-    pub(crate) fn ends_unfinished(&self, known: &Task) -> bool {
-        let is_further = match (self.state, known.state) {
-            (_, TaskState::Done | TaskState::Cancelled) => false,
-            (TaskState::Done, _) => true,
-            (own, theirs) => {
-                own.is_finished() && !theirs.is_finished() && known.fence <= self.fence
-            }
-        };
-        is_further
-            && self.details.added_ms == known.details.added_ms
-            && self.spec.body.fingerprint() == known.spec.body.fingerprint()
-    }
-
-    /// Whether this task was added after `known` had been cleared.
-    pub(crate) const fn reuses_id_of(&self, known: &Task) -> bool {
-        known.state.is_finished() && known.details.added_ms < self.details.added_ms
-    }
-
     /// The contents that nodes store for its body, its result and its logs.
     pub(crate) fn stored(&self) -> impl Iterator<Item = StoredName> {
         let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
@@ -297,8 +278,8 @@ pub(crate) enum TaskOp {
     TakeAs(TakeRequest),
     /// Keeps the output of the attempt with this fence at the task with this id.
     Log(String, u64, Box<Logs>),
-    /// Adds the tasks of a backup that the queue lacks, and finishes those that are further there.
-    /// Only a node that may lead can ask for it, and most of them only after a recovery.
+    /// Merges the tasks of a backup while the mesh lacks version 4. Only a node that may lead can
+    /// ask for it, and most of them only after a recovery.
     Merge(Vec<Task>),
     /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
     Finish(String, u64, Payload, Box<Signature>),
@@ -316,6 +297,8 @@ pub(crate) enum TaskOp {
     Prefetch(TakeRequest),
     /// The holder has got the prefetched task with this id and fence, and keeps it for this time.
     Confirm(String, u64, Duration),
+    /// Merges a part of a diverged copy. Only a node that may lead can ask for it. Since version 4.
+    MergeCopy(Box<Merge>),
 }
 
 impl TaskOp {
@@ -324,13 +307,19 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             Add(_) | Take(_) | GiveBack | Act(..) | Clear | Paths(..) | DoneFor(_) | Reopen => 2,
+            TaskOp::MergeCopy(_) => 4,
             _ => 3,
         }
     }
 
     /// Whether it may put tasks into its queue.
-    pub(crate) const fn adds_tasks(&self) -> bool {
-        matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_))
+    pub(crate) fn adds_tasks(&self) -> bool {
+        match self {
+            TaskOp::MergeCopy(merge) => {
+                merge.items.iter().any(|it| matches!(it, MergeItem::Task { .. }))
+            }
+            _ => matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_)),
+        }
     }
 
     /// The signatures that its sender makes.
@@ -390,6 +379,7 @@ impl TaskRequest {
             }
             TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
+            TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
             TaskOp::Revoke(_, signature) => signature.len(),
             TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
@@ -418,6 +408,8 @@ pub(crate) enum TaskOutcome {
     Submitted(Vec<Novelty>),
     /// The worker gets no task for now.
     Paused(Pause, Counts),
+    /// One for each item of a [`TaskOp::MergeCopy`].
+    Merged(Vec<MergeOutcome>),
 }
 
 /// How many tasks of a queue are in each state.
@@ -506,16 +498,21 @@ pub(crate) enum TaskQuery {
     /// The failed tasks, grouped by the cause of their errors.
     Failures,
     LastHour,
+    /// A page of the events of the tasks whose numbers follow this one. Since version 4, like the
+    /// next one.
+    TaskEvents(u64),
+    /// The events of those of these claims that are done.
+    DoneEvents(Vec<String>),
 }
 
 impl TaskQuery {
     /// The protocol version that has it.
     pub(crate) const fn version(&self) -> u8 {
         use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
-        if matches!(self, Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample) {
-            2
-        } else {
-            3
+        match self {
+            Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample => 2,
+            Self::TaskEvents(_) | Self::DoneEvents(_) => 4,
+            _ => 3,
         }
     }
 
@@ -528,6 +525,7 @@ impl TaskQuery {
     pub(crate) fn weight(&self) -> usize {
         match self {
             TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
+            TaskQuery::DoneEvents(names) => names.iter().map(|name| name.len() + 2).sum(),
             TaskQuery::InUse(contents) => size_of_val(&contents[..]),
             _ => 0,
         }
@@ -551,4 +549,5 @@ pub(crate) enum TaskReply {
     Found(Vec<Task>, Option<u64>),
     Failures(Vec<FailureGroup>),
     LastHour(Box<LastHour>),
+    Events(Vec<EventRow>),
 }

@@ -12,8 +12,9 @@ use openraft::{LogId, Vote};
 
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangesQuery, WorkChange};
-use super::copies::{LogPosition, Offer};
+use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::inspection::{FailureGroup, LastHour, Search};
+use super::merge::EventRow;
 use super::survey::Report;
 use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -155,6 +156,18 @@ pub(crate) fn copy_part(region: String, copy: LogPosition, offset: u64) -> Typed
     typed!(Request::CopyPart(region, copy, offset), Answer::CopyPart(bytes) => bytes)
 }
 
+pub(crate) fn compare_log(group: GroupId, end: LogEnd) -> Typed<LogComparison> {
+    typed!(Request::CompareLog(group, end), Answer::LogComparison(comparison) => *comparison)
+}
+
+pub(crate) fn discard_log(group: GroupId, id: VoterId) -> Typed<()> {
+    typed!(Request::DiscardLog(group, id), Answer::Yes => ())
+}
+
+pub(crate) fn missing_contents(id: VoterId, applied: u64) -> Typed<Vec<Fingerprint>> {
+    typed!(Request::MissingContents(id, applied), Answer::MissingContents(some) => some)
+}
+
 // Calls between voters.
 
 /// The vote of a voter, and the last entry that it has applied.
@@ -274,4 +287,9 @@ pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {
     let query = TaskQuery::InUse(contents);
     typed!(query, Answer::TaskReply(TaskReply::InUse(answers, digest)) => (answers, digest))
+}
+
+/// `query` is one of those that are answered with events.
+pub(crate) fn events(query: TaskQuery) -> Typed<Vec<EventRow>, TaskQuery> {
+    typed!(query, Answer::TaskReply(TaskReply::Events(rows)) => rows)
 }

@@ -275,6 +275,9 @@ fn serve_requests(
     requests: mpsc::Receiver<(Caller, Call)>,
     shared: &Shared,
 ) -> (Arc<Agents>, Arc<LiveLogs>, Arc<Monitor>) {
+    if let Some(store) = &blobs.store {
+        leaders.context.store.get_or_init(|| Arc::downgrade(store));
+    }
     let (agents, live_logs): (Arc<Agents>, Arc<LiveLogs>) = Default::default();
     let monitor =
         Monitor::new(leaders.clone(), agents.clone(), blobs.clone(), shared.spans.clone());
@@ -296,12 +299,16 @@ fn serve_requests(
 fn spawn_background(
     mut tasks: JoinSet<Option<()>>,
     (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
-    leaders: &Leaders,
+    leaders: &Arc<Leaders>,
     handle: &NodeHandle,
 ) -> JoinSet<Option<()>> {
     tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
     tasks.spawn(boxed(forwarder::run(handle.clone())));
-    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(&leaders.context))));
+    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders))));
+    for scope in knhk_mesh_core::identity::Scope::ALL {
+        let context = Arc::clone(&leaders.context);
+        tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
+    }
     let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
     tasks.spawn(boxed(async move {
         context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await

@@ -1,18 +1,20 @@
 //! What a node stores for tasks outside the Raft log (ADR 0085): the output of running attempts in
-//! memory, and long bodies, results and logs on disk. This module is the garbage collector for the
-//! latter: it deletes a blob when no task refers to it any more.
+//! memory, and long bodies, results and logs on disk. Voters and learners fetch the bodies and
+//! results that they lack, and every node deletes a blob when no task refers to it any more.
 
 pub(crate) mod live;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::Scope;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::blobs::Blobs;
-use crate::leaders::Context;
+use crate::leaders::{Context, Leaders, Missing};
 use crate::protocol::files::Content;
 use crate::protocol::tasks::fingerprint;
 use crate::protocol::{Name, typed};
@@ -20,9 +22,14 @@ use crate::protocol::{Name, typed};
 const COLLECT_EVERY: Duration = Duration::from_secs(5);
 /// The most blobs in one query to the leader.
 const PAGE: usize = 2_048;
+/// How many missing contents are fetched at once.
+const FETCHED_AT_ONCE: usize = 4;
+/// The pause after a content could not be fetched. It doubles while that lasts.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LAST_RETRY: Duration = Duration::from_secs(30);
 
 /// Runs until the node stops. A node without such blobs sends no queries.
-pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> {
+pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Leaders>) -> Option<()> {
     let store = blobs.store.clone()?;
     loop {
         while !Scope::ALL.into_iter().any(|scope| store.has_task_contents(scope)) {
@@ -35,8 +42,49 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Context>) -> Option<()> 
     }
 }
 
+/// Fetches the contents that this node lacks as a voter or learner of `scope`, until it stops.
+pub(crate) async fn fetch_missing(
+    blobs: Arc<Blobs>,
+    leaders: Arc<Context>,
+    scope: Scope,
+) -> Option<()> {
+    blobs.store.as_ref()?;
+    let list = &leaders.missing[scope as usize];
+    let (mut changes, mut pause) = (list.subscribe(), FIRST_RETRY);
+    // Those that nobody has sent are tried after a pause, and do not hold up new ones.
+    let mut failed = BTreeSet::new();
+    let mut retry_at = Instant::now();
+    loop {
+        let has_new = |it: &Missing| it.contents.keys().any(|content| !failed.contains(content));
+        tokio::select! {
+            found = changes.wait_for(has_new) => drop(found.ok()?),
+            () = sleep_until(retry_at), if !failed.is_empty() => {}
+        }
+        if Instant::now() >= retry_at {
+            pause = if failed.is_empty() { FIRST_RETRY } else { LAST_RETRY.min(2 * pause) };
+            failed.clear();
+        }
+        let mut wanted = list.borrow().contents.clone();
+        wanted.retain(|content, _| !failed.contains(content));
+        let fetch = async |(content, owner)| {
+            let is_wanted = list.borrow().contents.contains_key(&content);
+            let is_here =
+                !is_wanted || blobs.fetch_task_content(content, owner).await == Some(true);
+            list.send_if_modified(|it| is_here && it.contents.remove(&content).is_some());
+            (!is_here).then_some(content)
+        };
+        let results = stream::iter(wanted).map(&fetch).buffer_unordered(FETCHED_AT_ONCE);
+        let results: Vec<_> = results.collect().await;
+        let had_failures = !failed.is_empty();
+        failed.extend(results.into_iter().flatten());
+        if !had_failures {
+            retry_at = Instant::now() + pause;
+        }
+    }
+}
+
 /// Deletes the unused blobs now. If the leaders do not answer, all are kept.
-pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Context) -> BoxFuture<'a, ()> {
+pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Leaders) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         for scope in Scope::ALL {
             collect(blobs, leaders, scope).await;
@@ -44,23 +92,27 @@ pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Context) -> BoxFutu
     })
 }
 
-async fn collect(blobs: &Blobs, leaders: &Context, scope: Scope) -> Option<()> {
+async fn collect(blobs: &Blobs, leaders: &Leaders, scope: Scope) -> Option<()> {
     if !blobs.store.as_ref()?.has_task_contents(scope) {
         return None;
     }
-    let region = Name { region: leaders.region_of(scope).into(), text: String::new() };
+    let region = Name { region: leaders.context.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
         let question =
             typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
-        let reply = leaders.task_query(&region, question).await.ok();
+        let reply = leaders.context.task_query(&region, question).await.ok();
         reply.filter(|(answers, _)| answers.len() == contents.len())
     };
+    let merges = leaders.merged_copies();
     let (_, digest) = ask(&[]).await?;
-    let (candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
+    let (mut candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
     for page in candidates.contents.chunks(PAGE) {
         let (are_in_use, digest) = ask(page).await?;
         answers.extend(are_in_use.into_iter().map(|is_in_use| (is_in_use, digest)));
     }
+    candidates.protect_unused(&answers, |content| leaders.needs_content(content));
+    // The answers may be from before the merge of a copy that is gone now.
+    (merges == leaders.merged_copies()).then_some(())?;
     blobs.remove_unused(candidates, answers).await;
     Some(())
 }

@@ -15,16 +15,16 @@ use tokio::time::{Instant, sleep};
 use super::cluster::{Cluster, address};
 use super::{HOUR, claim, is_taken, runs, seconds};
 
-async fn copies(node: &Mesh) -> Option<Copies> {
+pub(super) async fn copies(node: &Mesh) -> Option<Copies> {
     node.copies().await.unwrap().into_iter().next()
 }
 
-async fn until_copies(node: &Mesh, names: &[&str]) {
+pub(super) async fn until_copies(node: &Mesh, names: &[&str]) {
     eventually(|| async { copies(node).await.is_some_and(|it| it.current == names) }).await;
 }
 
 /// An always-on node and two laptops, with round trips of 80 ms.
-async fn with_three_copies(cluster: Cluster) -> Cluster {
+pub(super) async fn with_three_copies(cluster: Cluster) -> Cluster {
     cluster.net.set_one_way(|_, _, _| Duration::from_millis(40));
     for node in &cluster.nodes {
         until_copies(node, &["n0", "n1", "n2"]).await;
@@ -119,7 +119,7 @@ async fn sleeping_learners_delay_one_claim_and_keep_their_logs_until_they_are_ba
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_reports_what_only_it_had() {
+async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_merges_or_lists_the_rest() {
     let mut cluster = with_three_copies(Cluster::new("Aaa", 3, 1).await).await;
     let queue = cluster.nodes[0].queue("q");
     cluster.kill(1).await;
@@ -146,17 +146,18 @@ async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_reports_what_only
     let cloud = &cluster.nodes[0];
     eventually(|| async { problem_names(cloud).await == ["unmerged"] }).await;
     let told = cloud.health().await.unwrap().problems[0].to_string();
-    assert!(told.contains("(tasks: 1, results: 1, done claims: 1)"), "{told}");
+    assert!(told.contains("(tasks: 1, results: 0, done claims: 0)"), "{told}");
     let file = cluster.folder.path().join("0/unmerged.jsonl");
     let text = std::fs::read_to_string(&file).unwrap();
     let lines: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(lines[0]["name"] == "late" && lines[1]["result"] == "a \"result\"", "{text}");
-    assert_eq!(lines[2]["body_base64"], "/w==");
+    assert!(lines.len() == 1 && lines[0]["body_base64"] == "/w==", "{text}");
     // It gets the vote back, with the tasks of the new group.
     until_copies(&ada, &["n0", "n1", "n2"]).await;
-    eventually(|| async { cloud.queue("q").counts().await.is_ok_and(|all| all.waiting == 80) })
+    eventually(|| async { cloud.queue("q").counts().await.is_ok_and(|all| all.waiting == 79) })
         .await;
+    assert_eq!(cloud.queue("q").get("t0").await.unwrap().result, Some("a \"result\"".into()));
+    assert!(is_taken(cloud, "late").await);
     assert!(!cluster.folder.path().join("2/unmerged.jsonl").exists());
     std::fs::remove_file(file).unwrap();
     eventually(|| async { problem_names(cloud).await.is_empty() }).await;
@@ -205,7 +206,10 @@ async fn no_fence_goes_back_when_two_recoveries_meet_later() {
     eventually(|| async { ada.leaders() == bob.leaders() }).await;
     let loser = &cluster.nodes[3 - cluster.leader_of(&ada.leaders()[0])];
     assert!(claim(loser, "new").await.unwrap().fence() > fence);
-    eventually(|| async { problem_names(loser).await.contains(&"unmerged") }).await;
+    let done = async || {
+        loser.claims("").await.unwrap_or_default().into_iter().filter(|it| it.name != "new")
+    };
+    eventually(|| async { done().await.count() == 6 }).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,4 +223,65 @@ async fn a_third_laptop_replaces_a_sleeping_learner() {
     cluster.net.cut([address(sleeper)], false);
     names.remove(sleeper);
     until_copies(cloud, &names).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_current_only_while_its_leader_confirms_it() {
+    let mut cluster = with_three_copies(Cluster::new("Aaa", 3, 1).await).await;
+    for i in [1, 2] {
+        cluster.kill(i).await;
+    }
+    cluster.nodes[0].queue("q").add(NewTask::new("night")).await.unwrap();
+    cluster.kill(0).await;
+    cluster.restart(1, true).await;
+    let ada = &cluster.nodes[1];
+    let seen = copies(ada).await.unwrap();
+    assert!(seen.current.is_empty() && seen.behind == ["n0", "n1", "n2"], "{seen:?}");
+    assert!(seen.warning.unwrap().contains("no leader confirms"));
+    let remedy = ada.check_claims().await.unwrap().obstacle.unwrap().remedy;
+    let problems = ada.health().await.unwrap().problems;
+    assert!(!format!("{remedy} {}", problems[0]).contains("leaders recover"), "it is offline");
+    ada.recover_leaders(None).await.unwrap();
+    assert!(copies(ada).await.unwrap().recovery.unwrap().was_alone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_voter_is_not_current() {
+    let cluster = Cluster::without_disks("aaa").await;
+    let group = cluster.complete(0, None, 3).await;
+    let leader = cluster.leader_of(&group);
+    let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(dead).await;
+    let is_behind = |it: Copies| it.current.len() == 2 && it.behind == [format!("n{dead}")];
+    eventually(|| async { copies(&cluster.nodes[other]).await.is_some_and(is_behind) }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_current_copy_has_the_long_bodies_and_results_also_those_from_its_absence() {
+    for absent in [false, true] {
+        let mut cluster = with_three_copies(Cluster::new("Aaa", 3, 1).await).await;
+        if absent {
+            cluster.kill(1).await;
+            until_copies(&cluster.nodes[0], &["n0", "n2"]).await;
+        }
+        let queue = cluster.nodes[0].queue("q");
+        for n in 0..8 {
+            queue.add(NewTask::new(vec![n; 5_000]).id(format!("t{n}"))).await.unwrap();
+            queue.take().in_time().await.unwrap().finish(vec![n; 20_000]).await.unwrap();
+        }
+        if absent {
+            cluster.restart(1, true).await;
+            until_copies(&cluster.nodes[0], &["n0", "n1", "n2"]).await;
+        }
+        for i in [0, 2] {
+            cluster.kill(i).await;
+        }
+        cluster.nodes[1].recover_leaders(None).await.unwrap();
+        let queue = cluster.nodes[1].queue("q");
+        for n in 0..8 {
+            let task = queue.get(&format!("t{n}")).await.unwrap();
+            assert_eq!(queue.read(&task.body).await.unwrap(), [n; 5_000]);
+            assert_eq!(queue.read(&task.result.unwrap()).await.unwrap(), [n; 20_000]);
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
+mod merge;
 mod recover;
 
 use std::path::PathBuf;
@@ -21,8 +22,9 @@ use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
     twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \
-    only others have is forgotten, so wake them first.\n  - If the old majority still runs \
-    somewhere, it grants claims until it meets this node.";
+    only others have is missing until they return, so wake them first.\n  - If the old majority \
+    still runs somewhere, it grants claims until it meets this node. If this node reaches no other \
+    member, it may only be offline: check its network first.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -55,7 +57,7 @@ pub(crate) enum Command {
     Reopen(Reopen),
     /// List the claims that are held or done
     Claims(Claims),
-    /// Show the nodes that decide about claims, or replace lost ones
+    /// Show the nodes that decide about claims, replace lost ones, or merge what they had
     Leaders(Leaders),
 }
 
@@ -80,9 +82,12 @@ pub(crate) struct Reopen {
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help("The group to recover")))]
 pub(crate) struct Leaders {
-    /// Start a group of leaders at this node
+    /// Start a group of leaders at this node, or merge a file into the group
     #[arg(value_enum)]
     action: Option<Action>,
+    /// For `merge`: an unmerged.jsonl, or the data folder that has it
+    #[arg(required_if_eq("action", "merge"))]
+    path: Option<PathBuf>,
     /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
     #[arg(long, value_name = "FILE", requires = "action")]
     key: Option<PathBuf>,
@@ -95,10 +100,12 @@ pub(crate) struct Leaders {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Action {
-    /// The first one of a mesh that was not founded by `up`; run it once, on one node
+    /// The first group of a mesh that was not founded by `up`; run it once, on one node
     Init,
-    /// A new one, because more than half of the voters are gone for good
+    /// A new group, because more than half of the voters are gone for good
     Recover,
+    /// Take over the results and done claims in PATH, and add its unfinished tasks
+    Merge,
 }
 
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
@@ -131,11 +138,21 @@ async fn reopen(Reopen { name, at }: Reopen, json: bool) -> Result<(), Failure> 
     .await
 }
 
-async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Result<(), Failure> {
+async fn leaders(
+    Leaders { action, path, key, yes, at }: Leaders,
+    json: bool,
+) -> Result<(), Failure> {
     let text = |all: Vec<Group>| groups(&all);
     let Some(action) = action else {
         return show(&Link::in_scope(&at)?, ListLeaders::new(), json, text).await;
     };
+    if action != Action::Merge && path.is_some() {
+        return Err(Failure::new(
+            Code::Usage,
+            &"only `leaders merge` takes a path",
+            "leave it out",
+        ));
+    }
     if action == Action::Recover && !yes {
         let help = "if more than half of the voters are gone for good, add --yes";
         return Err(Failure::new(Code::Usage, &RISKS, help));
@@ -144,6 +161,9 @@ async fn leaders(Leaders { action, key, yes, at }: Leaders, json: bool) -> Resul
     let key = for_node.as_ref().map(|key| key.path.clone());
     if action == Action::Recover {
         return recover::run(key, at, json).await;
+    }
+    if let Some(path) = path {
+        return merge::run(&path, key, at, json).await;
     }
     let found = StartLeaders::new(Founding { recover: false, key });
     show(&Link::in_scope(&at)?, found, json, text).await

@@ -14,10 +14,14 @@ use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::{InScope, ScopeFlag};
 use crate::output::formatting::counted;
-use crate::output::stdout;
+use crate::output::{eprint, stdout};
 
 /// The default of `--timeout`. The newest copy may have to come over a slow line.
 const TIMEOUT: Duration = Duration::from_secs(600);
+
+const ALONE: &str = "warning: this node reached no other copy, so its own may be old. If it is \
+    only offline, the others go on, and both sides may run the same tasks and claims until they \
+    meet. Finished work is merged then, but unfinished tasks of the others have to be added back\n";
 
 pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Result<(), Failure> {
     at.connection.timeout.get_or_insert(TIMEOUT);
@@ -31,6 +35,9 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
     };
     // A node of an older release does not report its copies.
     let recovery = copies.and_then(|copies| copies.recovery.as_ref());
+    if recovery.is_some_and(|recovery| recovery.was_alone) {
+        eprint(ALONE);
+    }
     let all: Vec<Group> = without_controls(&all)?;
     if !json {
         return stdout::print(&(recovery.map(kept).unwrap_or_default() + &groups(&all)));
@@ -61,8 +68,8 @@ fn kept(recovery: &Recovery) -> String {
         return first;
     }
     format!(
-        "{first}not reached: {}. What only they have was not kept; each reports that when it \
-         returns\n",
+        "{first}not reached: {}. When they return, the work that they have finished is merged, \
+         and each lists its unfinished tasks\n",
         unreached.join(", ")
     )
 }

@@ -135,7 +135,7 @@ impl Mesh {
     }
 
     pub(crate) async fn hand_over_task_contents(&self) -> Result<usize, Stopped> {
-        task_storage::collect_all(&self.inner.blobs, &self.inner.leaders.context).await;
+        task_storage::collect_all(&self.inner.blobs, &self.inner.leaders).await;
         self.inner.blobs.hand_over_task_contents().await
     }
 }
@@ -234,7 +234,9 @@ impl Queue {
                 let name = content.stored_name("tasks/...", self.mesh.node_id());
                 return Err(FileError::NotFound(name).into());
             }
-            Box::pin(blobs.ensure_task_content_copy(*content)).await.map_err(FileError::from)?;
+            let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
+            let ensured = blobs.ensure_task_content_copy(*content, copies);
+            Box::pin(ensured).await.map_err(FileError::from)?;
         }
         let result = request.await;
         // After an error of the leaders, the request may still take effect, or be repeated.

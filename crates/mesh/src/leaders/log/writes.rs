@@ -40,8 +40,7 @@ impl Order {
 impl State {
     /// Whether the voter `id` leads, and needs another one to commit.
     fn leads_others(&self, id: VoterId) -> bool {
-        let unapplied = self.last_applied().map_or(0, |last| last.index.saturating_add(1));
-        let newest = self.entries.range(unapplied..).rev().find_map(|(_, it)| match &it.payload {
+        let newest = self.unapplied().rev().find_map(|it| match &it.payload {
             EntryPayload::Membership(members) => Some(members),
             _ => None,
         });

@@ -39,7 +39,7 @@ impl Reconfigurer {
         let (own, members) = (voter.log.owner.id, voter.members());
         if !members.voter_ids().eq([own]) {
             self.placement = Placement::default();
-            voter.change_learners(|learners| learners.overdue = None);
+            *lock(&voter.learners.overdue) = None;
             return Some(());
         }
         let others = members.nodes().filter(|(id, _)| **id != own);
@@ -116,6 +116,6 @@ impl Reconfigurer {
         let since = &mut self.placement.alone_since;
         *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
         let is_overdue = since.is_some_and(|since| since.elapsed() >= OVERDUE_AFTER);
-        self.voter.change_learners(|learners| learners.overdue = best.filter(|_| is_overdue));
+        *lock(&self.voter.learners.overdue) = best.filter(|_| is_overdue);
     }
 }

@@ -37,6 +37,10 @@ impl Table {
             return Outcome::Taken(Box::new(lease.seen_at(self.clock)));
         }
         self.end(name, ClaimState::Released);
+        if !is_held {
+            let event = self.tasks.events_mut().next();
+            self.claim_events.note_reopening(name, event, lease.fence);
+        }
         if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
             let what = (WorkKind::Reopened, String::new(), lease.fence);
             let of_other = (!is_held && lease.holder.node != by.node).then(|| Box::new(lease));

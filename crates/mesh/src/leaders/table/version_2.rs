@@ -2,10 +2,11 @@
 //!
 //! Voters of version 1 would compute another table. So the first command of version 2 marks the
 //! table, and only a marked table follows the new rules or has more bytes in its snapshot.
-//! Version 3 has a second such mark.
+//! Versions 3 and 4 have such a mark too.
 
 use std::time::Duration;
 
+use super::events::Version4;
 use super::{MAX_CLAIMS, Table};
 use crate::leaders::tasks::{Shared, Version3};
 use crate::protocol::tasks::{Counts, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest};
@@ -16,12 +17,15 @@ pub(crate) struct Frozen {
     claims: Vec<u8>,
     tasks: Option<Shared>,
     version_3: Option<Version3>,
+    version_4: Option<Version4>,
 }
 
 impl Frozen {
-    /// Encodes the fields of version 1, then the tasks, and then the additions of version 3.
+    /// Encodes the fields of version 1, then the tasks, and then the additions of later versions.
     pub(crate) fn encode(self) -> Vec<u8> {
-        let Frozen { mut claims, tasks: Some(all), version_3 } = self else { return self.claims };
+        let Frozen { mut claims, tasks: Some(all), version_3, version_4 } = self else {
+            return self.claims;
+        };
         let all: Vec<(&Name, Vec<&Task>)> = all
             .iter()
             .map(|(name, tasks)| (name, tasks.iter().map(|task| &**task).collect()))
@@ -30,6 +34,7 @@ impl Frozen {
         // Encoding fails only for sequences of unknown length.
         let mut bytes = postcard::to_extend(&all, claims).unwrap_or_default();
         bytes.extend(version_3.iter().flat_map(encode));
+        bytes.extend(version_4.iter().flat_map(encode));
         bytes
     }
 }
@@ -37,7 +42,8 @@ impl Frozen {
 impl Table {
     pub(crate) fn freeze(&self) -> Frozen {
         let tasks = self.is_version_2.then(|| self.tasks.share());
-        Frozen { claims: encode(self), tasks, version_3: self.tasks.version_3() }
+        let (version_3, version_4) = (self.tasks.version_3(), self.version_4());
+        Frozen { claims: encode(self), tasks, version_3, version_4 }
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Table> {
@@ -51,7 +57,11 @@ impl Table {
             let (parts, rest): (Vec<Part>, _) = postcard::take_from_bytes(rest)?;
             parts.into_iter().for_each(|part| table.tasks.import(part, Duration::ZERO));
             if !rest.is_empty() {
-                table.tasks.restore(postcard::from_bytes(rest)?);
+                let (version_3, rest) = postcard::take_from_bytes(rest)?;
+                table.tasks.restore(version_3);
+                if !rest.is_empty() {
+                    table.restore_events(postcard::from_bytes(rest)?);
+                }
             }
         }
         Ok(table)
@@ -59,7 +69,11 @@ impl Table {
 
     /// The protocol version that a voter has to read.
     pub(crate) fn version(&self) -> u8 {
-        if self.tasks.is_version_3() { 3 } else { 1 + u8::from(self.is_version_2) }
+        match (self.tasks.events().is_on(), self.tasks.is_version_3()) {
+            (true, _) => 4,
+            (_, true) => 3,
+            _ => 1 + u8::from(self.is_version_2),
+        }
     }
 
     /// The time that the history of a task would get `elapsed` after the last batch.
@@ -87,7 +101,7 @@ impl Table {
     }
 
     /// The done claims, with those of `node` counted twice.
-    fn done_quota_used(&self, node: &NodeKey) -> usize {
+    pub(super) fn done_quota_used(&self, node: &NodeKey) -> usize {
         self.done + self.done_by_node.get(node).copied().unwrap_or(0)
     }
 
@@ -96,6 +110,8 @@ impl Table {
             return Outcome::Full;
         }
         let done = Lease { state: ClaimState::Done, left, ..held };
+        let event = self.tasks.events_mut().next();
+        self.claim_events.note_done(&done.name, event);
         self.note(done.clone());
         self.insert(done);
         Outcome::Applied
@@ -109,6 +125,9 @@ impl Table {
         if self.tasks.exclusions.nodes.contains_key(&request.holder.node) {
             // The leader accepted it just before it heard of the exclusion, or of its end.
             return Outcome::Elsewhere;
+        }
+        if let TaskOp::MergeCopy(merge) = request.op {
+            return self.merge(&request.name, &request.holder, *merge);
         }
         let lease =
             |table: &Table| table.leases.get(&request.name).map(|lease| lease.seen_at(table.clock));
@@ -177,6 +196,9 @@ impl Table {
     ) -> TaskReply {
         match task_query {
             TaskQuery::ChangesBy(query) => self.changes_by(&name.region, query),
+            TaskQuery::DoneEvents(names) => {
+                TaskReply::Events(self.done_events(&name.region, names))
+            }
             _ => self.tasks.task_query(name, task_query, self.clock.saturating_add(elapsed)),
         }
     }
@@ -195,5 +217,23 @@ impl Table {
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
         let tasks = self.tasks.export(is_wanted, self.clock).into_iter().map(Command::Tasks);
         tasks.chain(self.export(region, epoch).into_iter().map(Command::Import)).collect()
+    }
+
+    /// The same for a group that replaces this one, and continues its events from the id `random`.
+    pub(crate) fn successor_commands(
+        &self,
+        region: Option<&str>,
+        epoch: u16,
+        random: u64,
+    ) -> Vec<Command> {
+        let mut commands = self.export_commands(region, epoch);
+        if self.version() >= 4 {
+            let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |it| of == it);
+            let events = self.event_chunks(is_wanted).into_iter().map(Command::Events);
+            // The last command opens the table.
+            let opening = commands.pop();
+            commands.extend([Command::Begin(random)].into_iter().chain(events).chain(opening));
+        }
+        commands
     }
 }

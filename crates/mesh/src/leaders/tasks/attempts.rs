@@ -188,6 +188,7 @@ impl QueueMut<'_> {
             return Outcome::Full;
         }
         self.note_managed(number, by.node);
+        self.note_event(number, |events, id| events.reset = id);
         self.retry(number)
     }
 

@@ -4,10 +4,12 @@
 mod attempts;
 mod authors;
 mod batch;
+pub(super) mod events;
 mod exclusion;
 mod inspection;
 mod journal;
-mod merge;
+pub(super) mod merge;
+mod merge_version_3;
 pub(super) mod prefetch;
 mod queue;
 mod queue_mut;
@@ -21,6 +23,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use events::EventSet;
 use exclusion::Exclusions;
 use journal::Journal;
 use queue::Detail;
@@ -84,6 +87,7 @@ struct Totals {
     in_use: BTreeMap<(Fingerprint, String), usize>,
     /// The sum of the first eight bytes of these contents.
     in_use_digest: u64,
+    events: EventSet,
 }
 
 impl Totals {
@@ -163,7 +167,7 @@ impl Tasks {
             ),
             TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
             TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
-            TaskOp::Merge(tasks) => edit.merge(tasks),
+            TaskOp::Merge(tasks) => edit.merge_backup(tasks),
             TaskOp::GiveBack => edit.give_back(&holder),
             TaskOp::Act(id, action) => edit.act(id, &holder, action),
             TaskOp::Finish(id, fence, result, signature) => {
@@ -174,9 +178,9 @@ impl Tasks {
             TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, &holder, (fence, ttl)),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
-            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => {
-                Outcome::Applied
-            }
+            // The table executes these.
+            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
+            TaskOp::Revoke(..) | TaskOp::MergeCopy(_) => Outcome::Applied,
         });
         let what = match outcome {
             Outcome::Applied => managed,
@@ -209,7 +213,7 @@ impl Tasks {
     }
 
     /// Forgets finished tasks while they exceed their capacity.
-    fn evict(&mut self, clock: Duration) {
+    pub(super) fn evict(&mut self, clock: Duration) {
         let capacity = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
         while let [done, failed] = self.totals.finished_bytes
@@ -345,15 +349,16 @@ impl Tasks {
                 return TaskReply::Compared(tasks.iter().map(novelty).collect());
             }
             TaskQuery::InUse(contents) => {
-                let Totals { in_use, in_use_digest, .. } = &self.totals;
-                let is_used =
-                    |content: &Fingerprint| in_use.contains_key(&(*content, name.region.clone()));
-                return TaskReply::InUse(contents.iter().map(is_used).collect(), *in_use_digest);
+                let are_used = contents.iter().map(|content| self.uses(&name.region, *content));
+                return TaskReply::InUse(are_used.collect(), self.totals.in_use_digest);
             }
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
-            TaskQuery::ChangesBy(_) => None,
+            TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents(_) => None,
+            TaskQuery::TaskEvents(after) => {
+                return TaskReply::Events(self.event_rows(name, *after));
+            }
             TaskQuery::Search(search, limit) => {
                 let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
                 let (found, next) = step.unwrap_or_default();
@@ -376,6 +381,16 @@ impl Tasks {
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
         TaskReply::Tasks(tasks.unwrap_or_default())
+    }
+
+    /// Whether a task of `region` refers to this stored content.
+    pub(super) fn uses(&self, region: &str, content: Fingerprint) -> bool {
+        self.totals.in_use.contains_key(&(content, region.into()))
+    }
+
+    /// Changes with the set of stored contents that tasks refer to; `None` if it is empty.
+    pub(super) fn contents_digest(&self) -> Option<u64> {
+        (!self.totals.in_use.is_empty()).then_some(self.totals.in_use_digest)
     }
 
     /// Clones only the `Arc`s of the tasks, so it is quick.

@@ -11,6 +11,7 @@ use super::batch::Batch;
 use super::inspection::AttemptIndex;
 use super::shares::QueueShare;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
+use crate::protocol::merge::Events;
 use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
 use crate::protocol::{Holder, NodeKey};
 
@@ -78,6 +79,8 @@ pub(in crate::leaders) struct Queue {
     pub(super) attempts: AttemptIndex,
     /// How many tasks were dropped for their age or for room since it was last cleared.
     pub(super) forgotten: u64,
+    /// By the numbers of the tasks. They are kept apart, so that a task has the bytes of version 3.
+    pub(super) events: BTreeMap<u64, Events>,
 }
 
 impl Queue {

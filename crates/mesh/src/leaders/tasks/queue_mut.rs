@@ -126,6 +126,7 @@ impl QueueMut<'_> {
         let Some(task) = self.queue.tasks.remove(&number) else { return };
         self.index(&task, false);
         self.queue.by_id.remove(&task.spec.id);
+        self.queue.events.remove(&number);
         self.queue.remove_from_batches(&task);
         let earlier =
             self.queue.named_dependencies(&task).map(|dependency| (dependency.number, number));
@@ -171,6 +172,7 @@ impl QueueMut<'_> {
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
             let task = self.new_task(number, spec, schedule, by);
             self.insert(task);
+            self.note_event(number, |events, id| events.created = id);
         }
         outcome
     }
@@ -253,6 +255,7 @@ impl QueueMut<'_> {
             change(task);
             task.due = Some(clock.saturating_add(RETENTION));
         });
+        self.note_event(number, |_, _| ());
         let mut left = self.queue.dependents_of(number);
         while let Some(number) = left.pop() {
             let waiting = self.queue.tasks.get(&number).filter(|task| task.state == Waiting);

@@ -3,6 +3,7 @@
 mod exclusion;
 mod fairness;
 mod inspection;
+mod merge;
 
 use proptest::prelude::*;
 

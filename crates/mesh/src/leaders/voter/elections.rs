@@ -120,7 +120,8 @@ impl Voter {
     /// was cut off does not depose the leader when it returns.
     async fn campaign(&self) {
         let settings = self.context.settings;
-        if !self.is_voter() || self.has_resigned() || self.is_stalled() {
+        let is_held_back = self.has_resigned() || self.is_stalled() || self.comparison.is_asking();
+        if !self.is_voter() || is_held_back {
             return self.postpone_campaign(settings.failover);
         }
         let election_timeout = self.election_timeout().await;

@@ -1,0 +1,78 @@
+//! The samples of protocol version 4 for `vectors.rs`: events, merges and the comparison of logs.
+
+use std::time::Duration;
+
+use openraft::StoredMembership;
+
+use super::vectors::{Samples, announcement, batch, group, holder, log_id, members, name};
+use crate::leaders::table::Table;
+use crate::protocol::copies::{LogComparison, LogEnd, LogReport};
+use crate::protocol::merge::{Events, Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskRequest, TaskSpec};
+use crate::protocol::{Action, Answer, Batch, Command, Outcome, Query, Request, encode};
+
+const TTL: Duration = Duration::from_secs(30);
+
+fn request(text: &str, op: TaskOp) -> Command {
+    Command::TaskRequest(TaskRequest { name: name(text), holder: holder(), op })
+}
+
+/// It has a task, a done claim and a reopened one.
+fn table() -> Table {
+    let (id, after) = ("a".into(), Vec::new());
+    let spec = TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit: TTL, trace: None };
+    let mut commands = vec![Command::Begin(800), request("q", TaskOp::Add(vec![spec]))];
+    for text in ["c", "d"] {
+        let claim = |action| Command::Claim(name(text), holder(), action);
+        commands.extend([Action::Take(TTL), Action::Done].map(claim));
+    }
+    commands.push(request("d", TaskOp::Reopen));
+    let mut table = Table::default();
+    table.is_open = true;
+    table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.into() });
+    table
+}
+
+pub(super) fn all() -> [(&'static str, Samples); 4] {
+    let (table, events) = (table(), Events { created: 1, reset: 2, last: 3 });
+    let task = table.tasks_of("eu").remove(0).1.remove(0).into();
+    let items = vec![
+        MergeItem::Head(4),
+        MergeItem::Task { task, events, seen: 5 },
+        MergeItem::Cleared { id: "a".into(), last: 6 },
+        MergeItem::Done { lease: table.leases_of("eu").remove(0).into(), events },
+        MergeItem::Reopened { name: "c".into(), done: 7, reopened: 8 },
+        MergeItem::Decided(MergeOutcome::Known),
+    ];
+    let terms = MergeTerms { last_fence: 9, adds_unfinished: true, shared_until_ms: 10 };
+    let merge = request("q", TaskOp::MergeCopy(Merge { items, terms }.into()));
+    let query = |query| encode(&Request::Leader("eu".into(), Query::ReadQueue(name("q"), query)));
+    let end = LogEnd { last: Some(log_id(9)), head: 300 };
+    let requests = vec![
+        ("task_events", query(TaskQuery::TaskEvents(2))),
+        ("done_events", query(TaskQuery::DoneEvents(vec!["c".into()]))),
+        ("compare_log", encode(&Request::CompareLog(group(), end))),
+        ("discard_log", encode(&Request::DiscardLog(group(), 8))),
+        ("missing_contents", encode(&Request::MissingContents(8, 9))),
+    ];
+    let members = Some(StoredMembership::new(Some(log_id(4)), members()));
+    let log = Some(LogReport { id: Some(8), end, term: 3, contains_other: true, members });
+    let comparison = LogComparison { log, announced: Some(announcement()) };
+    let outcomes = {
+        use MergeOutcome::{Known, Merged, Rejected, Unmerged};
+        Outcome::Task(TaskOutcome::Merged(vec![Known, Merged, Unmerged, Rejected]))
+    };
+    let rows = table.task_query(&name("q"), &TaskQuery::TaskEvents(0), Duration::ZERO);
+    let answers = vec![
+        ("events", encode(&Answer::TaskReply(rows))),
+        ("merged", encode(&Answer::Outcome(outcomes))),
+        ("log_comparison", encode(&Answer::LogComparison(comparison.into()))),
+        ("missing_contents", encode(&Answer::MissingContents(vec![[7; 16]]))),
+    ];
+    let entries = vec![
+        ("merge_copy", encode(&batch(vec![merge]))),
+        ("events", encode(&batch(table.successor_commands(None, 1, 900)))),
+    ];
+    let tables = vec![("events", table.freeze().encode())];
+    [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
+}

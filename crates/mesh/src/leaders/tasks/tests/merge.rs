@@ -1,0 +1,251 @@
+//! Two copies of a table diverge at random, and one is merged into the other.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::protocol::merge::{EventRow, Merge, MergeItem, MergeTerms};
+use crate::protocol::{Action, ClaimState};
+
+/// Ids and names are few, so that both sides often use the same.
+const NAMES: u64 = 4;
+
+/// A copy, and what was done to it since the copies parted. An adding of a task is told by a
+/// number in its time limit, which a merge does not look at.
+struct Side {
+    bench: Bench,
+    mark: u32,
+    added: u32,
+    cleared: BTreeSet<u32>,
+    retried: BTreeSet<u32>,
+    /// The addings that have ended, and the claims that were done or reopened.
+    ended: BTreeSet<u32>,
+    done: BTreeSet<String>,
+    reopened: BTreeSet<String>,
+}
+
+fn adding(task: &Task) -> u32 {
+    task.spec.limit.subsec_nanos()
+}
+
+fn tasks_in(table: &Table) -> Vec<Task> {
+    table.tasks_of("").into_iter().flat_map(|part| part.1).collect()
+}
+
+fn done_in(table: &Table) -> BTreeSet<String> {
+    let done = table.leases_of("").into_iter().filter(|lease| lease.state == ClaimState::Done);
+    done.map(|lease| lease.name.text).collect()
+}
+
+impl Side {
+    fn new(table: Table, mark: u32) -> Side {
+        let mut bench = Bench(table);
+        bench.apply(Duration::ZERO, vec![Command::Begin(u64::from(mark) << 40)]);
+        let (cleared, retried, ended, done, reopened) = Default::default();
+        Side { bench, mark, added: 0, cleared, retried, ended, done, reopened }
+    }
+
+    fn has_added(&self, task: &Task) -> bool {
+        adding(task) / 1_000 == self.mark
+    }
+
+    fn claim(&mut self, text: &str, op: Result<Action, TaskOp>) -> Outcome {
+        let name = Name { region: String::new(), text: text.into() };
+        let holder = Holder { node: [1; 32], agent: String::new(), nonce: self.mark.into() };
+        let command = match op {
+            Ok(action) => Command::Claim(name, holder, action),
+            Err(op) => Command::TaskRequest(TaskRequest { name, holder, op }),
+        };
+        self.bench.apply(Duration::ZERO, vec![command]).remove(0)
+    }
+
+    fn step(&mut self, (kind, which): (u8, u64)) {
+        let (id, before) = (which.to_string(), tasks_in(&self.bench.0));
+        let task = before.iter().find(|task| task.spec.id == id);
+        let fence = task.map_or(0, |task| task.fence);
+        match kind {
+            0..=2 => {
+                self.added += 1;
+                let limit = Duration::new(3_600, self.mark * 1_000 + self.added);
+                let new = TaskSpec { limit, max_attempts: 1, ..spec(&id, &[]) };
+                self.bench.request(0, TaskOp::Add(vec![new]));
+            }
+            3..=5 => drop(self.bench.take(which)),
+            6..=8 => drop(self.bench.act(&id, Finish(fence, self.mark.to_string().into()))),
+            9 => drop(self.bench.act(&id, Fail(fence, "e".into()))),
+            10 => drop(self.bench.act(&id, Cancel)),
+            11 | 12 => {
+                let is_ended = |task: &&Task| matches!(task.state, Failed | Cancelled);
+                self.retried.extend(task.filter(is_ended).map(adding));
+                self.bench.act(&id, Retry);
+            }
+            13 => {
+                self.cleared.extend(before.iter().filter(|it| it.state.is_finished()).map(adding));
+                self.bench.request(0, TaskOp::Clear);
+            }
+            14 | 15 => {
+                let is_held = matches!(self.claim(&id, Ok(Action::Take(TTL))), Outcome::Granted(_));
+                if is_held && kind == 14 {
+                    self.claim(&id, Ok(Action::Done));
+                    self.done.insert(id);
+                }
+            }
+            16 => {
+                if self.claim(&id, Err(TaskOp::Reopen)) == Outcome::Applied {
+                    self.reopened.insert(id);
+                }
+            }
+            _ => self.bench.pass(Duration::from_millis(which)),
+        }
+        let was_open =
+            |it: &Task| before.iter().any(|old| old.spec == it.spec && !old.state.is_finished());
+        let after = tasks_in(&self.bench.0);
+        self.ended
+            .extend(after.iter().filter(|it| it.state.is_finished() && was_open(it)).map(adding));
+    }
+}
+
+fn rows(table: &Table, query: &TaskQuery) -> Vec<EventRow> {
+    let TaskReply::Events(rows) = table.task_query(&name(), query, Duration::ZERO) else {
+        unreachable!()
+    };
+    rows
+}
+
+/// Sends what `Context::merge_table` sends, and returns the tasks that are left.
+fn merge(into: &mut Bench, copy: &Table) -> Vec<Task> {
+    let reopened = rows(&into.0, &TaskQuery::DoneEvents(copy.reopened_claims("")));
+    let theirs = rows(&into.0, &TaskQuery::TaskEvents(0));
+    let items = [
+        copy.done_items(""),
+        copy.reopened_items("", reopened),
+        copy.tasks.cleared_items(&name(), &theirs),
+        copy.task_items(&name(), &theirs),
+    ]
+    .concat();
+    let terms = MergeTerms { last_fence: copy.last_fence(), ..MergeTerms::default() };
+    let op = TaskOp::MergeCopy(Merge { items: items.clone(), terms }.into());
+    let Outcome::Task(TaskOutcome::Merged(outcomes)) = into.request(0, op) else { unreachable!() };
+    let left = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
+    left.map(|(item, _)| match item {
+        MergeItem::Task { task, .. } => *task,
+        other => unreachable!("{other:?}"),
+    })
+    .collect()
+}
+
+/// The table with which a recovery from `table` begins.
+fn recovered(table: &Table) -> Table {
+    let mut new = Bench(Table::default());
+    new.apply(Duration::ZERO, table.successor_commands(None, 1, 9 << 40));
+    new.0
+}
+
+fn check_tasks(winner: &Side, loser: &Side, merged: &[Task], left: &[Task]) {
+    let [won, lost] = [winner, loser].map(|side| tasks_in(&side.bench.0));
+    let find =
+        |all: &[Task], task: &Task| all.iter().find(|it| adding(it) == adding(task)).cloned();
+    for task in &won {
+        let (now, number) = (find(merged, task), adding(task));
+        let is_untouched = !winner.ended.contains(&number) && !winner.retried.contains(&number);
+        if is_untouched && loser.cleared.contains(&number) {
+            assert_eq!(now, None, "it was cleared");
+        } else if winner.has_added(task) || task.state == Done {
+            assert_eq!(now.as_ref(), Some(task), "new work and results stay as they are");
+        } else if task.state.is_finished() && !(is_untouched && loser.retried.contains(&number)) {
+            assert!(now.unwrap().state.is_finished(), "finished work is not reopened");
+        } else if winner.retried.contains(&number) && !loser.retried.contains(&number) {
+            assert_eq!(now.unwrap().state, task.state, "it was retried");
+        }
+    }
+    for task in &lost {
+        let (now, number, is_left) = (find(merged, task), adding(task), find(left, task).is_some());
+        let same_id = won.iter().find(|it| it.spec.id == task.spec.id);
+        let is_added_again = same_id.is_some_and(|it| winner.has_added(it));
+        if winner.cleared.contains(&number) {
+            assert!(now.is_none() && !is_left, "it was cleared");
+        } else if task.state == Done {
+            let is_kept = now.is_some_and(|now| now.result == task.result);
+            assert!(is_kept != is_left, "a result is merged or listed");
+            let waits = find(&won, task).is_some_and(|it| !it.state.is_finished());
+            assert!(is_kept || !(same_id.is_none() || waits && !winner.retried.contains(&number)));
+        } else if !task.state.is_finished() && loser.has_added(task) {
+            assert!(now.is_none() && (is_left || is_added_again), "new work is listed");
+        } else if !task.state.is_finished() && loser.retried.contains(&number) {
+            let has_ended_here = winner.ended.contains(&number);
+            assert!(has_ended_here || !now.unwrap().state.is_finished(), "it was retried");
+        }
+    }
+}
+
+fn check_claims(winner: &Side, loser: &Side, merged: &BTreeSet<String>) {
+    let [won, lost] = [winner, loser].map(|side| done_in(&side.bench.0));
+    for name in (0..NAMES).map(|number| number.to_string()) {
+        let expected = match (won.contains(&name), lost.contains(&name)) {
+            (true, false) => winner.done.contains(&name) || !loser.reopened.contains(&name),
+            (false, true) => !winner.reopened.contains(&name) || loser.reopened.contains(&name),
+            (both, _) => both,
+        };
+        assert_eq!(merged.contains(&name), expected, "claim {name}");
+    }
+}
+
+fn steps() -> impl Strategy<Value = Vec<(u8, u64)>> {
+    prop::collection::vec((0..18_u8, 0..NAMES), 0..50)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+    #[test]
+    fn a_merge_reopens_nothing_skips_no_new_work_and_a_second_one_changes_nothing(
+        (shared, won, lost) in (steps(), steps(), steps()),
+        is_recovery: bool,
+    ) {
+        let mut base = Side::new(Bench::with(Vec::new()).0, 1);
+        shared.into_iter().for_each(|step| base.step(step));
+        let base = base.bench.0;
+        let mut winner = Side::new(if is_recovery { recovered(&base) } else { base.clone() }, 2);
+        let mut loser = Side::new(base, 3);
+        won.into_iter().for_each(|step| winner.step(step));
+        lost.into_iter().for_each(|step| loser.step(step));
+        let copy = Table::decode(&loser.bench.0.freeze().encode()).unwrap();
+        prop_assert_eq!(format!("{copy:?}"), format!("{:?}", loser.bench.0));
+
+        let mut merged = Bench(winner.bench.0.clone());
+        let left = merge(&mut merged, &copy);
+        let (tasks, done) = (tasks_in(&merged.0), done_in(&merged.0));
+        check_tasks(&winner, &loser, &tasks, &left);
+        check_claims(&winner, &loser, &done);
+        prop_assert!(merged.0.last_fence() >= copy.last_fence().max(winner.bench.0.last_fence()));
+
+        let leases = merged.0.leases_of("");
+        prop_assert_eq!(&merge(&mut merged, &copy), &left);
+        prop_assert_eq!((tasks_in(&merged.0), merged.0.leases_of("")), (tasks.clone(), leases));
+
+        // Nor does a further one undo what is cleared or reopened after the first.
+        let mut later = Side::new(merged.0, 4);
+        later.step((13, 0));
+        (0..NAMES).for_each(|which| later.step((16, which)));
+        merge(&mut later.bench, &copy);
+        let cleared = || tasks.iter().filter(|old| old.state.is_finished());
+        let is_back = |it: &Task| cleared().any(|old| old.spec == it.spec);
+        prop_assert!(!tasks_in(&later.bench.0).iter().any(is_back));
+        prop_assert_eq!(done_in(&later.bench.0), BTreeSet::new());
+    }
+}
+
+#[test]
+fn a_merged_result_or_clear_releases_the_tasks_that_wait_for_it() {
+    for is_cleared in [false, true] {
+        let mut winner = Side::new(Bench::with(Vec::new()).0, 1).bench;
+        winner.request(0, TaskOp::Add(vec![spec("a", &[]), spec("b", &["a"])]));
+        let mut loser = Side::new(winner.0.clone(), 2).bench;
+        loser.take(1);
+        loser.act("a", Finish(1, "r".into()));
+        if is_cleared {
+            loser.request(0, TaskOp::Clear);
+        }
+        assert!(merge(&mut winner, &loser.0).is_empty());
+        assert_eq!(winner.take(1), Some(("b".into(), 2)));
+    }
+}
