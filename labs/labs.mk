@@ -18,7 +18,7 @@ faults: $(LAB_BUILD) faults-rules ## Runs real nodes under faults; SEEDS (10) or
 	$(PYTHON) -B -m labs.faults $(LAB_BINARY) $(LAB_SEEDS) $(FAULTS_ARGS)
 
 faults-rules: ## Checks that each rule of `make faults` finds a violation.
-	$(PYTHON) -B -m unittest -q labs.faults.test_rules
+	$(PYTHON) -B -m unittest -q labs.faults.test_rules labs.faults.test_merges labs.harness.test_snapshot
 
 survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
 	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))

@@ -19,6 +19,8 @@ SET = "members"
 BITS_PER_COUNTER = 48
 # A claim passes the full buffer of a leader twice.
 PROBE_TIMEOUT = 8
+# A value lives for more seconds than a run may take, and fewer than most clocks are off.
+VALUE_TTL = 1800
 
 _tokens = itertools.count(1)
 _increments = itertools.count()
@@ -27,6 +29,21 @@ _increments = itertools.count()
 def publish(node: Node) -> Call:
     token = next(_tokens)
     return node.call("publish", f"POST topics/{TOPIC}", str(token), token=token)
+
+
+def spawn(node: Node, seed: int, job: Callable[[Random], None]) -> threading.Thread:
+    """Runs a client of `node` on a thread of its own."""
+
+    def run() -> None:
+        try:
+            job(Random(f"{seed} {node.name} {job.__name__}"))
+        except Exception as error:
+            what = f"the client {job.__name__} of {node.name} failed: {error!r}"
+            node.history.mishaps.append(what)
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    return thread
 
 
 class Clients:
@@ -38,21 +55,10 @@ class Clients:
         self.receivers = receivers
 
     def start(self) -> None:
-        self.node.writers = [self._spawn(job) for job in (self.claim, self.write, self.probe)]
+        writers = (self.claim, self.write, self.write_expiring, self.probe)
+        self.node.writers = [spawn(self.node, self.seed, job) for job in writers]
         for job in (self.watch_status, self.read_mail, self.subscribe):
-            self._spawn(job)
-
-    def _spawn(self, job: Callable[[Random], None]) -> threading.Thread:
-        def run() -> None:
-            try:
-                job(Random(f"{self.seed} {self.node.name} {job.__name__}"))
-            except Exception as error:
-                what = f"the client {job.__name__} of {self.node.name} failed: {error!r}"
-                self.node.history.mishaps.append(what)
-
-        thread = threading.Thread(target=run, daemon=True)
-        thread.start()
-        return thread
+            spawn(self.node, self.seed, job)
 
     def _act(self, action: str, name: str, nonce: int, ttl: int) -> Call:
         body = {"action": action, "nonce": nonce, "ttl_ms": 1000 * ttl}
@@ -119,6 +125,14 @@ class Clients:
     def _send(self, rng: Random) -> None:
         to, token = rng.choice(self.receivers()), next(_tokens)
         self.node.call("send", f"POST mail/{to}", str(token), name=to, token=token)
+
+    def write_expiring(self, rng: Random) -> None:
+        while not self.node.quiet.wait(rng.uniform(1, 2)):
+            key = f"expiring/{next(_tokens)}"
+            # A node replaces a long value by a deletion when it has expired.
+            value = "value".ljust(rng.choice([0, 300]))
+            request = f"PUT keys/{key}?ttl_ms={1000 * VALUE_TTL}"
+            self.node.call("set_expiring", request, value, name=key, ttl=VALUE_TTL)
 
     def probe(self, _: Random) -> None:
         """Writes and claims what nobody else wants, so that only a fault can make it fail."""

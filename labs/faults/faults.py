@@ -6,13 +6,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from random import Random
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
 
 from labs.harness.line import CLEAR, Shape, path
 from labs.harness.waiting import TIMEOUT, require, until
 
-from .history import now
+from .history import WrongClock, now, say
 from .mesh import Mesh
 from .node import Node
 from .rules.health import WITHIN
@@ -25,6 +26,9 @@ LONG = WITHIN + 4
 MIN_MEMBERS, MAX_MEMBERS = 4, 6
 BAD_LINE = path(round_trip_ms=300, loss=0.02, up_mbit=10, buffer_ms=2000)
 BAD_SYNC_MS = 20
+MINUTE, HOUR, DAY = 60, 3600, 86_400
+# No link is made beyond an hour, a done claim lasts for 30 days, and a pass expires too.
+CLOCK_ERRORS = [10 * MINUTE, 50 * MINUTE, 5 * HOUR, 40 * DAY, 3650 * DAY]
 
 
 @dataclass
@@ -34,6 +38,7 @@ class Scene:
     mesh: Mesh
     victims: list[Node]
     seconds: float
+    rng: Random
 
     @property
     def others(self) -> list[Node]:
@@ -57,9 +62,18 @@ def _block(receivers: list[Node], senders: list[Node]) -> None:
         node.machine.drop(sender.machine for sender in senders)
 
 
+def cut(scene: Scene) -> None:
+    _block(scene.victims, scene.others)
+    _block(scene.others, scene.victims)
+
+
+def heal(mesh: Mesh) -> None:
+    _block(mesh.members, [])
+
+
 def _heal_later(scene: Scene) -> None:
     time.sleep(scene.seconds)
-    _block(scene.mesh.members, [])
+    heal(scene.mesh)
 
 
 def kill(scene: Scene) -> None:
@@ -87,18 +101,16 @@ def pause(scene: Scene) -> None:
 
 
 def split(scene: Scene) -> None:
-    _block(scene.victims, scene.others)
-    _block(scene.others, scene.victims)
+    cut(scene)
     _heal_later(scene)
 
 
 def split_and_kill(scene: Scene) -> None:
     """The victims restart with writes that nobody else has."""
-    _block(scene.victims, scene.others)
-    _block(scene.others, scene.victims)
+    cut(scene)
     time.sleep(scene.seconds)
     _restart(scene.victims, SIGKILL, 0)
-    _block(scene.mesh.members, [])
+    heal(scene.mesh)
 
 
 def deaf(scene: Scene) -> None:
@@ -180,6 +192,48 @@ def full_disk(scene: Scene) -> None:
         time.sleep(1)
     for node in scene.victims:
         node.machine.disk.free()
+
+
+@contextmanager
+def _wrong_clock(scene: Scene) -> Iterator[None]:
+    [node] = scene.victims
+    ahead_s = scene.rng.choice([-1, 1]) * scene.rng.choice(CLOCK_ERRORS)
+    direction = "ahead" if ahead_s > 0 else "behind"
+    say(f"the clock of {node.name} is {timedelta(seconds=abs(ahead_s))} {direction}")
+    clock = WrongClock(node.name, ahead_s, now())
+    scene.mesh.history.clocks.append(clock)
+    node.machine.clock.set(ahead_s)
+    try:
+        yield
+    finally:
+        clock.ended = now()
+        node.machine.clock.set(0)
+    key, other = f"keys/clock/{len(scene.mesh.history.clocks)}", scene.others[0]
+
+    def works() -> bool:
+        is_linked = node.ask("PUT", key, "right")[0] == "ok" and other.read(key)
+        return bool(is_linked and scene.mesh.claims_work())
+
+    if not until(works, WITHIN):
+        late = f"{WITHIN:.0f} s after the clock of {node.name} was set right at {clock.ended:.1f} s"
+        scene.mesh.history.mishaps.append(f"writes or claims fail {late}")
+
+
+def clock_step(scene: Scene) -> None:
+    """The clock of a running node jumps, and is set right later."""
+    with _wrong_clock(scene):
+        time.sleep(scene.seconds)
+
+
+def clock_at_start(scene: Scene) -> None:
+    """A node starts with a wrong clock, which is set right while it runs."""
+    [node] = scene.victims
+    node.send(scene.rng.choice([SIGTERM, SIGKILL]))
+    node.await_end()
+    with _wrong_clock(scene):
+        node.begin_start()
+        node.await_start()
+        time.sleep(scene.seconds)
 
 
 def join(scene: Scene) -> None:
@@ -273,8 +327,9 @@ LASTING: list[Fault] = [kill, stop, pause, split, split_and_kill, deaf, mute, br
 OF_MEMBERS: list[Fault] = [join, leave, guest, killed_guest, destroy]
 # During these, every member holds a claim and a task.
 SLOW: list[Fault] = [delay, bad_line, full_buffer, slow_disk, stalled_disk]
-WITH_ONE_VICTIM: list[Fault] = [delay, full_buffer, slow_disk, stalled_disk, destroy]
-ALL: list[Fault] = [*LASTING, *OF_MEMBERS, *SLOW, kill_all, stop_all, loss]
+OF_CLOCKS: list[Fault] = [clock_step, clock_at_start]
+WITH_ONE_VICTIM: list[Fault] = [delay, full_buffer, slow_disk, stalled_disk, destroy, *OF_CLOCKS]
+ALL: list[Fault] = [*LASTING, *OF_MEMBERS, *SLOW, *OF_CLOCKS, kill_all, stop_all, loss]
 
 
 @dataclass
@@ -286,7 +341,7 @@ class Step:
 
 
 def plan(rng: Random, only: list[Fault]) -> list[Step]:
-    """Each run has members that come and go, a full disk, each slow fault, and some others."""
+    """Each run has members that come and go, a full disk, slow faults, wrong clocks and more."""
 
     def short(fault: Fault) -> Step:
         return Step(fault, rng.uniform(1, 6), rng.uniform(1.5, 4))
@@ -294,7 +349,7 @@ def plan(rng: Random, only: list[Fault]) -> list[Step]:
     if only:
         steps = [Step(fault, LONG, LONG) for fault in only]
         return steps + [short(rng.choice(only)) for _ in range(5)]
-    steps = [short(fault) for fault in [*OF_MEMBERS, stop]]
+    steps = [short(fault) for fault in [*OF_MEMBERS, *OF_CLOCKS, stop]]
     steps += [short(fault) for fault in rng.sample([*LASTING, kill_all, stop_all, loss], 5)]
     steps.append(Step(full_disk, LONG, LONG))
     steps.append(Step(rng.choice(LASTING), rng.choice([LONG, REPLACED]), LONG))

@@ -13,7 +13,7 @@ REFUSALS = frozenset(
 )
 
 # A node acknowledges these when they are on its own disk, and sends them on afterwards.
-LOCAL_WRITES = ("increment", "add", "remove", "set", "delete", "send", "publish")
+LOCAL_WRITES = ("increment", "add", "remove", "set", "set_expiring", "delete", "send", "publish")
 
 _BEGUN = time.monotonic()
 
@@ -68,6 +68,8 @@ class Letter:
     token: int
     # When the node confirmed its removal.
     removed: float | None = None
+    # The disk of the node has gone back to a time before that.
+    is_forgotten: bool = False
 
 
 @dataclass
@@ -90,6 +92,55 @@ class Span:
 
     def overlaps(self, began: float, ended: float) -> bool:
         return self.began <= ended and began <= self.ended
+
+
+@dataclass
+class WrongClock:
+    """A time in which a node ran with a clock that was `ahead_s` ahead, or behind if negative."""
+
+    node: str
+    ahead_s: int
+    began: float
+    ended: float = float("inf")
+
+
+@dataclass
+class Divergence:
+    """A time in which the claims and tasks of a mesh had two histories, its two sides."""
+
+    # These nodes use the second history from `forked` on. All other requests belong to the first.
+    cut_off: list[str]
+    # Both sides have all that was acknowledged before this.
+    parted: float
+    forked: float
+    # From then on, a request may reach either side.
+    healed: float = float("inf")
+    merged: float = float("inf")
+
+    def covers(self, call: Call) -> bool:
+        return self.parted <= call.ended and call.began <= self.merged
+
+    def separates(self, one: Call, other: Call) -> bool:
+        """Whether `other` may have been answered by a side that did not know of `one`."""
+        first, second = (c.node in self.cut_off and c.ended >= self.forked for c in (one, other))
+        return self.covers(one) and (first != second or max(one.ended, other.ended) >= self.healed)
+
+
+@dataclass
+class Unmerged:
+    """The file `unmerged.jsonl` of a node, and whether its status had the problem `unmerged`."""
+
+    node: str
+    read: float
+    lines: list[dict[str, Any]]
+    is_shown: bool
+
+
+@dataclass
+class FinalTask:
+    state: str
+    # The result, or the error in its place.
+    result: str | None
 
 
 @dataclass
@@ -151,6 +202,11 @@ class History:
     commands: list[CommandTask] = field(default_factory=list)
     # For each worker that got SIGTERM, the time from the signal to its end.
     stops: list[Span] = field(default_factory=list)
+    clocks: list[WrongClock] = field(default_factory=list)
+    divergences: list[Divergence] = field(default_factory=list)
+    unmerged: list[Unmerged] = field(default_factory=list)
+    # The tasks of a `Backlog` at the end, by `QUEUE/ID`; `None` in a run without one.
+    backlog: dict[str, FinalTask] | None = None
     # The members that have gone for good.
     gone: list[str] = field(default_factory=list)
     # Commands that failed, processes that ended by themselves, and what did not recover.
@@ -159,8 +215,27 @@ class History:
     def of(self, *ops: str) -> list[Call]:
         return [call for call in self.calls if call.op in ops]
 
-    def doubt(self, node: str, since: float) -> None:
+    def is_diverged(self, call: Call) -> bool:
+        return any(divergence.covers(call) for divergence in self.divergences)
+
+    def are_apart(self, one: Call, other: Call) -> bool:
+        """Whether two sides may have answered these requests, before their copies were merged."""
+        return any(it.separates(one, other) and it.covers(other) for it in self.divergences)
+
+    def roll_back(self, node: str, since: float, until: float) -> None:
+        """The disk of `node` has forgotten this time: its writes, and the mail it got or read."""
+        self.doubt(node, since, until)
+        for letter in self.letters:
+            is_removed = letter.removed is not None and letter.removed < since
+            if letter.node == node and letter.asked < until and not is_removed:
+                letter.is_forgotten = True
+        read = {letter.token for letter in self.letters if not letter.is_forgotten}
+        for call in self.of("send"):
+            if call.ok and call.name == node and call.began < until and call.token not in read:
+                call.code = "unconfirmed"
+
+    def doubt(self, node: str, since: float, until: float = float("inf")) -> None:
         """The disk of `node` is lost, and maybe what only that disk had got `since` then."""
         for call in self.of(*LOCAL_WRITES):
-            if call.ok and call.node == node and call.ended >= since:
+            if call.ok and call.node == node and call.ended >= since and call.began <= until:
                 call.code = "unconfirmed"

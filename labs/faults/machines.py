@@ -1,4 +1,4 @@
-"""Machines with a line and a disk of their own, and the network between them.
+"""Machines with a line, a disk and a clock of their own, and the network between them.
 
 This changes the mounts and the network of its process, which has to run under `UNSHARE`.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from labs.harness.clock import Clock
 from labs.harness.disk import Disk
 from labs.harness.line import Line
 from labs.harness.wiring import Box, hide_behind, prepare
@@ -21,6 +22,10 @@ class Machine(Box):
         # Where the others see this machine, or its router.
         self.address = address
         self.disk = Disk(name, network.disk_mib)
+        self.clock = Clock(name)
+        # The variables of a process that uses this disk and this clock.
+        libraries = " ".join(part.env["LD_PRELOAD"] for part in (self.disk, self.clock))
+        self.env = self.disk.env | self.clock.env | {"LD_PRELOAD": libraries}
         outermost: Box = self
         if behind_router:
             outermost = Box(f"{name}-nat", routes=True)

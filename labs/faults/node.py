@@ -38,7 +38,7 @@ class Node(harness.Node):
         super().__init__(
             setting.binary,
             self.folder,
-            env=user | machine.disk.env | setting.variables,
+            env=user | machine.env | setting.variables,
             enter=machine.enter,
             log=setting.logs / f"{name}.log",
             timeout=2 * TIMEOUT,

@@ -13,6 +13,7 @@ from .history import (
     Letter,
     Span,
     Subscription,
+    WrongClock,
 )
 
 PROBLEM = [{"code": "disk_failed", "message": "the disk is full"}]
@@ -63,6 +64,8 @@ def good():
         call("set", 3, "partitioned", name="kept", token=7),
         call("set", 1, name="deleted", token=8),
         call("delete", 2, name="deleted", token=8),
+        call("set_expiring", 1, name="expiring", ttl=1800),
+        call("set_expiring", 2, "wrong_clock", name="refused", ttl=1800),
         call("send", 1, name="bob", token=9),
         call("send", 2, name="bob", token=10),
         call("send", 3, name="guest", token=11),
@@ -79,7 +82,7 @@ def good():
         taken(8, "b", 13, 1),
         call("task_fail", 9, name="b", token=13),
     ]
-    keys = {"counter": 3, "members": ["3"], "kept": "6  "}
+    keys = {"counter": 3, "members": ["3"], "kept": "6  ", "expiring": "value"}
     return History(
         calls=calls,
         letters=[Letter("bob", 3, "1-1", 9, removed=4), Letter("bob", 3, "1-2", 10, removed=4)],
@@ -118,7 +121,13 @@ def refuse_claims(history, kind, node, seconds):
     history.calls += [call("probe_claim", 50 + n, "no_majority", node=node) for n in range(seconds)]
 
 
+def set_clock(history, began, ended, node="ada"):
+    history.clocks.append(WrongClock(node, -3600, began, ended))
+
+
 BREACHES = [
+    ("nothing_expires_early", lambda h: keys(h).pop("expiring")),
+    ("clock_shows", lambda h: set_clock(h, 20, 35)),
     ("held_claim_lasts", lambda h: h.holds[0].losses.append("code 11")),
     ("held_task_lasts", lambda h: h.holds[1].losses.append("2 starts")),
     ("claims_go_on", lambda h: refuse_claims(h, "stalled_disk", "bob", 12)),
@@ -213,6 +222,63 @@ class Rules(unittest.TestCase):
             history.faults.append(Span("delay", [victim], 0, 4))
             history.calls.append(call("set", at, name="kept", token=99))
             self.assertEqual("newest_value_wins" not in rules.check(history), is_excused)
+
+    def test_a_wrong_clock_has_to_show_at_its_node_after_ten_seconds(self):
+        for clock in [(22, 35), (20, 30), (20, 35, "bob")]:
+            history = good()
+            set_clock(history, *clock)
+            self.assertEqual(rules.check(history), {})
+        history = good()
+        set_clock(history, 20, 35)
+        find(history, "status", 31).answer = [*PROBLEM, {"code": "wrong_clock"}]
+        self.assertEqual(rules.check(history), {})
+
+    def test_a_wrong_clock_leaves_open_only_the_order_of_writes_of_two_nodes_during_it(self):
+        # The value that ada wrote at 2 s wins against a write at 9 s.
+        for writer, clock, is_excused in [
+            ("bob", (1, 10, "ada"), True),
+            ("bob", (1, 10, "bob"), True),
+            ("ada", (1, 10, "ada"), False),
+            ("bob", (1, 10, "eve"), False),
+            ("bob", (8, 10, "bob"), False),
+            ("bob", (1, 4, "ada"), False),
+        ]:
+            history = good()
+            set_clock(history, *clock)
+            history.calls.append(call("set", 9, node=writer, name="kept", token=99))
+            self.assertEqual("newest_value_wins" not in rules.check(history), is_excused)
+
+    def test_the_times_of_an_attempt_may_come_from_a_wrong_clock(self):
+        history = good()
+        for attempt in history.commands[1].history:
+            attempt.began, attempt.ended = attempt.began - 3600, attempt.ended - 3600
+        self.assertIn("sound_task_is_done", rules.check(history))
+        set_clock(history, 22, 35)
+        self.assertEqual(rules.check(history), {})
+
+    def test_a_rollback_may_lose_only_the_writes_of_its_node_since_the_snapshot(self):
+        for rollback, is_excused in [
+            (("ada", 1.5, 2.5), True),
+            (("ada", 2.5, 9), False),
+            (("ada", 1.2, 1.5), False),
+            (("bob", 1.5, 2.5), False),
+        ]:
+            history = good()
+            keys(history).update(kept="5")
+            history.roll_back(*rollback)
+            self.assertEqual("newest_value_wins" not in rules.check(history), is_excused)
+
+    def test_a_rollback_may_lose_or_repeat_only_mail_that_was_not_removed_before_the_snapshot(self):
+        for since, is_excused in [(3.5, True), (4.5, False)]:
+            history = good()
+            history.letters.append(Letter("bob", 7, "1-2", 10))
+            history.roll_back("bob", since, 6)
+            self.assertEqual("mail_arrives_once" not in rules.check(history), is_excused)
+        for until, is_excused in [(2.5, True), (1.5, False)]:
+            history = good()
+            history.letters.pop()
+            history.roll_back("bob", 0, until)
+            self.assertEqual("mail_arrives" not in rules.check(history), is_excused)
 
     def test_the_rules_of_progress_name_existing_faults(self):
         expected = {fault.__name__ for fault in [*faults.SLOW, faults.destroy]}

@@ -43,7 +43,12 @@ def _at_sound_workers(task: CommandTask) -> list[Attempt]:
 
 
 def _met_fault(history: History, began: float, ended: float) -> bool:
-    return any(fault.overlaps(began - RECOVERY, ended) for fault in history.faults)
+    # The times of an attempt are those of the leader, whose clock may have been wrong.
+    return any(
+        fault.overlaps(began - ahead - RECOVERY, ended - ahead)
+        for fault in history.faults
+        for ahead in [0, *(one.ahead_s for one in history.clocks)]
+    )
 
 
 def _stops_are_free(history: History, task: CommandTask) -> Violations:

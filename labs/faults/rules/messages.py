@@ -30,6 +30,7 @@ def _mail(history: History) -> Violations:
         if not call or not call.may_count or any(copy.node != call.name for copy in copies):
             yield "mail_was_sent", f"{copies[0].node} got #{token}"
             continue
+        copies = [copy for copy in copies if not copy.is_forgotten]
         removed = min((copy.removed for copy in copies if copy.removed), default=float("inf"))
         if any(copy.id != copies[0].id or copy.asked > removed for copy in copies):
             yield "mail_arrives_once", f"again at {copies[-1].asked:.2f} s: {told(call)}"

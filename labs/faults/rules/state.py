@@ -68,6 +68,30 @@ def _earliest_stamp(history: History, call: Call) -> float:
     return call.began - CLOCK_TOLERANCE - lag
 
 
+def _is_later(history: History, call: Call, causes: list[Call]) -> bool:
+    """Whether `call` has to win against each of `causes`."""
+    return all(
+        _earliest_stamp(history, call) > cause.effective_by
+        and not _have_no_common_clock(history, call, cause)
+        for cause in causes
+    )
+
+
+def _have_no_common_clock(history: History, one: Call, other: Call) -> bool:
+    """Whether a node wrote with a wrong clock, and another one while the two may have had no link.
+
+    Neither need have seen the other's write, and nothing tells which was first.
+    """
+    return one.node != other.node and any(
+        clock.node in (one.node, other.node)
+        and all(
+            clock.began - CLOCKS_HEARD <= call.ended and call.began <= clock.ended + CLOCKS_HEARD
+            for call in (one, other)
+        )
+        for clock in history.clocks
+    )
+
+
 def _value(history: History, key: str, value: int | None, calls: list[Call]) -> Violations:
     sets = [call for call in calls if call.op == "set"]
     deletions = [call for call in calls if call.op == "delete"]
@@ -75,11 +99,10 @@ def _value(history: History, key: str, value: int | None, calls: list[Call]) -> 
     if value is not None and not causes:
         yield "refused_is_not_written", f"{key} is #{value}"
         return
-    settled = max((call.effective_by for call in causes), default=float("-inf"))
     for deletion in deletions:
-        is_later = deletion.token == value or _earliest_stamp(history, deletion) > settled
+        is_later = deletion.token == value or _is_later(history, deletion, causes)
         if deletion.ok and value is not None and is_later:
             yield "deleted_stays_away", f"the value is back after {told(deletion)}"
     for call in sets:
-        if call.ok and _earliest_stamp(history, call) > settled:
+        if call.ok and _is_later(history, call, causes):
             yield "newest_value_wins", f"{key} is {value} after {told(call)}"
