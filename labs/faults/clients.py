@@ -19,7 +19,7 @@ SET = "members"
 BITS_PER_COUNTER = 48
 # A claim passes the full buffer of a leader twice.
 PROBE_TIMEOUT = 8
-# A value lives for more seconds than a run may take, and fewer than most clocks are off.
+# In seconds: longer than a run may take, and shorter than most errors of a clock.
 VALUE_TTL = 1800
 
 _tokens = itertools.count(1)

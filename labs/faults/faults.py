@@ -27,7 +27,7 @@ MIN_MEMBERS, MAX_MEMBERS = 4, 6
 BAD_LINE = path(round_trip_ms=300, loss=0.02, up_mbit=10, buffer_ms=2000)
 BAD_SYNC_MS = 20
 MINUTE, HOUR, DAY = 60, 3600, 86_400
-# No link is made beyond an hour, a done claim lasts for 30 days, and a pass expires too.
+# In seconds. Nodes make no link across more than an hour, and a done claim lasts for 30 days.
 CLOCK_ERRORS = [10 * MINUTE, 50 * MINUTE, 5 * HOUR, 40 * DAY, 3650 * DAY]
 
 
