@@ -46,8 +46,9 @@ pub(super) struct Stop {
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
 pub(super) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
-    let (paused, imports, placement) = Default::default();
-    let mut reconfigurer = Reconfigurer { voter, paused, imports, placement, knows_founder: None };
+    let (paused, unreached, imports, placement, knows_founder) = Default::default();
+    let mut reconfigurer =
+        Reconfigurer { voter, paused, unreached, imports, placement, knows_founder };
     loop {
         let routine = async {
             until_leading(&reconfigurer.voter).await?;
@@ -74,6 +75,8 @@ struct Reconfigurer {
     voter: Arc<Voter>,
     /// The nodes that could not join, and when they may be asked again.
     paused: BTreeMap<NodeKey, Instant>,
+    /// Those among them that have been out of reach since. They are asked as soon as they are back.
+    unreached: BTreeSet<NodeKey>,
     /// The chunks of the initial table that the founder of each region still lacks.
     imports: BTreeMap<String, VecDeque<Command>>,
     placement: placement::Placement,
@@ -224,9 +227,23 @@ impl Reconfigurer {
         };
         // Nodes that never failed come first, so that many dead ones do not hide a living one.
         self.paused.retain(|_, until| until.elapsed() < 60 * PAUSE);
+        self.end_pauses_of_returned(&all);
         all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.seat.is_none()).copied());
         all.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
         Some((all, max))
+    }
+
+    fn end_pauses_of_returned(&mut self, all: &[Candidate]) {
+        let here =
+            BTreeSet::from_iter(all.iter().filter(|c| c.state == State::Here).map(|c| c.node));
+        let before = std::mem::take(&mut self.unreached);
+        for (node, until) in &mut self.paused {
+            if !here.contains(node) {
+                self.unreached.insert(*node);
+            } else if before.contains(node) {
+                *until = Instant::now().min(*until);
+            }
+        }
     }
 
     fn is_paused(&self, node: NodeKey) -> bool {
