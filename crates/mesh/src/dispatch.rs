@@ -153,7 +153,7 @@ impl Dispatcher {
             }
             Request::CompareLog(group, end) => leaders.on_compare_log(&group, end).await,
             Request::DiscardLog(group, id) => leaders.on_discard_log(asker.0, &group, id).await,
-            Request::MissingContents(id, applied) => leaders.on_missing_contents(id, applied).await,
+            Request::HasContents(id, applied) => leaders.on_has_contents(id, applied).await,
             Request::Join(group) => leaders.on_join(asker.0, group).await,
             Request::Voter(id, rpc) => leaders.on_rpc(asker.0, id, *rpc).await,
             Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,

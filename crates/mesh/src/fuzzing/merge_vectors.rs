@@ -39,7 +39,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let items = vec![
         MergeItem::Head(4),
         MergeItem::Task { task, events, seen: 5 },
-        MergeItem::Cleared { id: "a".into(), last: 6 },
+        MergeItem::Cleared { id: "a".into(), last: 6, was_done: true },
         MergeItem::Done { lease: table.leases_of("eu").remove(0).into(), events },
         MergeItem::Reopened { name: "c".into(), done: 7, reopened: 8 },
         MergeItem::Decided(MergeOutcome::Known),
@@ -53,10 +53,19 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("done_events", query(TaskQuery::DoneEvents(vec!["c".into()]))),
         ("compare_log", encode(&Request::CompareLog(group(), end))),
         ("discard_log", encode(&Request::DiscardLog(group(), 8))),
-        ("missing_contents", encode(&Request::MissingContents(8, 9))),
+        ("has_contents", encode(&Request::HasContents(8, 9))),
     ];
     let members = Some(StoredMembership::new(Some(log_id(4)), members()));
-    let log = Some(LogReport { id: Some(8), end, term: 3, contains_other: true, members });
+    let (id, started_alone) = (Some(8), Some(log_id(4)));
+    let log = Some(LogReport {
+        id,
+        end,
+        term: 3,
+        contains_other: true,
+        members,
+        started_alone,
+        leads: true,
+    });
     let comparison = LogComparison { log, announced: Some(announcement()) };
     let outcomes = {
         use MergeOutcome::{Known, Merged, Rejected, Unmerged};
@@ -67,7 +76,6 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("events", encode(&Answer::TaskReply(rows))),
         ("merged", encode(&Answer::Outcome(outcomes))),
         ("log_comparison", encode(&Answer::LogComparison(comparison.into()))),
-        ("missing_contents", encode(&Answer::MissingContents(vec![[7; 16]]))),
     ];
     let entries = vec![
         ("merge_copy", encode(&batch(vec![merge]))),

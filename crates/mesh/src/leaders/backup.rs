@@ -195,7 +195,6 @@ impl Context {
         saved: &SavedClaims,
         origin: &Origin,
     ) -> Result<(Items, MergeTerms), ClaimError> {
-        self.check_may_lead().await?;
         let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
         let parts = saved.tasks.iter().filter(|(name, _)| name.region == region);
         let of_tasks = parts.clone().flat_map(|(_, tasks)| tasks).map(|task| task.fence);
@@ -216,7 +215,7 @@ impl Context {
         Ok((left, terms))
     }
 
-    async fn check_may_lead(&self) -> Result<(), ClaimError> {
+    pub(super) async fn check_may_lead(&self) -> Result<(), ClaimError> {
         let may_lead = self.handle.read(|view| view.node.may_lead(&view.node.id()));
         let why = "the pass of this node does not allow it to lead";
         may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(ClaimError::Invalid(why))

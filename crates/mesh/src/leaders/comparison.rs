@@ -34,10 +34,10 @@ use crate::node_task::NodeView;
 use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport};
 use crate::protocol::{Answer, Command, GroupId, NodeKey, RequestError, VoterId, typed};
 
-/// For how many failover times a voter waits for the other copies after its start.
-const WAIT_FAILOVERS: u32 = 5;
-/// The most members that are asked at the start. Any other one is asked before it gets entries.
-const MAX_ASKED: usize = 16;
+/// How long a voter waits for the other copies after its start.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The most members that are asked at once. The others are asked when the voter leads.
+pub(super) const MAX_ASKED: usize = 16;
 /// The pause after a member could not be asked.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -57,8 +57,8 @@ pub(super) struct Comparison {
     agreed: Mutex<Option<BTreeSet<NodeKey>>>,
     /// The entry that named the voters when the voter started.
     members_at_start: Option<LogId<VoterId>>,
-    /// The members that did not answer at the start, until any copy has been compared.
-    pub(super) unanswered: Mutex<Vec<NodeKey>>,
+    /// The members that may have a newer log, and were not compared yet.
+    unanswered: Mutex<BTreeSet<NodeKey>>,
     /// Whether the group has gone on with other voters, so that this log has to be given up.
     pub(super) is_outdated: AtomicBool,
 }
@@ -99,6 +99,11 @@ impl Comparison {
     /// Another voter leads, so Raft's own rules protect the copies from now on.
     pub(super) fn end(&self) {
         *lock(&self.agreed) = None;
+        lock(&self.unanswered).clear();
+    }
+
+    fn started_alone(&self) -> Option<LogId<VoterId>> {
+        lock(&self.agreed).as_ref().and(self.members_at_start)
     }
 
     /// Whether `node` may get entries.
@@ -170,6 +175,8 @@ impl Context {
                     term: last.map_or(0, |last| last.leader_id.term),
                     contains_other: last.map(|it| it.leader_id) == own.last.map(|it| it.leader_id),
                     members: None,
+                    started_alone: None,
+                    leads: false,
                 };
                 LogComparison { log: position.map(report), announced: offer.announced }
             }
@@ -183,7 +190,7 @@ impl Context {
 
     /// Asks all members that may have a copy of `log`, until they have answered or the time is up.
     async fn ask_for_logs(self: &Arc<Self>, log: &Log) -> Option<Reports> {
-        let deadline = Instant::now() + WAIT_FAILOVERS * self.settings.failover;
+        let deadline = Instant::now() + MAX_WAIT.min(5 * self.settings.failover);
         let (group, own) = (&log.owner.group, log.state().end());
         let mut named = BTreeSet::from_iter(log.state().members().nodes().map(|(_, node)| *node));
         let (mut reports, mut asked) = (Reports::default(), JoinSet::new());
@@ -234,19 +241,21 @@ pub(super) async fn at_start(voter: Arc<Voter>) -> Option<()> {
             break;
         }
     }
-    if logs().next().is_none() {
-        *lock(&comparison.unanswered) = reports.unanswered.iter().copied().collect();
-    }
     comparison.stage.send_replace(Stage::Electing);
     let announced = voter.context.announced(&voter.log.owner.group.region);
     let announced = announced.filter(|known| known.group == voter.log.owner.group);
+    let was_in_sync =
+        |node| announced.as_ref().is_some_and(|it| it.trailer.learners.in_sync.contains(node));
+    let unanswered =
+        reports.unanswered.iter().filter(|it| logs().next().is_none() || was_in_sync(it));
+    *lock(&comparison.unanswered) = unanswered.copied().collect();
     let terms = logs().map(|log| log.term).chain(announced.map(|known| known.term.0));
     voter.campaign_above(terms.max().unwrap_or(0)).await;
     let leading = voter.raft.wait(Some(voter.context.settings.longest_wait()));
     if leading.metrics(|now| now.state.is_leader(), "").await.is_ok() {
         for (node, log) in &reports.answers {
             if log.as_ref().is_none_or(|log| voter.contains(log)) {
-                voter.note_agreement(*node, log.is_some());
+                voter.note_agreement(*node);
             }
         }
         voter.propose(Command::Tick).await;
@@ -301,13 +310,19 @@ impl Voter {
         other.term <= term && self.log.state().contains(other.end)
     }
 
-    /// Whether `other` names further voters in an entry that this log has lost.
+    /// Whether `other` names further voters in an entry that this log has lost. Of two voters that
+    /// both have started alone, this holds for one.
     fn was_replaced_in(&self, other: &LogReport) -> bool {
-        other.members.as_ref().is_some_and(|members| {
-            members.voter_ids().any(|id| id != self.log.owner.id)
-                && *members.log_id() > self.comparison.members_at_start
-                && !self.log.state().contains(other.end)
-        })
+        let (Some(members), own) = (&other.members, self.comparison.members_at_start) else {
+            return false;
+        };
+        let is_later = match other.started_alone {
+            Some(theirs) => Some(theirs) > own,
+            None => other.leads || *members.log_id() > own,
+        };
+        is_later
+            && members.voter_ids().any(|id| id != self.log.owner.id)
+            && !self.log.state().contains(other.end)
     }
 
     /// The same, according to the announcement of the group.
@@ -326,11 +341,11 @@ impl Voter {
         self.context.voter_failed.notify_one();
     }
 
-    fn note_agreement(&self, node: NodeKey, has_copy: bool) {
+    fn note_agreement(&self, node: NodeKey) {
         if let Some(agreed) = &mut *lock(&self.comparison.agreed) {
             agreed.insert(node);
         }
-        lock(&self.comparison.unanswered).retain(|other| !has_copy && *other != node);
+        lock(&self.comparison.unanswered).remove(&node);
     }
 
     /// Makes sure that `node` can get entries without losing any of its own.
@@ -346,11 +361,12 @@ impl Voter {
                 return Err(RequestError::Refused);
             }
             // An older release cannot merge its log, so it keeps that until it is upgraded.
+            lock(&self.comparison.unanswered).insert(node);
             let id = log.id.ok_or(RequestError::Unreadable)?;
             let limit = self.context.settings.longest_wait();
             self.context.handle.ask(node, typed::discard_log(group.clone(), id), limit).await?;
         }
-        self.note_agreement(node, log.is_some());
+        self.note_agreement(node);
         Ok(())
     }
 }
@@ -359,6 +375,9 @@ impl Leaders {
     pub(crate) async fn on_compare_log(&self, group: &GroupId, other: LogEnd) -> Option<Answer> {
         let _tasks = self.tasks[group.scope() as usize].lock().await;
         let log = self.own_log(group.scope()).await.or_warn("the log of claims cannot be read")?;
+        let voter = self.voter(group.scope());
+        let leads = voter.as_ref().is_some_and(|voter| voter.has_quorum());
+        let started_alone = voter.and_then(|voter| voter.comparison.started_alone());
         let log = log.filter(|log| log.owner.group == *group).map(|log| {
             let state = log.state();
             LogReport {
@@ -367,6 +386,8 @@ impl Leaders {
                 term: state.term(),
                 contains_other: state.contains(other),
                 members: Some(state.members()),
+                started_alone,
+                leads,
             }
         });
         let announced = self.context.announced(&group.region);
@@ -424,6 +445,8 @@ impl Leaders {
 
     /// The members whose copies the voter of `scope` could not compare with its log.
     pub(super) fn uncompared(&self, scope: Scope) -> Vec<NodeKey> {
-        self.voter(scope).map(|it| lock(&it.comparison.unanswered).clone()).unwrap_or_default()
+        self.voter(scope)
+            .map(|it| Vec::from_iter(lock(&it.comparison.unanswered).clone()))
+            .unwrap_or_default()
     }
 }

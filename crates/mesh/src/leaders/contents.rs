@@ -1,9 +1,9 @@
 //! A copy of a log is whole only with the long bodies and results of its tasks (ADR 0085). Each
-//! voter and learner lists those that it lacks, and the leader asks for that list.
+//! voter and learner lists those that it lacks, and the leader asks whether it has got them.
 //!
 //! ```text
 //!   own table ─► find_missing ─► task_storage fetches them
-//!                     └─► MissingContents ─► confirm_copies ─► announcement ─► `status`
+//!                     └─► HasContents ─► confirm_copies ─► announcement ─► `status`
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,6 @@ const PAUSE_PER_SCAN: u32 = 20;
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 /// For how long a copy may fetch before it answers.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The most contents in an answer. A copy that lacks so many is not whole, whatever the leader has.
-const MAX_NAMED: usize = 1_024;
 
 /// The contents that a node lacks of the table of one scope.
 #[derive(Default)]
@@ -43,6 +41,14 @@ pub(crate) struct Missing {
     applied: u64,
     /// Each with the node that has stored it.
     pub(crate) contents: BTreeMap<Content, NodeId>,
+    /// Those that nobody has sent when they were last asked for.
+    pub(crate) failed: BTreeSet<Content>,
+}
+
+impl Missing {
+    pub(super) fn is_stuck(&self) -> bool {
+        self.failed.iter().any(|content| self.contents.contains_key(content))
+    }
 }
 
 fn missing_in(
@@ -115,15 +121,11 @@ pub(super) async fn confirm_copies(voter: Arc<Voter>) -> Option<()> {
         if confirmed != wanted {
             let asked = others.into_iter().map(|(id, node)| {
                 let voter = Arc::clone(&voter);
-                async move {
-                    (id, if digest.is_none() { Some(0) } else { voter.ask_copy(id, node).await })
-                }
+                async move { (id, digest.is_none() || voter.has_contents(id, node).await) }
             });
             let answers = JoinSet::from_iter(asked).join_all().await;
-            let is_settled = answers.iter().all(|(_, lost)| *lost == Some(0));
-            confirmed = wanted.filter(|_| is_settled);
-            let whole = answers.into_iter().map(|(id, lost)| (id, lost.is_some()));
-            *lock(&voter.learners.has_contents) = whole.collect();
+            confirmed = wanted.filter(|_| answers.iter().all(|(_, is_whole)| *is_whole));
+            *lock(&voter.learners.has_contents) = answers.into_iter().collect();
         }
         // A learner that leaves the set is asked again when it returns.
         tokio::select! {
@@ -140,22 +142,16 @@ pub(super) async fn confirm_copies(voter: Arc<Voter>) -> Option<()> {
 }
 
 impl Voter {
-    /// The number of contents that the copy `id` lacks, if this node lacks them too. Otherwise, or
-    /// without an answer, the copy is not whole.
-    async fn ask_copy(&self, id: VoterId, node: NodeKey) -> Option<usize> {
+    /// Whether the copy `id` confirms that it has all contents.
+    async fn has_contents(&self, id: VoterId, node: NodeKey) -> bool {
         let context = &self.context;
         // An older release cannot be asked. It gets the contents when they are stored.
-        if context.handle.read(move |view| is_outdated(view.node, node, 4)).await? {
-            return Some(0);
+        if context.handle.read(move |view| is_outdated(view.node, node, 4)).await == Some(true) {
+            return true;
         }
         let applied = self.log.state().last_applied().map_or(0, |last| last.index);
         let limit = ANSWER_WITHIN + 3 * context.settings.failover;
-        let theirs =
-            context.handle.ask(node, typed::missing_contents(id, applied), limit).await.ok()?;
-        let own = context.missing[self.log.owner.group.scope() as usize].borrow();
-        let own = BTreeSet::from_iter(own.contents.keys().map(|it| fingerprint(&it.hash)));
-        let is_whole = theirs.len() < MAX_NAMED && theirs.iter().all(|it| own.contains(it));
-        is_whole.then_some(theirs.len())
+        context.handle.ask(node, typed::has_contents(id, applied), limit).await.is_ok()
     }
 }
 
@@ -175,7 +171,7 @@ impl Context {
 
 impl Leaders {
     /// Waits a moment for the contents that the log `id` needs up to the entry `applied`.
-    pub(crate) async fn on_missing_contents(&self, id: VoterId, applied: u64) -> Option<Answer> {
+    pub(crate) async fn on_has_contents(&self, id: VoterId, applied: u64) -> Option<Answer> {
         let scope = self.find_voter(|owner| owner.id == id)?.log.owner.group.scope();
         let mut list = self.context.missing[scope as usize].subscribe();
         let deadline = Instant::now() + ANSWER_WITHIN;
@@ -187,10 +183,7 @@ impl Leaders {
             wanted.retain(|content| missing.contents.contains_key(content));
             wanted.is_empty()
         });
-        // The rest is the answer.
-        drop(timeout_at(deadline, fetched).await);
-        let named = wanted.iter().take(MAX_NAMED).map(|content| fingerprint(&content.hash));
-        Some(Answer::MissingContents(named.collect()))
+        timeout_at(deadline, fetched).await.ok()?.ok().map(|_| Answer::Yes)
     }
 
     /// Whether a copy of the tasks on this node may need `content`. The leader does not know it if

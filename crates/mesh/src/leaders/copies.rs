@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 
-use super::members::{is_outdated, label, reaches};
+use super::members::{is_gone, is_outdated, label, reaches};
 use super::probe::Verdict;
 use super::table::Table;
 use super::{Leaders, lock};
@@ -114,7 +114,12 @@ impl Leaders {
             learners.in_sync.iter().copied().partition(is_current);
         let current = [names(&voters), names(&in_sync)].concat();
         let behind = names(&[absent, lagging, learners.behind.clone()].concat());
-        let mut warning = match &current[..] {
+        let of_copies = match &current[..] {
+            [] if is_confirmed => Some(format!(
+                "no copy of {subject} has all long bodies and results. Start the members that are \
+                 offline, and check the file quota of {}",
+                behind.join(", ")
+            )),
             [] => Some(format!(
                 "no copy of {subject} is known to be current, because no leader confirms one; \
                  they were last stored on {}",
@@ -124,12 +129,17 @@ impl Leaders {
                 .map(|why| format!("{subject} have only one copy, on {only}: {why}")),
             _ => None,
         };
-        if let Some(text) = warning.as_mut().filter(|_| !self.uncompared(scope).is_empty()) {
-            *text += &format!(
-                ". Its log was not compared with that of {} since its start",
-                names(&self.uncompared(scope)).join(", ")
-            );
-        }
+        let mut uncompared = self.uncompared(scope);
+        uncompared.retain(|node| !is_gone(view.node, *node));
+        let of_log = (!uncompared.is_empty()).then(|| {
+            let is_old = uncompared.iter().any(|node| is_outdated(view.node, *node, 4));
+            format!(
+                "the log of {subject} was not compared with that of {} since this node started{}",
+                names(&uncompared).join(", "),
+                if is_old { "; upgrade knhk-mesh there if that lasts" } else { "" }
+            )
+        });
+        let warning = of_copies.into_iter().chain(of_log).reduce(|a, b| format!("{a}. Also, {b}"));
         let region = Some(known.group.region.clone()).filter(|region| !region.is_empty());
         let recovery = lock(&self.recoveries.last)[scope as usize].clone();
         Some(Copies { region, current, behind, warning, recovery })

@@ -104,6 +104,7 @@ impl Context {
 
     async fn merge_part(&self, name: &Name, merge: Merge) -> Result<Vec<MergeOutcome>, ClaimError> {
         let holder = Holder { node: self.me, agent: String::new(), nonce: 0 };
+        self.check_may_lead().await?;
         let (count, op) = (merge.items.len(), TaskOp::MergeCopy(merge.into()));
         let request = TaskRequest { name: name.clone(), holder, op };
         for _ in 0..TRIES {

@@ -20,6 +20,8 @@ use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
 /// How long a leader holds the long poll of an idle worker.
 pub(super) const LONG_POLL: Duration = Duration::from_secs(10);
+/// For how long it is cached that the log may not use version 4.
+const RECHECK: Duration = Duration::from_millis(500);
 /// The wall clock of the table is set again if it is off by more milliseconds.
 const MAX_DRIFT_MS: u64 = 250;
 
@@ -32,12 +34,20 @@ impl Voter {
         if self.log.state().table.version() >= version {
             return true;
         }
+        // During an upgrade, every request and every batch would scan the members.
+        if version == 4 && lock(&self.lacks_version_4).is_some_and(|at| at.elapsed() < RECHECK) {
+            return false;
+        }
         let members = self.members();
         let all_read_it = self.context.handle.read_versions(move |view| {
             view.node.mesh_version() >= version
                 && members.nodes().all(|(_, node)| reads_version(view.node, *node, version))
         });
-        all_read_it.await == Some(true)
+        let may_use = all_read_it.await == Some(true);
+        if version == 4 && !may_use {
+            *lock(&self.lacks_version_4) = Some(Instant::now());
+        }
+        may_use
     }
 
     /// Whether `node` cannot keep this log.

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::choice::{Candidate, State, plan};
+use super::comparison::MAX_ASKED;
 use super::duties::{CHECK_EVERY, announce, until_leading};
 use super::lock;
 use super::members::{has_stopped, is_gone, reaches, reads_version, until_unlinked};
@@ -98,6 +99,7 @@ impl Reconfigurer {
             return Some(());
         }
         self.place_learners(&all).await;
+        self.compare_logs(&all).await;
         all.extend(deferred);
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
@@ -113,6 +115,30 @@ impl Reconfigurer {
             }
         }
         Some(())
+    }
+
+    /// A member that is not invited may still have a log from a part that this voter has lost.
+    async fn compare_logs(&mut self, all: &[Candidate]) {
+        let is_due = |c: &&Candidate| {
+            let is_other = c.node != self.voter.context.me && !self.is_paused(c.node);
+            c.may_learn
+                && c.state == State::Here
+                && is_other
+                && !self.voter.comparison.allows(c.node)
+        };
+        let asked = JoinSet::from_iter(all.iter().filter(is_due).take(MAX_ASKED).map(|c| {
+            let (voter, node) = (Arc::clone(&self.voter), c.node);
+            async move { voter.compare_with(node).await.err().map(|error| (node, error)) }
+        }));
+        for (node, error) in asked.join_all().await.into_iter().flatten() {
+            self.pause(node, error);
+        }
+    }
+
+    fn pause(&mut self, node: NodeKey, error: RequestError) {
+        // A node that refuses may not know this one yet.
+        let pause = if error == RequestError::Refused { Duration::ZERO } else { PAUSE };
+        self.paused.insert(node, Instant::now() + pause);
     }
 
     /// Deletes the tasks that the groups of regions have taken over.
@@ -305,9 +331,7 @@ impl Reconfigurer {
         for (node, answer) in asked.join_all().await {
             match answer {
                 Ok(id) => drop(joined.insert(node, id)),
-                // It may not know this node yet.
-                Err(RequestError::Refused) => drop(self.paused.insert(node, Instant::now())),
-                Err(_) => drop(self.paused.insert(node, Instant::now() + PAUSE)),
+                Err(error) => self.pause(node, error),
             }
         }
         joined

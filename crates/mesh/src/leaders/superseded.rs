@@ -8,6 +8,7 @@
 //!
 //! Unfinished tasks are left: users may have added them again, and they would then run twice.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -26,7 +27,7 @@ use crate::dropped::Dropped;
 use crate::fs::{blocking, new_file};
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::MergeTerms;
-use crate::protocol::{ClaimError, encode};
+use crate::protocol::{ClaimError, Name, encode};
 
 /// The most copies of one scope that wait for their merge. Beyond it, all that the oldest one has
 /// goes to `unmerged.jsonl`.
@@ -105,6 +106,15 @@ fn terms_of(copy: &LogCopy, origin: Option<Origin>) -> MergeTerms {
     MergeTerms { last_fence: copy.table.last_fence(), adds_unfinished: false, shared_until_ms }
 }
 
+fn items_in(table: &Table, region: &str) -> Items {
+    let claims = table.done_items(region).into_iter().map(|item| (of_claims(region), item));
+    let of_queue = |name: &Name| {
+        let items = table.task_items(name, &[]).into_iter();
+        Vec::from_iter(items.map(|item| (name.clone(), item)))
+    };
+    claims.chain(table.tasks.names_in(region).flat_map(of_queue)).collect()
+}
+
 impl Leaders {
     /// The copy of the latest group.
     pub(super) fn superseded_copy(&self, scope: Scope) -> Option<Arc<LogCopy>> {
@@ -124,7 +134,7 @@ impl Leaders {
         let slots = lock(&self.superseded.slots)[scope as usize].clone();
         let slot = slot_for(&slots, &copy);
         if let Some(old) = slots[slot].as_ref().filter(|old| !old.is_replaceable_by(&copy)) {
-            self.list_unmerged(self.all_items(&old.copy), terms_of(&old.copy, None)).await?;
+            self.list_unmerged(self.all_items(scope, &old.copy), terms_of(&old.copy, None)).await?;
         }
         if let Some(folder) = &self.folder {
             let (path, copy) = (folder.join(file_name(scope, slot)), Arc::clone(&copy));
@@ -158,23 +168,20 @@ impl Leaders {
         }
     }
 
-    /// The regions of this node about which `copy` has decided.
-    fn regions_in<'a>(&'a self, copy: &'a LogCopy) -> impl Iterator<Item = &'a str> {
-        let regions = Scope::ALL.into_iter().map(|scope| self.context.region_of(scope));
-        regions.filter(|region| copy.table.decides(region))
+    /// The regions about which `copy` has decided, the scope of the mesh first.
+    fn regions_in(&self, scope: Scope, copy: &LogCopy) -> BTreeSet<String> {
+        let own = Scope::ALL.map(|scope| self.context.region_of(scope).to_owned());
+        let mut regions = BTreeSet::from([own[Scope::Region as usize].clone()]);
+        if scope == Scope::Mesh {
+            regions.extend(own.into_iter().chain(copy.table.regions()));
+        }
+        regions.retain(|region| copy.table.decides(region));
+        regions
     }
 
-    fn all_items(&self, copy: &LogCopy) -> Items {
-        let mut all = Items::new();
-        for region in self.regions_in(copy) {
-            all.extend(copy.table.done_items(region).into_iter().map(|it| (of_claims(region), it)));
-            for name in copy.table.tasks.names_in(region) {
-                all.extend(
-                    copy.table.task_items(name, &[]).into_iter().map(|it| (name.clone(), it)),
-                );
-            }
-        }
-        all
+    fn all_items(&self, scope: Scope, copy: &LogCopy) -> Items {
+        let regions = self.regions_in(scope, copy);
+        regions.iter().flat_map(|region| items_in(&copy.table, region)).collect()
     }
 
     /// Merges `copy`, and lists what is left. Returns `None` if that has to be tried again.
@@ -189,10 +196,15 @@ impl Leaders {
         let (terms, mut left) = (terms_of(copy, origin), Items::new());
         if context.is_retired().await {
             // No leader answers it any more.
-            left.extend(self.all_items(copy).into_iter().filter(|_| !is_covered));
+            left.extend(self.all_items(scope, copy).into_iter().filter(|_| !is_covered));
         } else if !(is_covered && copy.table.head() == 0) {
             (group >= Some(copy.position.group)).then_some(())?;
-            for region in self.regions_in(copy) {
+            for region in &self.regions_in(scope, copy) {
+                // A leader takes the claims of a region only from its members.
+                if !region.is_empty() && region != context.region_of(Scope::Region) {
+                    left.extend(items_in(&copy.table, region));
+                    continue;
+                }
                 match context.merge_table(region, &copy.table, terms).await {
                     Ok(Some(some)) => left.extend(some),
                     // That also holds for a region whose tasks have moved to its own group since.
@@ -203,7 +215,15 @@ impl Leaders {
                             context.missing_items(region, &copy.table, &origin).await.ok()?,
                         );
                     }
-                    Err(error) => Err(error).or_debug("a superseded log is not merged yet")?,
+                    Err(error)
+                        if error.is_transient() || matches!(error, ClaimError::Stopped(_)) =>
+                    {
+                        return Err(error).or_debug("a superseded log is not merged yet");
+                    }
+                    Err(error) => {
+                        tracing::warn!(target: "knhk_mesh", %error, "a superseded log is not merged");
+                        left.extend(items_in(&copy.table, region));
+                    }
                 }
             }
         }

@@ -277,6 +277,12 @@ impl Table {
         ((self.leases.len() - self.done) as u64, self.done as u64)
     }
 
+    /// The regions that have claims or tasks here.
+    pub(crate) fn regions(&self) -> BTreeSet<String> {
+        let names = self.leases.keys().chain(self.tasks.names());
+        BTreeSet::from_iter(names.map(|name| &name.region)).into_iter().cloned().collect()
+    }
+
     pub(crate) fn leases_of(&self, region: &str) -> Vec<Lease> {
         let leases = self.leases.values().filter(|lease| lease.name.region == region);
         leases.map(|lease| lease.seen_at(self.clock)).collect()

@@ -62,6 +62,8 @@ pub(super) struct Voter {
     pub(super) spans_regions: AtomicBool,
     /// Held by a query that reads the whole table.
     pub(super) scanning: tokio::sync::Mutex<()>,
+    /// When a member or the mesh was last found to lack protocol version 4.
+    pub(super) lacks_version_4: Mutex<Option<Instant>>,
 }
 
 struct Timers {
@@ -153,6 +155,7 @@ impl Voter {
             recruiter,
             spans_regions,
             scanning,
+            lacks_version_4: Mutex::default(),
         };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))

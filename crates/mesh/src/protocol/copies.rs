@@ -88,6 +88,10 @@ pub(crate) struct LogReport {
     /// Whether it has all of the log that it was compared with.
     pub(crate) contains_other: bool,
     pub(crate) members: Option<StoredMembership<VoterId, NodeKey>>,
+    /// If it too has started as the only voter: the entry that named the members then.
+    pub(crate) started_alone: Option<LogId<VoterId>>,
+    /// Whether it leads a majority.
+    pub(crate) leads: bool,
 }
 
 /// The answer to [`Request::CompareLog`](super::Request::CompareLog).

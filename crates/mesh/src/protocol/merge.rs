@@ -84,10 +84,12 @@ pub(crate) enum MergeItem {
         events: Events,
         seen: EventId,
     },
-    /// It had the task `id` with this last event, and has cleared it.
+    /// It had the task `id` with this last event, and has cleared it. `was_done` if a dependent
+    /// shows that it had not failed.
     Cleared {
         id: String,
         last: EventId,
+        was_done: bool,
     },
     Done {
         lease: Box<Lease>,

@@ -107,9 +107,9 @@ pub(crate) enum Request {
     CompareLog(GroupId, copies::LogEnd),
     /// From the same voter: the log with this id has diverged, and has to be merged and replaced.
     DiscardLog(GroupId, VoterId),
-    /// From a leader to a voter or learner: which long bodies and results it lacks, once it has
-    /// applied the entry with this index.
-    MissingContents(VoterId, u64),
+    /// From a leader to a voter or learner: whether it has the long bodies and results of the
+    /// entries up to this index.
+    HasContents(VoterId, u64),
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -174,5 +174,4 @@ pub(crate) enum Answer {
     CopyPart(Vec<u8>),
     Usage(Usage),
     LogComparison(Box<copies::LogComparison>),
-    MissingContents(Vec<attempts::Fingerprint>),
 }

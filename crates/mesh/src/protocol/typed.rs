@@ -164,8 +164,8 @@ pub(crate) fn discard_log(group: GroupId, id: VoterId) -> Typed<()> {
     typed!(Request::DiscardLog(group, id), Answer::Yes => ())
 }
 
-pub(crate) fn missing_contents(id: VoterId, applied: u64) -> Typed<Vec<Fingerprint>> {
-    typed!(Request::MissingContents(id, applied), Answer::MissingContents(some) => some)
+pub(crate) fn has_contents(id: VoterId, applied: u64) -> Typed<()> {
+    typed!(Request::HasContents(id, applied), Answer::Yes => ())
 }
 
 // Calls between voters.

@@ -77,6 +77,7 @@ pub(crate) async fn fetch_missing(
         let results: Vec<_> = results.collect().await;
         let had_failures = !failed.is_empty();
         failed.extend(results.into_iter().flatten());
+        list.send_modify(|it| it.failed.clone_from(&failed));
         if !had_failures {
             retry_at = Instant::now() + pause;
         }

@@ -169,3 +169,46 @@ async fn a_learner_whose_disk_went_back_catches_up() {
     cluster.nodes[1].recover_leaders(None).await.unwrap();
     assert!(has_work(&cluster.nodes[1], "lost").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn former_learners_are_merged_although_others_have_taken_their_places() {
+    let mut cluster = with_three_copies(Cluster::new("Aaaaa", 3, 1).await).await;
+    let before = snapshot(&mut cluster, 0).await;
+    for _ in 0..2 {
+        cluster.add().await;
+    }
+    until_copies(&cluster.nodes[0], &["n0", "n1", "n2"]).await;
+    work(&cluster.nodes[0], "lost").await;
+    for i in [1, 2] {
+        cluster.kill(i).await;
+    }
+    roll_back(&mut cluster, 0, &before, false).await;
+    let cloud = cluster.nodes[0].clone();
+    until_copies(&cloud, &["n0", "n3", "n4"]).await;
+    assert!(copies(&cloud).await.unwrap().warning.unwrap().contains("not compared"));
+    for i in [1, 2] {
+        cluster.restart(i, true).await;
+    }
+    assert!(!has_work(&cloud, "lost").await);
+    eventually(|| async { copies(&cloud).await.unwrap().warning.is_none() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_two_voters_that_both_start_alone_one_stays() {
+    let mut cluster = Cluster::new("aa", 2, 1).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    let before = snapshot(&mut cluster, 0).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    // It hands its vote over.
+    cluster.nodes[0].close().await;
+    work(&cluster.nodes[1], "lost").await;
+    cluster.kill(1).await;
+    roll_back(&mut cluster, 0, &before, false).await;
+    work(&cluster.nodes[0], "meanwhile").await;
+    sleep(seconds(40)).await;
+    cluster.restart(1, true).await;
+    for node in &cluster.nodes {
+        has_work(node, "lost").await;
+        has_work(node, "meanwhile").await;
+    }
+}

@@ -61,7 +61,7 @@ impl Table {
                     _ => None,
                 }
             }
-            MergeItem::Cleared { id, last } => {
+            MergeItem::Cleared { id, last, .. } => {
                 self.tasks.unchanged(name, id, *last).is_none().then_some(Known)
             }
             MergeItem::Done { lease, events } => self.outcome_for_done(lease, *events),
@@ -103,10 +103,10 @@ impl Table {
                 let theirs = (*task, events, seen);
                 return self.tasks.merge_task((name, by.node), theirs, terms, self.clock);
             }
-            MergeItem::Cleared { id, last } => {
-                if let Some(number) = self.tasks.unchanged(name, &id, last) {
-                    self.tasks.merge_clear(name, number, self.clock);
-                }
+            MergeItem::Cleared { id, last, was_done } => {
+                let number = self.tasks.unchanged(name, &id, last);
+                let clear = |number| self.tasks.merge_clear(name, (number, was_done), self.clock);
+                return number.map_or(Known, clear);
             }
             MergeItem::Done { lease, events } => return self.merge_done(*lease, events, by),
             MergeItem::Reopened { name: text, reopened, .. } => {

@@ -11,10 +11,11 @@
 //!   cleared it    has not finished it since         cleared
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::batch::batch_name;
 use super::queue::Queue;
 use super::queue_mut::{QueueMut, size_of_task};
 use super::{OPEN_BYTES, RETENTION, Tasks};
@@ -189,15 +190,28 @@ impl Tasks {
         (last != 0 && queue.events_of(task).last == last).then_some(task.number)
     }
 
-    /// Removes a task that the other copy has finished and cleared.
-    pub(in crate::leaders) fn merge_clear(&mut self, name: &Name, number: u64, clock: Duration) {
+    /// Removes a task that the other copy has finished and cleared. It stays if a dependent waits
+    /// for it here, and nothing shows that it has succeeded there.
+    pub(in crate::leaders) fn merge_clear(
+        &mut self,
+        name: &Name,
+        (number, was_done): (u64, bool),
+        clock: Duration,
+    ) -> MergeOutcome {
         self.at(name, clock, |edit| {
-            if edit.queue.tasks.get(&number).is_some_and(|task| !task.state.is_finished()) {
-                // Its dependents stop waiting. Had it failed there, they were cleared with it.
+            let queue = &*edit.queue;
+            let Some(task) = queue.tasks.get(&number) else { return Known };
+            if !task.state.is_finished() {
+                let is_awaited =
+                    queue.batch_of(task).is_some() || !queue.named_dependents_of(number).is_empty();
+                if is_awaited && !was_done {
+                    return Known;
+                }
                 edit.finish(number, |task| task.state = Done);
             }
             edit.remove(number);
-        });
+            Merged
+        })
     }
 
     /// What this copy has cleared of the tasks that the group lists as `theirs`, the last first so
@@ -215,8 +229,15 @@ impl Tasks {
             self.events().contains(row.events.last)
                 && creation(&row.id).is_none_or(|own| own != 0 && own != row.events.created)
         };
-        let item =
-            |row: &EventRow| MergeItem::Cleared { id: row.id.clone(), last: row.events.last };
+        let tasks = self.queue(name).into_iter().flat_map(|queue| queue.tasks.values());
+        let released = tasks.filter(|task| task.details.blocked_by.is_none());
+        let dependencies =
+            released.flat_map(|it| it.spec.after.iter().chain(&it.details.after_batches));
+        let done = BTreeSet::from_iter(dependencies.map(String::as_str));
+        let item = |EventRow { id, events, .. }: &EventRow| {
+            let was_done = batch_name(id).into_iter().chain([&id[..]]).any(|it| done.contains(it));
+            MergeItem::Cleared { id: id.clone(), last: events.last, was_done }
+        };
         theirs.iter().rev().filter(is_cleared).map(item).collect()
     }
 

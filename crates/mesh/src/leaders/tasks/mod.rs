@@ -425,6 +425,10 @@ impl Tasks {
         parts
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &Name> {
+        self.queues.keys()
+    }
+
     pub(super) fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
         let first = Name { region: region.into(), text: String::new() };
         self.queues

@@ -249,3 +249,15 @@ fn a_merged_result_or_clear_releases_the_tasks_that_wait_for_it() {
         assert_eq!(winner.take(1), Some(("b".into(), 2)));
     }
 }
+
+#[test]
+fn a_task_that_was_cancelled_and_cleared_releases_no_new_dependent() {
+    let mut winner = Side::new(Bench::with(Vec::new()).0, 1).bench;
+    winner.request(0, TaskOp::Add(vec![spec("a", &[])]));
+    let mut loser = Side::new(winner.0.clone(), 2).bench;
+    loser.act("a", Cancel);
+    loser.request(0, TaskOp::Clear);
+    winner.request(0, TaskOp::Add(vec![spec("b", &["a"])]));
+    merge(&mut winner, &loser.0);
+    assert_eq!((winner.take(1), winner.take(2)), (Some(("a".into(), 1)), None));
+}
