@@ -9,7 +9,7 @@ SHELL := bash
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check compat compat-api compat-python \
-	compat-upgrade api-accept released-source released-binary
+	compat-typescript compat-upgrade compat-older api-accept released-source released-binary
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -29,7 +29,7 @@ CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
 # The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := a472501b
+RELEASE := 2a32d8d6
 
 help: ## Prints this list.
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -186,12 +186,12 @@ ruff: clients-python ## Lints the Python files that ruff.toml does not leave out
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
-RELEASED_CRATES := knhk-mesh knhk-mesh-cli knhk-mesh-core knhk-mesh-gateway knhk-mesh-sim knhk-mesh-telemetry
+RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net sim store telemetry)
 # The crates whose API is promised. Of the others, only what these re-export is.
 STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
 API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
 
-compat: compat-api compat-python compat-upgrade ## Tests against the last release; needs git history and Python.
+compat: compat-api compat-python compat-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
 	@echo "make compat: all passed"
 
 released-source: $(COMPAT)/source
@@ -219,13 +219,33 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
 compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat:: --skip compat::older::
 	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
+# It is no part of the gate, which has no time to build a second release.
+OLDER_RELEASE := a472501b
+OLDER_BIN ?= target/compat/$(OLDER_RELEASE)/knhk-mesh
+compat-older: clients-python ## Runs today's node and Python client beside release 0.1.1; OLDER_BIN.
+	$(MAKE) released-binary RELEASE=$(OLDER_RELEASE) RELEASED_BIN=$(OLDER_BIN)
+	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::older::
+	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
+
+# The tests of the released clients, without those that mostly concern the client's own process.
+RELEASED_PYTHON_TESTS := batches files jobs node paths restart talk tasks tokens
+RELEASED_TYPESCRIPT_TESTS := files leases node paths queues restart talk values
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
-		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src \
-		$(addprefix $(COMPAT)/source/clients/checks/test_python,.py _tasks.py _files.py)
+		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \
+		$(COMPAT)/source/clients/checks/test_python.py \
+		$(RELEASED_PYTHON_TESTS:%=$(COMPAT)/source/clients/checks/test_python_%.py)
+
+RELEASED_TYPESCRIPT := $(COMPAT)/source/$(TYPESCRIPT)
+compat-typescript: binary clients-typescript | $(COMPAT)/source ## Runs today's node with the released TypeScript client.
+	ln -sfn $(abspath $(TYPESCRIPT))/node_modules $(RELEASED_TYPESCRIPT)/node_modules
+	$(TYPESCRIPT)/node_modules/.bin/tsc --noCheck --declaration false -p $(RELEASED_TYPESCRIPT)
+	KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
+		node --test --test-concurrency=4 --test-reporter=spec \
+		$(RELEASED_TYPESCRIPT_TESTS:%=$(RELEASED_TYPESCRIPT)/test/%.test.js)
 
 compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
 	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks

@@ -103,20 +103,44 @@ fn mistakes_with_an_exposed_server_are_explained() {
 mod compat {
     use super::*;
 
-    #[test]
-    #[ignore = "needs the binary of the last release; `make compat` runs it"]
-    fn beside_the_last_release_both_commands_name_the_cause() {
-        let folder = Folder::new();
-        let mut released: Command = isolated(std::env::var_os("RELEASED_BIN").unwrap());
+    /// A founder with the binary that `variable` names, and a member of this release.
+    fn mixed(folder: &Folder, variable: &str) -> [Node; 2] {
+        let mut released: Command = isolated(std::env::var_os(variable).unwrap());
         let (old, _) = Node::named(&folder.path("old"), "old", &["up"], &mut released);
         let invitation = old.tell(&["invite"]);
         let join = ["join", invitation.trim()];
         let (new, _) = Node::named(&folder.path("new"), "new", &join, &mut command());
         new.await_members(2);
-        fails(&old, &["expose", "web", &server()], 1, "older release");
-        fails(&old, &["reach", "web"], 1, "older release");
-        fails(&new, &["reach", "web@old"], 6, "runs a release of knhk-mesh that cannot");
-        let (_expose, _) = start(&new, &["expose", "web", &server()]);
-        assert!(get(&start(&new, &["reach", "web"]).1).contains("knhk-mesh-caller: new"));
+        [old, new]
+    }
+
+    #[test]
+    #[ignore = "needs the binary of the last release; `make compat` runs it"]
+    fn calls_pass_between_the_releases() {
+        let folder = Folder::new();
+        let [old, new] = mixed(&folder, "RELEASED_BIN");
+        for (server_node, address, caller, name) in
+            [(&old, "web@old", &new, "new"), (&new, "web@new", &old, "old")]
+        {
+            let (_expose, _) = start(server_node, &["expose", "web", &server()]);
+            let answer = get(&start(caller, &["reach", address]).1);
+            assert!(answer.contains(&format!("knhk-mesh-caller: {name}")), "{answer}");
+        }
+    }
+
+    mod older {
+        use super::*;
+
+        #[test]
+        #[ignore = "needs the binary of release 0.1.1; `make compat-older` runs it"]
+        fn both_commands_name_the_cause() {
+            let folder = Folder::new();
+            let [old, new] = mixed(&folder, "OLDER_BIN");
+            fails(&old, &["expose", "web", &server()], 1, "older release");
+            fails(&old, &["reach", "web"], 1, "older release");
+            fails(&new, &["reach", "web@old"], 6, "runs a release of knhk-mesh that cannot");
+            let (_expose, _) = start(&new, &["expose", "web", &server()]);
+            assert!(get(&start(&new, &["reach", "web"]).1).contains("knhk-mesh-caller: new"));
+        }
     }
 }

@@ -12,36 +12,41 @@ use crate::common::preload_library;
 
 /// An hour after the folders were made, in seconds since 1970.
 const THEN: i64 = 1_767_225_600 + 3_600;
-const DONE: Option<i32> = Some(10);
+pub(super) const DONE: Option<i32> = Some(10);
 
 /// The unpacked folders of one release.
-struct Unpacked {
-    release: &'static str,
-    folder: Folder,
-    clock_shift: i64,
+pub(super) struct Unpacked {
+    pub(super) folder: Folder,
+    pub(super) clock_shift: i64,
     /// The time at which the files seem to be created. The originals have 1.
     birth_time: u64,
 }
 
 impl Unpacked {
-    fn all() -> impl Iterator<Item = Unpacked> {
-        RELEASES.into_iter().map(|release| {
+    /// The folders of the release `first` and of all later ones.
+    pub(super) fn since(first: &str) -> impl Iterator<Item = Unpacked> {
+        let first = RELEASES.iter().position(|release| *release == first).unwrap();
+        RELEASES[first..].iter().map(|release| {
             let folder = Folder::new();
             let mut tar = program("tar");
             tar.arg("-xzf").arg(released(release, "folders.tar.gz")).arg("-C").arg(folder.root());
             tar.succeed();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-            Unpacked { release, folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
+            Unpacked { folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
         })
+    }
+
+    fn all() -> impl Iterator<Item = Unpacked> {
+        Self::since(RELEASES[0])
     }
 
     /// The folders of the releases that have tasks and files.
     fn with_tasks() -> impl Iterator<Item = Unpacked> {
-        Self::all().filter(|old| old.release != "dbad84a2")
+        Self::since("a472501b")
     }
 
     /// The binary, at the time of the folders.
-    fn command(&self) -> Command {
+    pub(super) fn command(&self) -> Command {
         let mut command = command();
         command.current_dir(self.folder.root()).env("LD_PRELOAD", preload_library("compat/then.c"));
         command.env("CLOCK_SHIFT", self.clock_shift.to_string());
@@ -55,14 +60,14 @@ impl Unpacked {
     }
 
     /// Starts a node on a free port, because tests run at the same time.
-    fn up(&self, name: &str, seed: Option<&Node>) -> Node {
+    pub(super) fn up(&self, name: &str, seed: Option<&Node>) -> Node {
         let mut command = self.command();
         command.envs(seed.map(|seed| ("KNHK_MESH_BOOTSTRAP__SEEDS", &seed.address)));
         Node::member(&self.folder.path(name), &["up", "--bind", "127.0.0.1:0"], &mut command).0
     }
 
     /// The node has the name, the id and the mesh that it had in the release.
-    fn assert_same_node(&self, name: &str, node: &Node) {
+    pub(super) fn assert_same_node(&self, name: &str, node: &Node) {
         let then = json(&std::fs::read(self.folder.path(&format!("{name}.json"))).unwrap());
         let now = node.json(&["status"]);
         for field in ["name", "node", "mesh"] {
@@ -83,13 +88,13 @@ fn assert_holds_all_values(node: &Node) {
     }
 }
 
-fn unread(node: &Node, more: &[&str]) -> Vec<Value> {
+pub(super) fn unread(node: &Node, more: &[&str]) -> Vec<Value> {
     let lines = node.tell(&[&["inbox", "--keep", "-o", "json"], more].concat());
     lines.lines().map(|line| json(line.as_bytes())["message"].clone()).collect()
 }
 
 /// The exit code of a claim, once a leader answers.
-fn claim(node: &Node, task: &str) -> Option<i32> {
+pub(super) fn claim(node: &Node, task: &str) -> Option<i32> {
     let mut claim = node.command(&["claim", task, "--wait", "--timeout", "2m"]);
     claim.args(["--", "true"]).finish().status.code()
 }

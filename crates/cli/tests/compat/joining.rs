@@ -5,8 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use data_encoding::HEXLOWER;
 use knhk_mesh_gateway::{Method, Request};
 use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, text, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::rolling_upgrade::VERSIONS;
 use super::{Binary, last_release};
 use crate::common::Connection;
 use crate::tasks::work;
@@ -14,7 +15,7 @@ use crate::tasks::work;
 /// More than one repair carries.
 const KEYS: usize = 20_000;
 
-fn start(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, serde_json::Value) {
+pub(super) fn start(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, Value) {
     Node::named(&folder.path(name), name, args, &mut binary())
 }
 
@@ -38,129 +39,152 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
     [ada, bob]
 }
 
+/// `release` reads the protocol version `version`.
+pub(super) fn assert_joiner_catches_up(release: Binary, version: u64, founder_is_old: bool) {
+    let folder = Folder::new();
+    let ([old, new], outdated) = if founder_is_old {
+        (catch_up(&folder, release, command), "ada")
+    } else {
+        let [new, old] = catch_up(&folder, command, release);
+        ([old, new], "bob")
+    };
+    new.await_members(2);
+    until("its version", || (old.json(&["status"])["mesh_version"] == version).then_some(()));
+    let status = new.json(&["status"]);
+    assert_eq!(status["mesh_version"], if founder_is_old { version } else { VERSIONS[1] });
+    assert!(status["upgrade"].as_str().unwrap().ends_with(outdated), "{status}");
+
+    let script = folder.write("script", "#!/bin/sh\n");
+    std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+    for (name, from, to) in [("of-old", &old, &new), ("of-new", &new, &old)] {
+        from.tell(&["file", "put", name, &script]);
+        until(name, || {
+            (to.ask(&["file", "get", name, "-"]).stdout == b"#!/bin/sh\n").then_some(())
+        });
+    }
+}
+
+/// Starts a node with an invitation of `inviter`, which is made with these options.
+fn join(folder: &Folder, name: &str, inviter: &Node, options: &[&str], binary: Binary) -> Node {
+    let line = inviter.tell(&[&["invite"], options].concat());
+    start(folder, name, &["join", line.trim()], binary).0
+}
+
+fn await_success(node: &Node, args: &[&str]) {
+    until(&args.join(" "), || node.ask(args).status.success().then_some(()));
+}
+
 #[test]
 #[ignore = "make compat"]
 fn a_joiner_catches_up_and_files_pass_between_the_releases() {
-    // Whether a repair reaches the founder's member record depends on its key.
-    for founder_is_old in [true, false, true, false, true] {
-        let folder = Folder::new();
-        let ([old, new], outdated) = if founder_is_old {
-            (catch_up(&folder, last_release, command), "ada")
-        } else {
-            let [new, old] = catch_up(&folder, command, last_release);
-            ([old, new], "bob")
-        };
-        new.await_members(2);
-        until("version 2", || (old.json(&["status"])["mesh_version"] == 2).then_some(()));
-        let status = new.json(&["status"]);
-        assert_eq!(status["mesh_version"], if founder_is_old { 2 } else { 3 });
-        assert!(status["upgrade"].as_str().unwrap().ends_with(outdated), "{status}");
+    for founder_is_old in [true, false] {
+        assert_joiner_catches_up(last_release, VERSIONS[0], founder_is_old);
+    }
+}
 
-        let script = folder.write("script", "#!/bin/sh\n");
-        std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
-        for (name, from, to) in [("of-old", &old, &new), ("of-new", &new, &old)] {
-            from.tell(&["file", "put", name, &script]);
-            until(name, || {
-                (to.ask(&["file", "get", name, "-"]).stdout == b"#!/bin/sh\n").then_some(())
+#[test]
+#[ignore = "make compat"]
+fn a_recovery_keeps_the_log_of_an_old_voter_that_runs() {
+    let folder = Folder::new();
+    let (ada, _) = start(&folder, "ada", &["up"], last_release);
+    let lost = ["bob", "cat"].map(|name| join(&folder, name, &ada, &[], last_release));
+    let has_three_voters =
+        |node: &Node| (node.json(&["leaders"])[0]["voters"].as_array()?.len() == 3).then_some(());
+    until("three voters", || has_three_voters(&ada));
+    let new = join(&folder, "new", &ada, &["--admin"], command);
+    until("three voters", || has_three_voters(&new));
+    await_success(&new, &["task", "add", "jobs", "kept", "--id", "t"]);
+    lost.into_iter().for_each(Node::kill);
+    await_success(&new, &["leaders", "recover", "--yes", "--timeout", "1m"]);
+    for node in [&new, &ada] {
+        let tasks = node.json(&["task", "list", "jobs", "--timeout", "2m"]);
+        assert_eq!(tasks[0]["body"], "kept");
+    }
+}
+
+#[test]
+#[ignore = "make compat"]
+fn a_learner_follows_a_voter_of_the_other_release_through_its_restart_and_replaces_it() {
+    let pairs: [[Binary; 2]; 2] = [[last_release, command], [command, last_release]];
+    for [of_voter, of_learner] in pairs {
+        let folder = Folder::new();
+        let (cloud, _) = start(&folder, "cloud", &["up", "--always-on"], of_voter);
+        let ada = join(&folder, "ada", &cloud, &["--admin"], of_learner);
+        let add = |cloud: &Node, id| {
+            await_success(cloud, &["task", "add", "q", id, "--id", id]);
+            until("two copies", || {
+                let copies = cloud.json(&["status"])["copies"].take();
+                (copies[0]["current"].as_array()?.len() == 2).then_some(())
             });
+        };
+        add(&cloud, "before");
+        let address = cloud.address.clone();
+        cloud.kill();
+        let up = ["up", "--bind", &address];
+        let (cloud, _) = Node::member(&folder.path("cloud"), &up, &mut of_voter());
+        add(&cloud, "after");
+        work(&ada, &["--until-empty"], "cat").succeed();
+        add(&cloud, "last");
+        cloud.kill();
+
+        await_success(&ada, &["leaders", "recover", "--yes", "--timeout", "1m"]);
+        for id in ["before", "after"] {
+            assert_eq!(ada.tell(&["task", "result", "q", id, "--timeout", "2m"]), id);
         }
     }
 }
 
 #[test]
 #[ignore = "make compat"]
-fn a_recovery_does_not_discard_the_log_of_an_old_voter_that_runs() {
+fn admins_of_both_releases_act_and_old_nodes_join_afterwards() {
     let folder = Folder::new();
-    let (ada, greeting) = start(&folder, "ada", &["up"], last_release);
-    let join = ["join", greeting["invitation"].as_str().unwrap()];
-    let lost = ["bob", "cat"].map(|name| start(&folder, name, &join, last_release).0);
-    let has_three_voters =
-        |node: &Node| (node.json(&["leaders"])[0]["voters"].as_array()?.len() == 3).then_some(());
-    until("three voters", || has_three_voters(&ada));
-    let (new, _) = start(&folder, "new", &join, command);
-    until("three voters", || has_three_voters(&new));
-    until("a task", || new.ask(&["task", "add", "jobs", "kept"]).status.success().then_some(()));
-    lost.into_iter().for_each(Node::kill);
-    let key = ada.data.join("operator.key");
-    let recover = ["leaders", "recover", "--yes", "--key", key.to_str().unwrap()];
-    until("the refusal", || {
-        let refused = new.ask(&recover);
-        assert!(!refused.status.success());
-        text(&refused.stderr).contains("ada does not send its log").then_some(())
-    });
-}
-
-#[test]
-#[ignore = "make compat"]
-fn an_old_node_works_beside_admins_until_one_has_acted_and_is_refused_then() {
-    let folder = Folder::new();
-    let invite = |node: &Node, args: &[&str]| node.tell(&[&["invite"], args].concat());
-    let join = |name, line: String, binary| start(&folder, name, &["join", line.trim()], binary).0;
-    let refusal = |node: &Node, args: &[&str]| text(&node.ask(args).stderr);
     let (cloud, _) = start(&folder, "cloud", &["up"], command);
-    let ada = join("ada", invite(&cloud, &["--admin"]), command);
-    let eve = join("eve", invite(&ada, &[]), command);
-    let old = join("old", invite(&ada, &[]), last_release);
-    ada.tell(&["set", "by", "admin"]);
-    old.await_value("by", "admin");
-    old.await_members(4);
-    ada.await_members(4);
-    for args in [&["deny", "eve"][..], &["invite", "--admin"], &["invite", "--inviter"]] {
-        assert!(refusal(&ada, args).contains("needs an upgrade of knhk-mesh on old"), "{args:?}");
+    let old = join(&folder, "old", &cloud, &["--admin"], last_release);
+    let ada = join(&folder, "ada", &old, &["--admin"], command);
+    for (name, admin, other) in [("eve", &ada, &old), ("mal", &old, &ada)] {
+        let member = join(&folder, name, admin, &["--no-lead"], last_release);
+        member.tell(&["set", "by", name]);
+        [admin, other].iter().for_each(|node| node.await_value("by", name));
+        admin.tell(&["deny", name]);
+        until("the denial", || other.get("by").is_none().then_some(()));
     }
-    ada.tell(&["deny", "old"]);
-    eve.await_members(3);
-
-    let mut late = last_release();
-    late.args(["join", invite(&ada, &[]).trim(), "--bind", "127.0.0.1:0", "--data-dir"]);
-    let refused = text(&late.arg(folder.path("late")).finish().stderr);
-    assert!(refused.contains("use the same version on both machines"), "{refused}");
+    ada.tell(&["set", "by", "admin"]);
+    join(&folder, "late", &ada, &[], last_release).await_value("by", "admin");
 }
 
 #[test]
 #[ignore = "make compat"]
-fn a_member_with_limited_rights_joins_only_while_no_old_node_is_a_member() {
+fn members_with_limited_rights_join_through_the_other_release() {
     let folder = Folder::new();
-    let (ada, greeting) = start(&folder, "ada", &["up"], command);
-    let invite = ["invite", "--role", "reader"];
-    let early = ada.tell(&invite);
-    let refusal = |line: &str, binary: Binary, name| {
-        let mut join = binary();
-        join.args(["join", line.trim(), "--bind", "127.0.0.1:0", "--data-dir"]);
-        text(&join.arg(folder.path(name)).finish().stderr)
-    };
-    assert!(refusal(&early, last_release, "first").contains("use the same version"));
-    let _old =
-        start(&folder, "old", &["join", greeting["invitation"].as_str().unwrap()], last_release);
-    ada.await_members(2);
-    assert!(text(&ada.ask(&invite).stderr).contains("needs an upgrade of knhk-mesh on old"));
-    assert!(refusal(&early, command, "second").contains("a member runs an older release"));
-
-    ada.tell(&["deny", "old"]);
-    let _reader = start(&folder, "reader", &["join", ada.tell(&invite).trim()], command);
-    ada.await_members(2);
-    assert!(refusal(&ada.tell(&["invite"]), last_release, "late").contains("use the same version"));
+    let (ada, _) = start(&folder, "ada", &["up"], command);
+    let old = join(&folder, "old", &ada, &["--admin"], last_release);
+    let cases: [(_, _, Binary); 2] = [("bob", &ada, last_release), ("cat", &old, command)];
+    for (name, inviter, binary) in cases {
+        let options = ["--no-lead", "--allow", &format!("write:{name}")];
+        let member = join(&folder, name, inviter, &options, binary);
+        member.tell(&["set", name, "allowed"]);
+        [&ada, &old].iter().for_each(|node| node.await_value(name, "allowed"));
+        let refusal = text(&member.ask(&["set", "other", "refused"]).stderr);
+        assert!(refusal.contains("write:other"), "{refusal}");
+    }
 }
 
 #[test]
 #[ignore = "make compat"]
-fn the_unsigned_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrade() {
+fn the_signed_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrade() {
     let folder = Folder::new();
-    let (ada, greeting) = start(&folder, "ada", &["up"], command);
-    ada.tell(&["task", "add", "q", "signed", "--id", "new"]);
-    let join = ["join", greeting["invitation"].as_str().unwrap()];
-    let (old, _) = start(&folder, "old", &join, last_release);
-    until("the leader", || old.ask(&["task", "list"]).status.success().then_some(()));
-    work(&old, &["--until-empty"], "cat").succeed();
-    old.tell(&["task", "add", "q", "unsigned", "--id", "old"]);
+    let (ada, _) = start(&folder, "ada", &["up"], command);
+    ada.tell(&["task", "add", "q", "of ada", "--id", "new"]);
+    let old = join(&folder, "old", &ada, &[], last_release);
+    await_success(&old, &["task", "list"]);
+    work(&old, &["--author", "ada", "--until-empty"], "cat").succeed();
+    old.tell(&["task", "add", "q", "of old", "--id", "old"]);
     old.stop();
     let (_upgraded, _) = start(&folder, "old", &["up"], command);
     until("the upgrade", || ada.json(&["status"])["upgrade"].is_null().then_some(()));
 
-    assert_eq!(ada.tell(&["task", "result", "q", "new"]), "signed");
-    assert!(ada.tell(&["task", "show", "q", "new"]).contains("old (unsigned)"));
-    work(&ada, &["--author", "old", "--until-empty"], "false").succeed();
-    assert!(ada.tell(&["task", "show", "q", "old"]).contains("author    (unsigned)"));
-    work(&ada, &["--until-empty"], "cat").succeed();
-    assert_eq!(ada.tell(&["task", "result", "q", "old"]), "unsigned");
+    assert_eq!(ada.tell(&["task", "result", "q", "new"]), "of ada");
+    assert!(!ada.tell(&["task", "show", "q", "new"]).contains("(unsigned)"));
+    work(&ada, &["--author", "old", "--until-empty"], "cat").succeed();
+    assert_eq!(ada.tell(&["task", "result", "q", "old"]), "of old");
 }

@@ -1,11 +1,14 @@
 //! The promises of docs/UPGRADING.md, tested with what releases printed and stored. Each
 //! release has a folder in tests/released, which never changes.
 
+#[cfg(target_os = "linux")]
+mod accidents;
 mod additions;
 #[cfg(target_os = "linux")]
 mod folders;
 mod interface;
 mod joining;
+mod older;
 mod rolling_upgrade;
 
 use std::path::{Path, PathBuf};
@@ -14,7 +17,7 @@ use std::process::Command;
 use knhk_mesh_testkit::isolated;
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 2] = ["dbad84a2", "a472501b"];
+const RELEASES: [&str; 3] = ["dbad84a2", "a472501b", "2a32d8d6"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {

@@ -19,7 +19,7 @@ use crate::common::{Connection, set};
 
 const NAMES: [&str; 3] = ["ada", "bob", "eve"];
 /// The protocol version of the last release, and that of this one.
-const VERSIONS: [u64; 2] = [2, 3];
+pub(super) const VERSIONS: [u64; 2] = [3, 4];
 /// Each state of the mesh lasts until each running node has acknowledged this many rounds of work.
 const ROUNDS: usize = 40;
 /// The pause between two rounds, which leaves time for the timers of the nodes to act.

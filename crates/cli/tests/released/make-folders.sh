@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
 # usage: make-folders.sh BINARY ARCHIVE
-# Lets the binary of a release write the folders that ../compat/folders.rs opens, and packs them.
+# Lets the binary of a release write the folders that the tests in ../compat open, and packs them.
 set -euo pipefail
 binary=$(realpath "$1") archive=$(realpath "$2") here=$(realpath "$(dirname "$0")")
 cd "$(mktemp -d)"
-trap 'for node in ada bob gil pat; do mesh down --data-dir $node &>/dev/null || true; done; rm -r "$PWD"' EXIT
+work=$PWD
+trap 'for node in "$work"/*/; do mesh down --data-dir "$node" &>/dev/null || true; done; rm -rf "$work"' EXIT
 cc -shared -fPIC -o then.so "$here/../compat/then.c"
 # The first second of 2026.
 shift=$((1767225600 - $(date +%s)))
-mesh() { LD_PRELOAD=$PWD/then.so CLOCK_SHIFT=$shift BIRTH_TIME=1 XDG_RUNTIME_DIR=$PWD "$binary" "$@"; }
+mesh() { LD_PRELOAD=$work/then.so CLOCK_SHIFT=$shift BIRTH_TIME=1 XDG_RUNTIME_DIR=$work "$binary" "$@"; }
 await() { for _ in {1..300}; do "$@" &>/dev/null && return; sleep 0.1; done; "$@"; }
 
 # A mesh with invitations. ada is its founder and its only voter.
@@ -77,8 +78,14 @@ for node in ada gil pat; do
     mesh down --data-dir $node
 done
 wait
+
+more=()
+if mesh token --help &>/dev/null; then
+    # shellcheck source=accidents.sh
+    source "$here/accidents.sh"
+fi
 # No later start reads the logs, tokens and locks.
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@1767225600 \
     --exclude=log --exclude=token --exclude='*.lock' --exclude='*.sock' \
-    ada bob gil pat authority/ca.crt ada.backup "${restored[@]}" invitation ./*.json ./*.yaml |
+    ada bob gil pat authority/ca.crt ada.backup "${restored[@]}" "${more[@]}" invitation ./*.json ./*.yaml |
     gzip -9n >"$archive"
