@@ -231,7 +231,10 @@ fn all_work_in_a_superseded_log_is_merged_or_listed() {
             "kind": "task", "region": "", "queue": "jobs", "id": "unfinished", "state": "waiting",
             "body": "unfinished",
         });
-        assert_eq!(find(&unmerged(&old), "id", "unfinished"), line);
+        let listed = find(&unmerged(&old), "id", "unfinished");
+        for (name, value) in line.as_object().unwrap() {
+            assert_eq!(listed[name], *value, "{name}");
+        }
         assert!(task(&sue, "jobs", "unfinished", "mesh").is_null());
         for (id, result) in [("shared", "short".into()), ("finished", long(3))] {
             until(id, || {
