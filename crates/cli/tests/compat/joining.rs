@@ -108,7 +108,8 @@ fn a_learner_follows_a_voter_of_the_other_release_through_its_restart_and_replac
     let pairs: [[Binary; 2]; 2] = [[last_release, command], [command, last_release]];
     for [of_voter, of_learner] in pairs {
         let folder = Folder::new();
-        let (cloud, _) = start(&folder, "cloud", &["up", "--always-on"], of_voter);
+        // An old node cannot follow a log of the new version, so the mesh begins at the old one.
+        let (cloud, _) = start(&folder, "cloud", &["up", "--always-on"], last_release);
         let ada = join(&folder, "ada", &cloud, &["--admin"], of_learner);
         let add = |cloud: &Node, id| {
             await_success(cloud, &["task", "add", "q", id, "--id", id]);
