@@ -188,7 +188,9 @@ fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
         id.0 != known.leader && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
     });
     // The lowest rank is the member that will have a copy first.
-    let rank = |id: NodeId| (is_outdated(node, id.0, 3), reaches(view, id.0) == Some(false), id.0);
+    let needed = node.mesh_version().max(3);
+    let rank =
+        |id: NodeId| (is_outdated(node, id.0, needed), reaches(view, id.0) == Some(false), id.0);
     let (is_old, is_asleep, best) = may_keep.map(rank).min()?;
     let name = label(node, best);
     Some(if is_outdated(node, known.leader, 3) {
