@@ -280,13 +280,22 @@ impl Tokens {
         self.store(file.as_deref(), self.list()?, help).map(|()| found)
     }
 
-    /// Replaces all tokens, first in the file and then in memory.
+    /// Replaces the valid tokens, first in the file and then in memory. Expired ones stay as far as
+    /// the limit allows, the latest first, because the clock may be ahead.
     fn store(
         &self,
         file: Option<&Path>,
-        all: Vec<Arc<AgentToken>>,
+        mut all: Vec<Arc<AgentToken>>,
         help: &str,
     ) -> Result<(), Error> {
+        let mut expired: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        expired.retain(|token| {
+            token.has_expired()
+                && !*token.is_revoked.borrow()
+                && !all.iter().any(|valid| Arc::ptr_eq(valid, token))
+        });
+        expired.sort_by_key(|token| std::cmp::Reverse(token.until_ms));
+        all.extend(expired.into_iter().take(MAX_TOKENS.saturating_sub(all.len())));
         if let Some(file) = file {
             let content: String = all.iter().map(|token| token.to_line()).collect();
             text_file::write(file, &content).map_err(|why| {
@@ -331,5 +340,18 @@ mod tests {
         create();
         assert_eq!(tokens.find(&dead).unwrap_err().kind(), Code::Unauthorized);
         assert!(tokens.find(&starting).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_token_that_seems_to_have_expired_is_kept_until_its_place_is_needed() {
+        let tokens = Tokens::default();
+        let create = |ttl_ms| tokens.create("coder".into(), Rights::none(), ttl_ms, false).unwrap();
+        let (secret, expired) = create(Some(0));
+        let is_kept = || lock(&tokens.by_hash).contains_key(&expired.hash);
+        (1..MAX_TOKENS).for_each(|_| drop(create(None)));
+        assert!(is_kept() && tokens.find(&secret).is_err());
+        create(None);
+        assert!(!is_kept());
+        assert_eq!(tokens.list().unwrap().len(), MAX_TOKENS);
     }
 }
