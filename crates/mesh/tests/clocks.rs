@@ -8,7 +8,7 @@ use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{JoinError, MailState, Mesh, MeshBuilder};
 use knhk_mesh_testkit::{START, agree, eventually, invited, over, started};
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
@@ -156,4 +156,78 @@ async fn a_node_whose_pass_has_ended_is_told_and_joins_again_with_its_data() {
     assert_eq!(bob.node_id(), id);
     assert_eq!(ada.get("written meanwhile").await.unwrap().unwrap().value, "kept");
     work_again(&ada, &bob).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_links_that_starts_with_a_slow_clock_names_it() {
+    for has_peer in [false, true] {
+        let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
+        let clock = WallClock::manual(START);
+        let again = || node(&net, 1, &clock).data_dir(folder.path());
+        let ada = again().found().join().await.unwrap();
+        if has_peer {
+            joined(node(&net, 2, &WallClock::manual(START)), &ada).await.close().await;
+        }
+        let written = ada.set("plan", "new").await.unwrap();
+        ada.close().await;
+        clock.set(off_by(-3 * DAY));
+        let ada = started(again().join().await.unwrap()).await;
+        assert!(only_problem(&ada, "wrong_clock").await.contains("3 days behind"), "{has_peer}");
+        assert_eq!(ada.set("other", "value").await.is_err(), has_peer);
+        clock.set(START);
+        eventually(|| async { problems(&ada).await.iter().all(|it| it.0 != "wrong_clock") }).await;
+        assert_eq!(ada.get("plan").await.unwrap().unwrap().clock, written.hlc);
+        ada.set("other", "value").await.unwrap();
+        ada.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_copy_of_a_file_outlasts_a_clock_that_is_years_ahead() {
+    let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
+    let clock = WallClock::manual(START);
+    let ada = node(&net, 1, &clock).data_dir(folder.path()).found().join().await.unwrap();
+    ada.put_file("report", &b"text"[..], Some(Duration::from_secs(86_400))).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    clock.set(off_by(800 * DAY));
+    sleep(Duration::from_secs(900)).await;
+    clock.set(START);
+    let mut read = Vec::new();
+    ada.get_file("report", &mut read).await.unwrap();
+    assert_eq!(read, b"text");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_from_a_time_when_the_clock_was_ahead_gets_messages() {
+    let net = Network::in_memory(1);
+    let clock = WallClock::manual(START);
+    let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
+    let bob = joined(node(&net, 2, &clock), &ada).await;
+    clock.set(off_by(HOUR / 6));
+    only_problem(&bob, "wrong_clock").await;
+    let mut news = bob.subscribe("news").await.unwrap();
+    clock.set(START);
+    work_again(&ada, &bob).await;
+    ada.publish("news", "hello").await.unwrap();
+    assert_eq!(
+        timeout(Duration::from_secs(30), news.next()).await.unwrap().unwrap().unwrap().payload,
+        "hello"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn forgetting_covers_a_start_with_a_clock_that_was_ahead_and_no_start_to_come() {
+    let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
+    let [own, theirs] = [START; 2].map(WallClock::manual);
+    let ada = node(&net, 1, &own).found().join().await.unwrap();
+    let again = || node(&net, 2, &theirs).data_dir(folder.path());
+    joined(again(), &ada).await.close().await;
+    theirs.set(off_by(HOUR / 6));
+    let bob = started(again().join().await.unwrap()).await;
+    theirs.set(START);
+    work_again(&ada, &bob).await;
+    let incarnation = bob.set("plan", "new").await.unwrap().incarnation;
+    agree(&[ada.clone(), bob.clone()]).await;
+    own.set(off_by(800 * DAY));
+    assert_eq!(ada.incarnation_so_far(bob.node_id()).await.unwrap(), incarnation);
 }

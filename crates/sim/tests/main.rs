@@ -39,3 +39,4 @@ mod topology;
 mod tree;
 mod versions;
 mod watching;
+mod wrong_clocks;

@@ -348,8 +348,8 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let node = node_id(&link, &options.node).await?;
     // A node of an older release cannot count the records.
     let author = GetAuthor::new(node.to_string());
-    let records = link.call(author).await.ok().map(|author| author.records);
-    let records = records.map_or("the records".into(), |count| counted(count, "record"));
+    let held = link.call(author.clone()).await.ok();
+    let records = held.map_or("the records".into(), |held| counted(held.records, "record"));
     let what = format!("{records} of {}", escaped(&options.node));
     let is_of_admin =
         for_ever && link.call(GetNode::new(node.to_string())).await.is_ok_and(|peer| peer.admin);
@@ -365,8 +365,10 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let answer = match &key {
         Some(key) => {
             let now = operator::key::now();
-            // Incarnations follow the clock, so a later start of the node has a higher one.
-            let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
+            // Asked again, because the confirmation takes time. An older release does not say.
+            let so_far = link.call(author).await.ok().and_then(|held| held.forget_up_to);
+            let so_far = so_far.map_or_else(|| Incarnation::after(None, now), Incarnation);
+            let up_to = if for_ever { Denial::FOR_EVER } else { so_far };
             let denial = Denial::up_to(key, &mesh, node, up_to, now).encode();
             link.json(operations::Deny::new(denial)).await?
         }

@@ -1,7 +1,7 @@
 //! Whether a record still matters to readers, or its slot can hold something else.
 
 use super::clear::Cleared;
-use super::seen::Overwritten;
+use super::seen::{Overwritten, Write};
 use super::value::{Body, Subject, ValueKind};
 use super::view::{LiveRecord, lww};
 use crate::identity::NodeId;
@@ -35,6 +35,21 @@ pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: Wal
     with != without || (overwrites && with.iter().any(|(hlc, ..)| hlc.wall().0 + SPREAD_MS > now.0))
 }
 
+/// Whether one of `live_records` names `own` in its list of the writes that it has seen.
+pub(crate) fn is_overwritten(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>]) -> bool {
+    let overwritten = || Overwritten::by(live_records.iter().filter_map(causal_write));
+    causal_write(own).is_some_and(|write| overwritten().covers(&write))
+}
+
+fn causal_write<'a>(live: &LiveRecord<'a>) -> Option<Write<'a>> {
+    match live.body()? {
+        Body::Multi { seen, .. } | Body::Add { seen, .. } | Body::Remove { seen, .. } => {
+            Some(live.write(seen))
+        }
+        _ => None,
+    }
+}
+
 fn shown(subject: Subject<'_>, records: &[LiveRecord<'_>], now: WallMs) -> Vec<Shown> {
     let all = records.iter().copied();
     let cleared = Cleared::by(subject.kind, all.clone());
@@ -53,12 +68,7 @@ fn shown(subject: Subject<'_>, records: &[LiveRecord<'_>], now: WallMs) -> Vec<S
         ValueKind::Multi | ValueKind::Set
             if subject.kind == ValueKind::Multi || subject.member.is_some() =>
         {
-            let writes = all.filter_map(|live| match live.body()? {
-                Body::Multi { seen, .. } | Body::Add { seen, .. } | Body::Remove { seen, .. } => {
-                    Some((live, live.write(seen)))
-                }
-                _ => None,
-            });
+            let writes = all.filter_map(|live| Some((live, causal_write(&live)?)));
             let overwritten = Overwritten::by(writes.clone().map(|(_, write)| write));
             let shown = writes.filter(|(live, _)| cleared.is_visible(live, now));
             shown

@@ -205,14 +205,14 @@ impl Inbox {
         batch: &[Mail],
         next: impl FnMut() -> MailId,
     ) -> Taken {
-        self.take_allowed(now, from, batch, &|_| true, next)
+        self.take_allowed((now, now), from, batch, &|_| true, next)
     }
 
     /// Like [`Inbox::take`]. The other messages are acknowledged and dropped, so that they block no
-    /// later ones.
+    /// later ones. Old messages expire by the `verified` time.
     pub(crate) fn take_allowed(
         &mut self,
-        now: WallMs,
+        (now, verified): (WallMs, WallMs),
         from: NodeId,
         batch: &[Mail],
         is_allowed: &dyn Fn(&Mail) -> bool,
@@ -222,7 +222,7 @@ impl Inbox {
         if self.senders.get(&from).is_some_and(is_writing) {
             return Taken::Wait;
         }
-        let mut on_disk = self.make_room(now);
+        let mut on_disk = self.make_room(verified);
         let sender = self.senders.entry(from).or_default();
         if core::mem::take(&mut sender.has_failed) {
             // Assign new places. Messages of other senders may have been stored meanwhile, and a

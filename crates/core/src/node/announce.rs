@@ -85,7 +85,7 @@ impl Node {
     /// with slow clocks accept it.
     fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
         let lead = self.membership.clock_lead(now).as_millis() as u64;
-        let hlc = Hlc::at(WallMs(self.mesh_time(now).0.saturating_sub(lead)));
+        let hlc = Hlc::at(WallMs(self.stamping_time(now).0.saturating_sub(lead)));
         let bytes = RecordHead { hlc, ..head }.encode(payload);
         let slot = head.slot.into();
         let writer = &mut self.replicas[scope as usize].writer;
@@ -183,7 +183,8 @@ impl Node {
     fn deny_later_starts(&mut self, now: Now, sink: &mut dyn Sink) {
         let Ok(pass) = Pass::decode(&self.writer.proof) else { return };
         let last = self.writer_incarnation();
-        let wall = self.mesh_time(now);
+        // Peers refuse a departure that is dated in their future.
+        let wall = self.verified_time(now);
         let denial = Denial::of_itself(&*self.signer, &self.settings.mesh, last, pass, wall);
         self.deny(now, &denial, None, sink);
     }

@@ -99,9 +99,12 @@ impl Node {
         self.update_settled(now, scope);
         let (lead, has_disk) = (self.membership.clock_lead(now), self.settings.has_disk);
         let mut clock = self.writer.clock.clone();
+        let last = clock.last();
         let (writer, ctx) = self.writer_and_context(now, scope);
         let Drafted { drafts, others } = writer.draft(ctx, edit, &mut clock)?;
-        drafts.iter().try_for_each(|(draft, _)| check_stamp(draft.hlc, ctx.now.wall, lead))?;
+        drafts
+            .iter()
+            .try_for_each(|(draft, _)| check_stamp(draft.hlc, last, ctx.now.wall, lead))?;
         // Version 1 would show an expired counter as zero.
         let is_new = matches!(edit, Edit::Expiring(Op::Incr { .. }, _));
         let clears = drafts.iter().any(|(draft, _)| draft.tombstone && draft.kind.0 > Kind::MIN.0);

@@ -164,6 +164,9 @@ impl Node {
             && self.mesh_version() >= 3
             && self.announced_by_members().all(|(_, announced)| announced.protocol >= 3);
         let mut hidden = self.erasable(now, scope, is_short).into_iter();
+        if hidden.len() == 0 {
+            return;
+        }
         let hlc = self.writer.clock.stamp(self.mesh_time(now), Hlc::default());
         let (writer, ctx) = self.writer_and_context(now, scope);
         for ((author, _), ages) in hidden.by_ref().take(MAX_WRITTEN) {
@@ -190,7 +193,7 @@ impl Node {
     }
 
     fn erasable(&self, now: Now, scope: Scope, is_short: bool) -> Hidden {
-        let (store, me, wall) = (self.store(scope), self.id(), self.mesh_time(now));
+        let (store, me, wall) = (self.store(scope), self.id(), self.verified_time(now));
         let mut is_gone = BTreeMap::new();
         let (mut hidden, mut reads) = (Hidden::new(), 0);
         let counting = contested(store, &me, now).into_iter().filter(|entry| store.counts(*entry));

@@ -140,7 +140,7 @@ impl Node {
         }
         self.may_send(&to, &to_agent)?;
         let id = self.mail.last_id.next(self.writer_incarnation());
-        let time = self.mesh_time(now);
+        let time = self.stamping_time(now).max(self.writer.clock.last().wall());
         let mail = Mail { id, from_agent, to_agent, time, payload };
         if let Some(waiting) = self.mail.outbox.is_full_for(&to, &mail) {
             return Err(WriteError::OutboxFull { waiting });
@@ -287,13 +287,13 @@ impl Node {
             self.mail.inbox = inbox;
             self.store_mail(forgotten, sink);
         }
-        let wall = self.mesh_time(now);
+        let times = (self.stamping_time(now), self.verified_time(now));
         let incarnation = self.writer_incarnation();
         let Mailbox { inbox, last_id, .. } = &mut self.mail;
         let next = reading::places(last_id, incarnation);
         let name = &self.settings.name;
         let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
-        match inbox.take_allowed(wall, sender, batch, &is_allowed, next) {
+        match inbox.take_allowed(times, sender, batch, &is_allowed, next) {
             Taken::Write(on_disk) => {
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
                 self.mail.writing.push_back(PendingWrite { id, sender, is_release: false });

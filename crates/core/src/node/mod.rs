@@ -39,6 +39,7 @@ mod reading;
 mod recovery;
 mod regional;
 mod requests;
+mod restamping;
 mod restore;
 mod retention;
 mod retirement;
@@ -50,6 +51,7 @@ mod slots;
 mod status;
 mod summaries;
 mod tidy;
+mod timekeeping;
 mod topics;
 mod topology;
 mod twin;
@@ -94,6 +96,7 @@ use retirement::Retirements;
 use send_budget::SendBudget;
 pub use slots::SlotUse;
 pub use status::{Standing, Status};
+use timekeeping::Timekeeping;
 pub use topology::{PeerDistance, TopologyStatus};
 pub use version::Contacts;
 use version::MeshVersion;
@@ -129,6 +132,7 @@ pub struct Node {
     topology: Topology,
     membership: Membership,
     writer: Writer,
+    timekeeping: Timekeeping,
     outgoing: Outgoing,
     send_budget: SendBudget,
     recovery: Option<Box<Recovery>>,
@@ -216,6 +220,7 @@ impl Node {
             (node.phase, node.recovery) = (Phase::Denied, None);
         }
         node.restore_others(now, restored.others.into_iter().chain(others));
+        node.restore_times(now);
         node.restore_version();
         node.restore_presence();
         node.restore_held_mail();
@@ -265,6 +270,7 @@ impl Node {
             topology: Topology::new(),
             membership: Membership::new(&settings, &mut rng, now.mono),
             writer: Writer::new(now.mono),
+            timekeeping: Timekeeping::new(now),
             outgoing: Outgoing::new(),
             send_budget: SendBudget::default(),
             recovery: None,
@@ -407,8 +413,7 @@ impl Node {
             return;
         }
         if let Message::Digest(digest) = message {
-            let ahead = digest.wall.0.wrapping_sub(now.wall.0).cast_signed();
-            self.membership.heard_clock(via, ahead, now);
+            self.on_peer_clock(now, via, digest.wall, sink);
         }
         let recovering = self.recovery.is_some();
         let was_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
@@ -458,7 +463,7 @@ impl Node {
 
     fn on_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         self.merge_delayed(now, sink);
-        self.restart_if_stamps_ahead(now, sink);
+        self.clock_timeout(now, sink);
         self.continue_recovery(now, sink);
         self.presence_timeout(now, sink);
         self.retirement_timeout(now, sink);

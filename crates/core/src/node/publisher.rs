@@ -49,7 +49,7 @@ impl Node {
         let wall = self.mesh_time(now);
         let mut clock = self.writer.clock.clone();
         let hlc = clock.stamp(wall, Hlc(0));
-        check_stamp(hlc, wall, self.membership.clock_lead(now))?;
+        check_stamp(hlc, self.writer.clock.last(), wall, self.membership.clock_lead(now))?;
         self.writer.clock = clock;
         let log = &mut self.replicas[scope as usize].publisher;
         let bytes = topics::encode(

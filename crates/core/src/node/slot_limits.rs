@@ -112,7 +112,8 @@ impl Node {
         now: Now,
         scope: Scope,
     ) -> (&mut ScopeWriter, SlotContext<'_>) {
-        let (me, now) = (self.id(), Now { wall: self.mesh_time(now), ..now });
+        let verified = self.verified_time(now);
+        let (me, now) = (self.id(), Now { wall: self.stamping_time(now), ..now });
         // Once wide slots are in use, they stay in use. A member that refuses them later already
         // lacks records, and must not shrink this node's quota.
         let is_wide = !self.has_small_room()
@@ -120,7 +121,7 @@ impl Node {
                 || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
         let retains = self.mesh_version() >= 3;
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        (writer, SlotContext { store, me, now, is_wide, retains })
+        (writer, SlotContext { store, me, now, verified, is_wide, retains })
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that
@@ -184,7 +185,8 @@ impl Node {
         // A node that knows no member may not have met its mesh yet.
         let agreed = agreed.filter(|time| *time < Time::NEVER || self.knows_all_members());
         let age = agreed.map(|time| now.mono.since(time.min(now.mono)) + MAX_SIGNING_DELAY);
-        let settled = age.map(|age| self.mesh_time(now).0.saturating_sub(age.as_millis() as u64));
+        let time = self.verified_time(now);
+        let settled = age.map(|age| time.0.saturating_sub(age.as_millis() as u64));
         let writer = &mut self.replicas[scope as usize].writer;
         writer.slots.settled = WallMs(settled.unwrap_or(0));
         writer.agreements.next_scan = now.mono + SCAN_INTERVAL.0 + SCAN_INTERVAL.1 * scanned;

@@ -114,6 +114,8 @@ pub(super) struct SlotContext<'a> {
     pub(super) me: NodeId,
     /// In mesh time.
     pub(super) now: Now,
+    /// See [`Node::verified_time`](super::Node::verified_time).
+    pub(super) verified: WallMs,
     /// Whether all members accept the slots of protocol version 2.
     pub(super) is_wide: bool,
     /// Whether values that others hide are retained. Before protocol version 3, the others could
@@ -462,8 +464,8 @@ impl ScopeWriter {
         let mut others = stored
             .filter(|entry| store.may_count(*entry) && !store.is_erased_by(*entry, &ctx.me))
             .filter_map(|entry| store.live_record(entry))
-            .filter(|live| live.author != ctx.me && live.shows(wall));
-        others.any(|other| is_needed(own, &[other], wall)) || is_needed(own, &records, wall)
+            .filter(|live| live.author != ctx.me && live.shows(ctx.verified));
+        others.any(|other| is_needed(own, &[other], ctx.verified)) || is_needed(own, &records, wall)
     }
 }
 

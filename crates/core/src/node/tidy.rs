@@ -19,7 +19,7 @@ use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::messages::Sink;
 use crate::rng::mix;
-use crate::time::{Hlc, Time, WallMs};
+use crate::time::{Time, WallMs};
 
 /// The shortest time between two regular searches.
 const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -157,7 +157,7 @@ impl ScopeWriter {
         self.slots.set_end(slot, Some(HIDDEN));
     }
 
-    /// Queues the slots whose records have ended long enough before the mesh time `now`.
+    /// Queues the slots whose records have ended long enough before the verified time `now`.
     fn collect_expired(&mut self, now: WallMs) {
         let until = WallMs(now.0.saturating_sub(EXPIRED_FOR_MS));
         self.tidy.expired.extend(self.slots.ended_between(self.tidy.collected, until));
@@ -197,7 +197,8 @@ impl ScopeWriter {
             let is_over = match own.map(|own| self.visibility(ctx, slot, &own, &mut reads)) {
                 Some(Visibility::Obsolete) => true,
                 Some(Visibility::HiddenByOthers) => {
-                    self.slots.retain(slot, ctx.now.wall) >= RETENTION && is_time_confirmed
+                    let is_verified = is_time_confirmed && ctx.verified == ctx.now.wall;
+                    self.slots.retain(slot, ctx.now.wall) >= RETENTION && is_verified
                 }
                 Some(Visibility::Shown) | None => false,
             };
@@ -214,8 +215,8 @@ impl Node {
         self.keep_retention(scope, sink);
         let is_time_confirmed = self.may_drop_expired(now, scope);
         if is_time_confirmed {
-            let mesh_time = self.mesh_time(now);
-            self.replicas[scope as usize].writer.collect_expired(mesh_time);
+            let time = self.verified_time(now);
+            self.replicas[scope as usize].writer.collect_expired(time);
         }
         let tidy = &mut self.replicas[scope as usize].writer.tidy;
         // A retired node writes nothing: nobody could free those slots again. A frozen one does not
@@ -266,28 +267,5 @@ impl Node {
             Some(skew) => u128::from(skew.unsigned_abs()) <= MAX_AHEAD.as_millis(),
             None => self.store(Scope::Mesh).author_count() <= 1,
         }
-    }
-
-    /// Signs all own records again, replacing future timestamps with the current time, because
-    /// peers refused whatever the node signed while its clock was ahead.
-    pub(super) fn sign_all_again(&mut self, now: Now, sink: &mut dyn Sink) {
-        let me = self.id();
-        let now = Now { wall: self.mesh_time(now), ..now };
-        for Replica { store, writer, .. } in &mut self.replicas {
-            // An erasure would not name the new record, and its peers have accepted the old one.
-            let entries = store.entries_by(&me).into_iter().filter(|it| !store.is_erased(*it));
-            let mut own: Vec<_> =
-                entries.filter_map(|entry| store.slot_and_record(entry)).collect();
-            own.sort_by_key(|(_, own)| own.record.head.hlc);
-            for (slot, LiveRecord { record, .. }) in own {
-                let hlc = match record.head.hlc.ahead_of(now.wall) > MAX_AHEAD {
-                    true => self.writer.clock.stamp(now.wall, Hlc::default()),
-                    false => record.head.hlc,
-                };
-                let head = RecordHead { hlc, ..record.head };
-                writer.push(slot, &head, record.agent, record.payload, None, now);
-            }
-        }
-        self.sign_pending(now, sink);
     }
 }

@@ -218,9 +218,15 @@ impl Writer {
 /// The largest difference between the clocks of two successive processes of a node.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(10);
 
-/// Checks that peers will not refuse `stamp`. Their clocks may be behind `wall` by `lead`.
-pub(super) fn check_stamp(stamp: Hlc, wall: WallMs, lead: Duration) -> Result<(), WriteError> {
-    let ahead = stamp.ahead_of(wall) + lead;
+/// Checks that peers will not refuse `stamp`. Their clocks may be behind `wall` by `lead`. A
+/// stamp may follow the node's `last` one, which is lowered later if it is in the future.
+pub(super) fn check_stamp(
+    stamp: Hlc,
+    last: Hlc,
+    wall: WallMs,
+    lead: Duration,
+) -> Result<(), WriteError> {
+    let ahead = stamp.ahead_of(wall.max(last.wall())) + lead;
     if ahead <= MAX_AHEAD {
         return Ok(());
     }
@@ -292,23 +298,6 @@ impl Node {
         };
         let retry_after_ms = if recovering { RETRY_RECOVERING_MS } else { RETRY_PARTITIONED_MS };
         Err(WriteError::Partitioned { recovering, reachable, required, retry_after_ms })
-    }
-
-    /// Checks that the wall clock is not too far from mesh time. Mesh time would correct the
-    /// timestamp, but the user has to learn that the clock is wrong.
-    pub(super) fn check_clock(&self, now: Now) -> Result<(), WriteError> {
-        let behind_ms = self.membership.clock_offset(now);
-        if u128::from(behind_ms.unsigned_abs()) > MAX_AHEAD.as_millis() {
-            return Err(WriteError::WrongClock { ahead_ms: behind_ms.saturating_neg() });
-        }
-        Ok(())
-    }
-
-    /// Mesh time, or zero if no peer's clock was heard since this node's clock was last set. Use it
-    /// for irreversible decisions such as expiry, because the local clock may be years ahead.
-    pub(super) fn verified_time(&self, now: Now) -> WallMs {
-        let is_compared = self.detector().is_none() || self.clock_skew_ms(now).is_some();
-        if is_compared { self.mesh_time(now) } else { WallMs(0) }
     }
 
     pub(super) fn write_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
@@ -410,10 +399,6 @@ impl Node {
         }
         self.writer.recovered = Vec::new();
         self.phase = Phase::Ready;
-        if self.stamps_in_the_future(now) {
-            self.writer.clock = Clock::default();
-            self.sign_all_again(now, sink);
-        }
         self.announce(now, Scope::Mesh, false, sink);
         for scope in Scope::ALL {
             let (writer, ctx) = self.writer_and_context(now, scope);
@@ -440,21 +425,6 @@ impl Node {
         let records = self.recovered(scope, changed);
         if !records.is_empty() {
             self.persist(Vec::new(), records, sink);
-        }
-    }
-
-    /// Whether this incarnation has used timestamps that peers would refuse. If the clock of the
-    /// machine ran ahead and was then corrected, this is true of the node's clock, which never goes
-    /// back, and of the records written meanwhile.
-    fn stamps_in_the_future(&self, now: Now) -> bool {
-        self.writer.clock.last().ahead_of(self.mesh_time(now)) > MAX_AHEAD
-    }
-
-    /// Starts a new incarnation if the timestamps of this one are in the future.
-    pub(super) fn restart_if_stamps_ahead(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.shown_phase() == Phase::Ready && self.stamps_in_the_future(now) {
-            self.sign_pending(now, sink);
-            self.start_above(self.writer_incarnation());
         }
     }
 }

@@ -115,6 +115,10 @@ pub struct Author {
     pub node: String,
     /// The number of its records, deletions included.
     pub records: usize,
+    /// The incarnation up to which a denial deletes all that it has written until now. Only in the
+    /// answer to a request for an author.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forget_up_to: Option<u64>,
 }
 
 impl JsonBody for Departure {}
@@ -217,7 +221,8 @@ operation! {
 }
 
 async fn get_author(GetAuthor { name }: GetAuthor, call: Call) -> Result<Author, Error> {
-    Ok(author(&call.node, &name).await?.1)
+    let (id, author) = author(&call.node, &name).await?;
+    Ok(Author { forget_up_to: Some(call.node.incarnation_so_far(id).await?.0), ..author })
 }
 
 /// The node that `text` names.
@@ -231,7 +236,8 @@ pub(super) async fn find(node: &Mesh, text: &str) -> Result<NodeId, Error> {
 pub(super) async fn author(node: &Mesh, text: &str) -> Result<(NodeId, Author), Error> {
     let id = find(node, text).await?;
     let name = node.names().await?.remove(&id).unwrap_or_default();
-    Ok((id, Author { name, node: id.to_string(), records: node.records_of(id).await? }))
+    let records = node.records_of(id).await?;
+    Ok((id, Author { name, node: id.to_string(), records, forget_up_to: None }))
 }
 
 /// The error for a text that names no node, or several. If an absent member has the name too, it

@@ -1,13 +1,16 @@
 //! Admins: members that may do what otherwise needs the operator's key (ADR 0091).
 
 use knhk_mesh_core::admission::Rights;
-use knhk_mesh_core::identity::{Incarnation, NodeId};
+use knhk_mesh_core::identity::{Incarnation, NodeId, Scope};
 
 use super::Mesh;
 use super::admission::Role;
 use crate::admission::{AdmissionError, Denial, Grant, Invitation, InviteError};
 use crate::error::Stopped;
 use crate::members::{members, require_version_of_all};
+
+/// No clock gives a higher incarnation, and the highest ones have special meanings in a denial.
+const MAX_VOID: Incarnation = Incarnation(u64::MAX / 2);
 
 /// # Admins
 ///
@@ -57,10 +60,26 @@ impl Mesh {
         if for_ever && pass.inviters().any(|inviter| inviter == node) {
             return Err(AdmissionError::OwnInviter);
         }
-        let now = trust.now();
-        // Incarnations follow the clock, so a later start of the node has a higher one.
-        let up_to = if for_ever { Denial::FOR_EVER } else { Incarnation::after(None, now) };
-        Ok(Denial::by_admin(&*trust.keypair, pass, &trust.mesh, node, up_to, now))
+        let so_far = self.incarnation_so_far(node).await.map_err(|_| AdmissionError::Stopped)?;
+        let up_to = if for_ever { Denial::FOR_EVER } else { so_far };
+        Ok(Denial::by_admin(&*trust.keypair, pass, &trust.mesh, node, up_to, trust.now()))
+    }
+
+    /// The incarnation up to which a denial has to go in order to delete what `node` has written
+    /// until now, and nothing that it writes after its next start. That holds even if its clock or
+    /// this node's is wrong.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn incarnation_so_far(&self, node: NodeId) -> Result<Incarnation, Stopped> {
+        self.query(move |view| {
+            let heads = Scope::ALL.into_iter().filter_map(|it| view.node.store(it).head(&node));
+            // Incarnations follow the clock, so this covers the starts that are not known here.
+            let by_clock = Incarnation::after(None, view.node.verified_time(view.now));
+            let known = heads.map(|head| head.fields.incarnation).filter(|it| *it <= MAX_VOID);
+            known.fold(by_clock, Incarnation::max)
+        })
+        .await
     }
 
     /// Fails if a member would refuse an admin's denial of `node`. An outdated node can always be

@@ -216,5 +216,7 @@ fn sign(
         return Ok(None);
     }
     let next = WallMs(held.map_or(0, |held| held.at.0.saturating_add(1)));
-    Ok(Some(Denial::freeze(key, pass, &trust.mesh, node, frozen, next.max(view.mesh_time()))))
+    // Peers refuse a serial number that is in their future, and it could never be lowered.
+    let serial = next.max(view.node.verified_time(view.now));
+    Ok(Some(Denial::freeze(key, pass, &trust.mesh, node, frozen, serial)))
 }

@@ -78,8 +78,9 @@ pub(crate) fn file_name(key: &[u8]) -> Option<&[u8]> {
 /// The contents that any stored or archived record names, also one that other nodes hide or whose
 /// author is frozen, each with the time at which the name last changed. A freeze, an unfreeze or a
 /// denial can bring these names back. A node's own deletion replaces its record, and leaves none.
+/// Expiry goes by the verified time, because the clock may be ahead.
 pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
-    let (mut all, now) = (BTreeMap::new(), view.mesh_time());
+    let (mut all, now) = (BTreeMap::new(), view.node.verified_time(view.now));
     let mut note = |record: Record<'_>, changed: WallMs| {
         if let Ok(payload) = Payload::decode(record.head.kind, record.payload)
             && let (Some(_), Body::Lww(value)) = (file_name(payload.key), payload.body)

@@ -210,6 +210,19 @@ pub enum Problem {
         /// The name of the other member.
         from: String,
     },
+    /// The clock is behind this node's own records, and no member has confirmed it.
+    #[error(
+        "this machine's clock is {} behind this node's latest record, so it is wrong now or was \
+         ahead before. If it is wrong, set it, for example with `timedatectl set-ntp true`. If it \
+         is right, the node corrects its records once a member confirms the time, or within an \
+         hour if it is the only member",
+        in_words(*by)
+    )]
+    #[non_exhaustive]
+    ClockWentBack {
+        /// How far it is behind.
+        by: Duration,
+    },
     /// The clock of another member is wrong.
     #[error(
         "the clock of {who} is {}{} this machine's, so {}. Set the clock on {who}; its node then \
@@ -401,7 +414,9 @@ impl Problem {
             Problem::Removed => "removed",
             Problem::Convicted => "convicted",
             Problem::KeyInUse => "key_in_use",
-            Problem::Clock { .. } | Problem::FarClock { .. } => "wrong_clock",
+            Problem::Clock { .. } | Problem::FarClock { .. } | Problem::ClockWentBack { .. } => {
+                "wrong_clock"
+            }
             Problem::PeerClock { .. } => "peer_clock",
             Problem::PassEnded { .. } => "pass_ended",
             Problem::PeerNotAdmitted { .. } => "peer_not_admitted",

@@ -117,6 +117,7 @@ fn is_symptom(problem: &Problem) -> bool {
             Problem::Refused(_)
                 | Problem::Unreached { .. }
                 | Problem::Clock { .. }
+                | Problem::ClockWentBack { .. }
                 | Problem::WritesRefused(_)
                 | Problem::Partitioned { read_only: false, .. }
                 | Problem::Ends(_)

@@ -54,9 +54,8 @@ pub(super) fn problems(
         let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
         Problem::OtherVersion { who, theirs: other.version }
     }));
-    let skew = view.node.clock_skew_ms(view.now).unwrap_or(0);
-    if u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis() {
-        problems.push(Problem::Clock { ahead_ms: skew });
+    if let Some(problem) = clock(view) {
+        problems.push(problem);
     } else if let Some((why, at)) = view.last_refusal()
         && at.elapsed() < REFUSAL_COUNTS
     {
@@ -79,6 +78,16 @@ pub(super) fn problems(
         bytes,
     }));
     problems
+}
+
+/// The problem of a clock that contradicts the peers' clocks, or the records on this node.
+fn clock(view: &NodeView<'_>) -> Option<Problem> {
+    let skew = view.node.clock_skew_ms(view.now);
+    let skew = skew.filter(|skew| u128::from(skew.unsigned_abs()) > MAX_AHEAD.as_millis());
+    let behind = view.node.clock_behind(view.now);
+    let behind = behind.map(|by| -i64::try_from(by.as_millis()).unwrap_or(i64::MAX));
+    let went_back = view.node.stamps_ahead(view.now).map(|by| Problem::ClockWentBack { by });
+    skew.or(behind).map(|ahead_ms| Problem::Clock { ahead_ms }).or(went_back)
 }
 
 /// The problem of a node that stopped gracefully, and has not reached the members that went on.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -144,7 +145,9 @@ impl Subscription {
     ) -> Self {
         let Position { log, number, rest: [since, newest] } = position;
         let subscribers = &mut task.effects.subscribers;
-        let (pattern, queue) = (Pattern::new(topics), subscribers.queue(scope, WallMs(since)));
+        // The position may be from a time when the clock was ahead.
+        let start = WallMs(since).min(task.node.mesh_time(task.now));
+        let (pattern, queue) = (Pattern::new(topics), subscribers.queue(scope, start));
         let Subscribers { deliveries, copies, .. } = subscribers;
         let deliveries = deliveries[scope as usize].get_or_insert_with(Deliveries::new);
         let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
@@ -187,7 +190,7 @@ impl Subscription {
         let Cursor { number, newest } =
             if is_idle && end.number >= state.read.number { end } else { state.read };
         let log = number.map(|_| self.0.end.log);
-        Position { log, number: number.unwrap_or(0), rest: [self.0.since.0, newest.0] }
+        Position { log, number: number.unwrap_or(0), rest: [self.0.since().0, newest.0] }
     }
 
     /// Waits for the next message; `None` after [`SubscribeError::Stopped`]. Cancel safe: no
@@ -289,8 +292,8 @@ impl ReplayCache {
 /// The messages that wait for one subscriber.
 #[derive(Debug)]
 struct Queue {
-    /// Older messages are not delivered.
-    since: WallMs,
+    /// Messages from before this time in milliseconds are not delivered.
+    since: AtomicU64,
     end: Arc<End>,
     state: Mutex<QueueState>,
 }
@@ -347,8 +350,12 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn since(&self) -> WallMs {
+        WallMs(self.since.load(Ordering::Relaxed))
+    }
+
     fn wants(&self, message: &Published<'_>) -> bool {
-        message.hlc.wall() >= self.since
+        message.hlc.wall() >= self.since()
     }
 
     fn push(&self, cursor: Cursor, item: Arc<Item>) {
@@ -428,7 +435,7 @@ fn distribute<Q: IntoIterator<Item = Arc<Queue>>>(
         Delivery::Missed { author, messages, before } => {
             let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
             let queues = queues(cursor.advance(WallMs(0)), None).into_iter();
-            for queue in queues.filter(|queue| before.wall() >= queue.since) {
+            for queue in queues.filter(|queue| before.wall() >= queue.since()) {
                 queue.push(cursor, Arc::new(Err(missed)));
             }
         }
@@ -456,7 +463,7 @@ impl Subscribers {
     fn queue(&mut self, scope: Scope, since: WallMs) -> Arc<Queue> {
         let end = Arc::clone(&self.deliveries(scope).end);
         let state = Mutex::new(QueueState { read: end.cursor(), ..QueueState::default() });
-        Arc::new(Queue { since, end, state })
+        Arc::new(Queue { since: since.0.into(), end, state })
     }
 
     fn add(&mut self, scope: Scope, pattern: Pattern, queue: &Arc<Queue>) {
@@ -476,6 +483,15 @@ impl Subscribers {
 
     fn all(&self, scope: Scope) -> impl Iterator<Item = Arc<Queue>> {
         self.scopes[scope as usize].values().flatten().filter_map(Weak::upgrade)
+    }
+
+    /// Handles a clock that was set back to `now`. Subscriptions that began while it was ahead
+    /// would skip all messages until that time.
+    pub(super) fn set_back(&self, now: WallMs) {
+        let latest = now.0.saturating_sub(MAX_AHEAD.as_millis() as u64);
+        for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
+            queue.since.fetch_min(latest, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn deliver(&mut self, scope: Scope, delivery: &Delivery) {

@@ -15,6 +15,7 @@ use crate::digest::{Position, Prefix, Summary, Tree};
 use crate::frame::header::{HEADER_LEN, MAX_BODY};
 use crate::frame::{FrameRef, Record, SlotId, Tag, merkle, write_head, write_proof};
 use crate::identity::ScopeId;
+use crate::time::Hlc;
 
 /// An entry in the order of the digest tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -399,8 +400,16 @@ impl Store {
     /// The reference to an entry's frame; `None` for convictions and denials.
     #[must_use]
     pub fn frame_ref(&self, entry: EntryIx) -> Option<FrameRef> {
+        self.header_of(entry).map(FrameRef::of)
+    }
+
+    /// The latest timestamp in the frame of an entry, by which peers accept or refuse the entry.
+    pub(crate) fn frame_stamp(&self, entry: EntryIx) -> Option<Hlc> {
+        self.header_of(entry).map(|fields| fields.hlc_max)
+    }
+
+    fn header_of(&self, entry: EntryIx) -> Option<&crate::frame::Header> {
         let entry = self.entries.get(entry as usize).filter(|e| !e.is_marker())?;
-        let fields = &self.frames[entry.frame as usize].header.fields;
-        Some(FrameRef::of(fields))
+        Some(&self.frames[entry.frame as usize].header.fields)
     }
 }

@@ -189,7 +189,7 @@ impl Node {
         request: Request,
         sink: &mut dyn Sink,
     ) {
-        self.restart_if_stamps_ahead(now, sink);
+        self.notice_clock_step(now, sink);
         let (waiting, limit) = self.waiting_writes();
         let busy = (waiting >= limit).then_some(WriteError::Busy { waiting });
         let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
