@@ -485,12 +485,13 @@ impl Subscribers {
         self.scopes[scope as usize].values().flatten().filter_map(Weak::upgrade)
     }
 
-    /// Handles a clock that was set back to `now`. Subscriptions that began while it was ahead
-    /// would skip all messages until that time.
-    pub(super) fn set_back(&self, now: WallMs) {
-        let latest = now.0.saturating_sub(MAX_AHEAD.as_millis() as u64);
-        for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
-            queue.since.fetch_min(latest, Ordering::Relaxed);
+    /// Handles a clock that was set back to `now`, by `step_ms`. Subscriptions that began while it
+    /// was ahead would skip all messages until that time.
+    pub(super) fn set_back(&self, now: WallMs, step_ms: u64) {
+        let queues = Scope::ALL.into_iter().flat_map(|scope| self.all(scope));
+        for queue in queues.filter(|queue| queue.since() > now) {
+            let began = queue.since().0.saturating_sub(step_ms).min(now.0);
+            queue.since.store(began, Ordering::Relaxed);
         }
     }
 

@@ -88,7 +88,7 @@ impl NodeTask {
         // A step forward looks like sleep, after which `check_addresses` dials again.
         if now.wall < last.wall {
             self.trust.set_invitations_back(since, expected - now.wall.0);
-            self.effects.subscribers.set_back(now.wall);
+            self.effects.subscribers.set_back(now.wall, expected - now.wall.0);
             self.effects.dialler.reset_backoffs(Instant::now());
             self.input(Input::Moved(&[]));
         }
