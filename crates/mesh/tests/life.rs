@@ -74,6 +74,20 @@ async fn a_node_stays_if_something_would_be_lost_unless_it_is_forced() {
 }
 
 #[tokio::test]
+async fn a_node_that_leaves_returns_the_messages_that_it_has_not_read() {
+    let ada = founder().await;
+    let job = with_invitation(&ada, "job").await.join().await.unwrap();
+    await_other_members(&ada, 1).await;
+    ada.named("lead").send("coder@job", "one more thing").await.unwrap();
+    let unread = || async { job.usage_of(job.node_id()).await.unwrap().unwrap().unread.len() == 1 };
+    eventually(unread).await;
+    assert_eq!(job.depart(false).await.unwrap().mail_unread, 1);
+    let notice = ada.named("lead").inbox().next().in_time().await.unwrap().payload;
+    let cause = "which left the mesh with it unread";
+    assert_eq!(notice, format!("Not delivered to coder@job, {cause}: one more thing"));
+}
+
+#[tokio::test]
 async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     let ada = founder().await;
     let old = with_invitation(&ada, "bob").await.join().await.unwrap();
@@ -97,6 +111,9 @@ async fn retiring_an_absent_member_frees_its_name_and_returns_its_mail() {
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(true));
     assert_eq!(ada.retire(old.node_id(), None).await, Ok(false));
     assert_eq!(ada.has_lost_majority().await, Ok(false));
+    let quotas = ada.health().await.unwrap().quotas;
+    let retired = quotas.iter().find(|quota| quota.kind.name() == "retirements").unwrap();
+    assert_eq!((retired.used, retired.limit), (1, 500));
     let notice = ada.named("lead").inbox().next().in_time().await.unwrap().payload;
     assert!(notice.starts_with(b"Not delivered") && notice.ends_with(b"a secret"));
     ada.send("coder@bob", "welcome").await.unwrap();

@@ -1,7 +1,9 @@
 //! Direct messages between whole nodes.
 
 use crate::common::{incr, ms, seconds, settled, settled_over, status};
-use knhk_mesh_core::config::Config;
+use knhk_mesh_core::admission::{Denial, Rights};
+use knhk_mesh_core::config::{Admission, Config};
+use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::error::{Refused, WriteError};
 use knhk_mesh_core::mail::{MailId, State};
 use knhk_mesh_core::node::Phase;
@@ -162,5 +164,109 @@ fn nodes_that_send_and_write_without_a_pause_stay_within_the_rate_limit() {
     for node in 0..2 {
         assert!(!world.events(node).contains(&Event::Refused(Refused::Rate)));
         assert_eq!(read(&mut world, node).len(), 15_000);
+    }
+}
+
+fn let_days_pass(world: &mut World, days: i64) {
+    (0..world.len()).for_each(|i| world.set_clock_error(i, days * 86_400_000));
+}
+
+fn restart(world: &mut World, i: usize) {
+    world.kill(i);
+    world.restart(i, true, &[1]);
+    world.run_for(seconds(60));
+}
+
+#[test]
+fn an_expired_message_returns_whole_and_once_whenever_its_sender_is_off() {
+    for is_off_at_expiry in [false, true] {
+        let mut world = settled(3, Config::default(), 1);
+        let (to, longest) = (world.id(2), "x".repeat(MAX_VALUE));
+        world.kill(2);
+        world.send_mail(0, to, &longest);
+        world.run_for(seconds(1));
+        let_days_pass(&mut world, 6);
+        world.run_for(seconds(90));
+        world.send_mail(0, to, "younger");
+        world.run_for(seconds(1));
+        assert!(read(&mut world, 0).is_empty());
+        if is_off_at_expiry {
+            world.kill(0);
+        }
+        let_days_pass(&mut world, 8);
+        world.run_for(seconds(90));
+        if is_off_at_expiry {
+            world.restart(0, true, &[1]);
+            world.run_for(seconds(90));
+        }
+        restart(&mut world, 0);
+        let [notice] = &read(&mut world, 0)[..] else { panic!("off: {is_off_at_expiry}") };
+        assert!(notice.starts_with("Not delivered to "));
+        assert!(notice.ends_with(&format!("in 7 days: {longest}")));
+        world.restart(2, true, &[1]);
+        world.run_for(seconds(60));
+        assert_eq!(read(&mut world, 2), ["younger"]);
+    }
+}
+
+#[test]
+fn notices_that_do_not_fit_into_the_inbox_never_expire() {
+    let mut world = settled(3, Config::default(), 1);
+    let (to, text) = (world.id(2), "x".repeat(60_000));
+    world.kill(2);
+    (0..200).for_each(|_| _ = world.send_mail(0, to, &text));
+    for days in [0, 8, 16, 24] {
+        let_days_pass(&mut world, days);
+        world.run_for(seconds(90));
+    }
+    assert!(world.node(0).inbox().count("") < 200);
+    let mut notices = Vec::new();
+    for _ in 0..3 {
+        notices.extend(read(&mut world, 0));
+        world.run_for(seconds(60));
+    }
+    assert_eq!(notices.len(), 200);
+    assert!(notices.iter().all(|notice| notice.matches("Not delivered").count() == 1));
+}
+
+#[test]
+fn what_a_crowded_inbox_removes_after_a_week_returns_to_its_senders() {
+    let mut world = settled(8, Config::default(), 1);
+    let (to, text) = (world.id(0), "x".repeat(60_000));
+    for sender in 1..8 {
+        (0..80).for_each(|_| _ = world.send_mail(sender, to, &text));
+        world.run_for(seconds(20));
+    }
+    let stored = world.node(0).inbox().count("");
+    assert!(stored * text.len() > 32 << 20, "{stored}");
+    let_days_pass(&mut world, 8);
+    world.run_for(seconds(90));
+    world.send_mail(1, to, "new");
+    world.run_for(seconds(90));
+    assert_eq!(read(&mut world, 0), ["new"]);
+    for sender in 1..8 {
+        let notices = read(&mut world, sender);
+        assert_eq!(notices.len(), 80);
+        assert!(notices.iter().all(|it| it.starts_with("Not delivered") && it.ends_with(&text)));
+    }
+}
+
+#[test]
+fn a_message_returns_if_its_receiver_is_denied_or_refuses_it() {
+    let mut world = settled(3, Config { admission: Admission::Passes, ..Config::default() }, 1);
+    let limited = world.add_limited(Rights::parse(&["send:other".into()], &[]).unwrap());
+    world.run_for(seconds(10));
+    world.node_mut(limited).ignore_own_rights();
+    world.send_mail(limited, world.id(1), "refused");
+    let denied = world.id(2);
+    world.kill(2);
+    world.send_mail(0, denied, "too late");
+    world.run_for(seconds(1));
+    world.deny(1, denied, Denial::FOR_EVER);
+    world.run_for(seconds(60));
+    assert!(read(&mut world, 1).is_empty());
+    for (sender, end) in [(limited, "no right: refused"), (0, "gone for good: too late")] {
+        let notices = read(&mut world, sender);
+        assert!(notices.len() == 1 && notices[0].ends_with(end), "{notices:?}");
     }
 }

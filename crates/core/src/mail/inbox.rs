@@ -198,6 +198,7 @@ impl Inbox {
     }
 
     /// Accepts the new messages of a batch, as far as they fit. `next` allocates the next place.
+    /// If the inbox is more than half full, this first drops what nobody has read for a week.
     pub fn take(
         &mut self,
         now: WallMs,
@@ -205,11 +206,30 @@ impl Inbox {
         batch: &[Mail],
         next: impl FnMut() -> MailId,
     ) -> Taken {
-        self.take_allowed((now, now), from, batch, &|_| true, next)
+        if self.is_writing(&from) {
+            return Taken::Wait;
+        }
+        let dropped = self.delete(self.overdue(now));
+        match self.take_allowed((now, now), from, batch, &|_| true, next) {
+            Taken::Write(on_disk) => Taken::Write([dropped, on_disk].concat()),
+            _ if !dropped.is_empty() => Taken::Write(dropped),
+            taken => taken,
+        }
     }
 
-    /// Like [`Inbox::take`]. The other messages are acknowledged and dropped, so that they block no
-    /// later ones. Old messages expire by the `verified` time.
+    fn is_writing(&self, from: &NodeId) -> bool {
+        self.senders.get(from).is_some_and(|it| it.next_marks.is_some() && !it.has_failed)
+    }
+
+    /// Whether the status for `from` covers `mail`, or will when the running write has ended.
+    pub(crate) fn acknowledges(&self, from: &NodeId, mail: &Mail) -> bool {
+        let marks = self.senders.get(from).map(|it| it.next_marks.as_ref().unwrap_or(&it.marks));
+        marks.is_some_and(|marks| mail.id <= marks.of(AgentTag::of(&mail.to_agent)))
+    }
+
+    /// Like [`Inbox::take`], but drops no unread message. Those that are not allowed are
+    /// acknowledged and not stored, so that they block no later ones. The messages of excluded
+    /// senders expire by the `verified` time.
     pub(crate) fn take_allowed(
         &mut self,
         (now, verified): (WallMs, WallMs),
@@ -218,8 +238,7 @@ impl Inbox {
         is_allowed: &dyn Fn(&Mail) -> bool,
         mut next: impl FnMut() -> MailId,
     ) -> Taken {
-        let is_writing = |sender: &Sender| sender.next_marks.is_some() && !sender.has_failed;
-        if self.senders.get(&from).is_some_and(is_writing) {
+        if self.is_writing(&from) {
             return Taken::Wait;
         }
         let mut on_disk = self.make_room(verified);
@@ -256,18 +275,21 @@ impl Inbox {
         if on_disk.is_empty() { Taken::Answer } else { Taken::Write(on_disk) }
     }
 
-    /// If the inbox is more than half full, removes messages that nobody has read for a week.
+    /// If the inbox is more than half full, removes the week-old messages of excluded senders.
     fn make_room(&mut self, now: WallMs) -> Vec<OnDisk> {
         if self.size <= CAPACITY / 2 {
             return Vec::new();
         }
-        let cutoff = expiry_cutoff(now);
-        let all = self.unread.iter();
-        let old = all.take_while(|(_, received)| received.mail.time < cutoff);
-        let places = old.map(|(place, _)| *place).collect();
-        let mut on_disk = self.delete(places);
-        on_disk.extend(self.delete_held(|_, mail| mail.time < cutoff));
-        on_disk
+        self.delete_held(|_, mail| mail.time < expiry_cutoff(now))
+    }
+
+    /// If the inbox is more than half full, the places of the messages that are over a week old.
+    pub(crate) fn overdue(&self, now: WallMs) -> Vec<MailId> {
+        if self.size <= CAPACITY / 2 {
+            return Vec::new();
+        }
+        let old = self.unread.iter().take_while(|(_, it)| it.mail.time < expiry_cutoff(now));
+        old.map(|(place, _)| *place).collect()
     }
 
     /// Hides the messages of `from` from readers, also those that are stored later.

@@ -48,7 +48,7 @@ const MAX_UNREAD: usize = 16;
 const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Messages sent before this time may be removed.
-fn expiry_cutoff(now: WallMs) -> WallMs {
+pub(crate) fn expiry_cutoff(now: WallMs) -> WallMs {
     WallMs(now.0.saturating_sub(LIFETIME.as_millis() as u64))
 }
 

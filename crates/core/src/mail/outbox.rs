@@ -298,43 +298,31 @@ impl Outbox {
         reach: impl Fn(&NodeId) -> Reach,
         on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
-        self.due_at_pace(now, false, |_| 1, reach, on_disk)
+        for to in self.due_receivers(now.mono) {
+            let is_gone = reach(&to) == Reach::Gone;
+            let cutoff = if is_gone { WallMs(u64::MAX) } else { expiry_cutoff(now.wall) };
+            self.give_up(&to, cutoff, |_| false, on_disk);
+        }
+        self.due_at_pace(now.mono, false, |_| 1, reach)
     }
 
-    /// Like [`Outbox::due`]. If the send budget `has_token`, the next batch may follow as soon as
-    /// this one is acknowledged. The `discount` of a receiver multiplies its rate.
+    /// Like [`Outbox::due`], but drops nothing. If the send budget `has_token`, the next batch may
+    /// follow as soon as this one is acknowledged. A receiver's `discount` multiplies its rate.
     pub(crate) fn due_at_pace(
         &mut self,
-        now: Now,
+        now: Time,
         has_token: bool,
         discount: impl Fn(&NodeId) -> u32,
         reach: impl Fn(&NodeId) -> Reach,
-        on_disk: &mut Vec<OnDisk>,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
-        let cutoff = expiry_cutoff(now.wall);
-        let mut expired = BTreeSet::new();
+        self.queues.retain(|_, queue| !queue.mails.is_empty() || queue.next > now);
         let mut steps = Vec::new();
-        for (to, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.next <= now.mono) {
-            let reach = reach(to);
-            while let Some((&id, first)) = queue.mails.first_key_value()
-                && (reach == Reach::Gone || first.time < cutoff)
-            {
-                self.size -= queue.remove(id);
-                expired.insert(id);
-            }
-            if !queue.mails.is_empty() {
-                let batch = (reach == Reach::Linked).then(|| queue.batch());
-                let sent = batch.as_deref().unwrap_or_default();
-                queue.schedule_retry(now.mono, sent, has_token, discount(to));
-                steps.push((*to, batch));
-            }
+        for (to, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.next <= now) {
+            let batch = (reach(to) == Reach::Linked).then(|| queue.batch());
+            let sent = batch.as_deref().unwrap_or_default();
+            queue.schedule_retry(now, sent, has_token, discount(to));
+            steps.push((*to, batch));
         }
-        self.queues.retain(|_, queue| !queue.mails.is_empty() || queue.next > now.mono);
-        if !expired.is_empty() {
-            let sent = self.sent.iter_mut().filter(|sent| expired.contains(&sent.id));
-            sent.for_each(|sent| sent.state = State::Expired);
-        }
-        on_disk.extend(expired.into_iter().map(|id| deleted(key_of(QUEUED, id))));
         steps
     }
 
@@ -385,15 +373,33 @@ impl Outbox {
         self.queues.iter().filter(|(_, queue)| is_due(queue)).map(|(to, _)| *to).collect()
     }
 
-    /// Removes and returns all messages for `to`. Appends the disk changes to `on_disk`.
-    pub(crate) fn give_up(&mut self, to: &NodeId, on_disk: &mut Vec<OnDisk>) -> Vec<Mail> {
-        let Some(Queue { mails, size, .. }) = self.queues.remove(to) else { return Vec::new() };
-        self.size -= size;
-        for sent in self.sent.iter_mut().filter(|sent| mails.contains_key(&sent.id)) {
+    /// Removes and returns the messages for `to` that were sent before `cutoff`, unless one
+    /// `stays`. Appends the disk changes to `on_disk`.
+    pub(crate) fn give_up(
+        &mut self,
+        to: &NodeId,
+        cutoff: WallMs,
+        stays: impl Fn(&Mail) -> bool,
+        on_disk: &mut Vec<OnDisk>,
+    ) -> Vec<Mail> {
+        let Some(queue) = self.queues.get_mut(to) else { return Vec::new() };
+        let old = queue.mails.values().take_while(|mail| mail.time < cutoff);
+        let mails = Vec::from_iter(old.filter(|mail| !stays(mail)).cloned());
+        if mails.is_empty() {
+            return mails;
+        }
+        self.size -= mails.iter().map(|mail| queue.remove(mail.id)).sum::<usize>();
+        let is_given_up = |id| mails.binary_search_by_key(&id, |mail| mail.id).is_ok();
+        for sent in self.sent.iter_mut().filter(|sent| is_given_up(sent.id)) {
             sent.state = State::Expired;
         }
-        on_disk.extend(mails.keys().map(|id| deleted(key_of(QUEUED, *id))));
-        mails.into_values().collect()
+        on_disk.extend(mails.iter().map(|mail| deleted(key_of(QUEUED, mail.id))));
+        mails
+    }
+
+    /// The bytes that wait for `to`.
+    pub(crate) fn bytes_for(&self, to: &NodeId) -> usize {
+        self.queues.get(to).map_or(0, |queue| queue.size)
     }
 
     /// Sends to `node` at once, because a link with it came up or it is back.

@@ -76,9 +76,8 @@ impl Pair {
 
     fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
-        let now = Now { mono: self.now, wall: WallMs(1) };
-        let (has_token, on_disk) = (self.starts % 2 == 1, &mut self.disks[0].waiting);
-        let due = self.outbox.due_at_pace(now, has_token, |_| 1, |_| Reach::Linked, on_disk);
+        let has_token = self.starts % 2 == 1;
+        let due = self.outbox.due_at_pace(self.now, has_token, |_| 1, |_| Reach::Linked);
         let batches = due.into_iter().filter_map(|(_, batch)| batch);
         self.packets.extend(batches.map(Packet::Batch));
     }

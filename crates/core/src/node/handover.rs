@@ -1,10 +1,7 @@
 //! Handover: the records and direct messages of a node that leaves, and the messages addressed to
 //! it.
 
-use bytes::Bytes;
-
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::crdt::op::MAX_VALUE;
 use crate::frame::Slot;
 use crate::mail::Mail;
 use crate::messages::Sink;
@@ -51,38 +48,5 @@ impl Node {
         if self.phase == Phase::Ready {
             self.take_mail(now, sender, mail, sink);
         }
-    }
-
-    /// Bounces the direct messages whose receivers have left or were retired back to the agents
-    /// that sent them.
-    pub(super) fn return_mail(&mut self, now: Now, sink: &mut dyn Sink) {
-        let mut on_disk = Vec::new();
-        for to in self.mail.outbox.due_receivers(now.mono) {
-            // A node that the operator has denied has no member record left, so no bounce can name
-            // it.
-            let gone = self.is_receiver(&to) == Some(false);
-            let Some(member) = self.member(&to).filter(|_| gone) else { continue };
-            for mail in self.mail.outbox.give_up(&to, &mut on_disk) {
-                let at = if mail.to_agent.is_empty() { "" } else { "@" };
-                let mut text = format!(
-                    "Not delivered to {}{at}{}, which is gone for good: ",
-                    mail.to_agent, member.name,
-                )
-                .into_bytes();
-                text.extend_from_slice(&mail.payload);
-                text.truncate(MAX_VALUE);
-                self.mail.last_id = self.mail.last_id.next(self.writer_incarnation());
-                let notice = Mail {
-                    id: self.mail.last_id,
-                    from_agent: String::new(),
-                    to_agent: mail.from_agent,
-                    time: self.mesh_time(now),
-                    payload: Bytes::from(text),
-                };
-                let me = self.id();
-                on_disk.push(self.mail.outbox.push(now.mono, me, notice));
-            }
-        }
-        self.store_mail(on_disk, sink);
     }
 }

@@ -66,6 +66,8 @@ pub(super) struct Mailbox {
     status_due: Option<Time>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
     dialled: BTreeMap<NodeId, Time>,
+    /// Until then, the inbox is not searched again for messages to return.
+    pub(super) next_search: Option<Time>,
 }
 
 impl Mailbox {
@@ -187,22 +189,18 @@ impl Node {
         if self.mail.next_timeout(self.phase) > now.mono {
             return;
         }
-        self.return_mail(now, sink);
+        self.return_undelivered(now, sink);
         let me = self.id();
         // Take the outbox out of `self`, because `reach` borrows the node.
         let mut outbox = core::mem::take(&mut self.mail.outbox);
         let reach = |node: &NodeId| match node {
             node if *node == me || self.linked_peer(node).is_some() => Reach::Linked,
-            node if self.is_receiver(node) == Some(false) => Reach::Gone,
             _ => Reach::Away,
         };
-        let mut on_disk = Vec::new();
-        let by_mesh_time = Now { wall: self.verified_time(now), ..now };
         let (has_token, discount) =
             (self.send_budget.has_token(now), |to: &NodeId| self.mail_discount(to));
-        let steps = outbox.due_at_pace(by_mesh_time, has_token, discount, reach, &mut on_disk);
+        let steps = outbox.due_at_pace(now.mono, has_token, discount, reach);
         self.mail.outbox = outbox;
-        self.store_mail(on_disk, sink);
         for (to, batch) in steps {
             match (batch, self.linked_peer(&to)) {
                 (Some(batch), _) if to == me => self.take_mail(now, me, &batch, sink),
@@ -280,6 +278,7 @@ impl Node {
         let rights =
             if sender == self.id() { Some(Rights::all()) } else { self.rights_of(&sender) };
         let Some(rights) = rights else { return };
+        self.return_overdue(now, sink);
         let Mailbox { inbox, .. } = &self.mail;
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);
@@ -293,8 +292,13 @@ impl Node {
         let next = reading::places(last_id, incarnation);
         let name = &self.settings.name;
         let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
+        let is_refused = |mail: &&Mail| !is_allowed(mail) && !inbox.acknowledges(&sender, mail);
+        let mut refused = Vec::from_iter(batch.iter().filter(is_refused));
         match inbox.take_allowed(times, sender, batch, &is_allowed, next) {
-            Taken::Write(on_disk) => {
+            Taken::Write(mut on_disk) => {
+                refused.retain(|mail| inbox.acknowledges(&sender, mail));
+                on_disk
+                    .extend(refused.iter().filter_map(|it| self.return_refused(now, sender, it)));
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
                 self.mail.writing.push_back(PendingWrite { id, sender, is_release: false });
             }

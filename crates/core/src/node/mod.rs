@@ -43,6 +43,7 @@ mod restamping;
 mod restore;
 mod retention;
 mod retirement;
+mod returning;
 mod rights;
 mod saved_topics;
 mod send_budget;

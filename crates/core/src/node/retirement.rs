@@ -89,6 +89,13 @@ impl Node {
         lists.any(|list| list.nodes.contains(node) && list.region.as_ref().is_none_or(is_in))
     }
 
+    /// The number of members that this node has retired, and its limit.
+    #[must_use]
+    pub fn retired_by_this_node(&self) -> (usize, usize) {
+        let own = self.retirements.by_author.get(&self.id());
+        (own.map_or(0, |list| list.nodes.len()), MAX_RETIRED)
+    }
+
     /// Tells the mesh that `node` is gone for good. The caller has made sure that it is not here.
     /// `operator` is needed unless this node is an inviter.
     ///

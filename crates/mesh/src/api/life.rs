@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::life::{Handover, hand_over};
+use crate::life::{Handover, hand_over, return_unread};
 use crate::node_task::Farewell;
 
 /// Why a node has not left. It goes on as a member.
@@ -27,7 +27,7 @@ impl Mesh {
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
     /// lost. This takes a moment, half a minute if other members do not answer, and as long as it
     /// takes to copy the files that no other member has. Writes and direct messages are refused
-    /// meanwhile.
+    /// meanwhile. Unread direct messages return to their senders.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -57,6 +57,9 @@ impl Mesh {
         }
         if !force && !handover.losses().is_empty() {
             return Err(LeaveError::WouldLose(Box::new(handover)));
+        }
+        if handover.mail_unread > 0 {
+            return_unread(self.handle()).await;
         }
         self.stop(Farewell::Goodbye).await;
         Ok(handover)

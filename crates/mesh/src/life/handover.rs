@@ -44,7 +44,8 @@ pub struct Handover {
     pub mail_forwarded: usize,
     /// The numbers of direct messages that nobody has taken, by the name of their receiver.
     pub mail_undelivered: BTreeMap<String, usize>,
-    /// The number of direct messages to this node that nobody has read.
+    /// The number of direct messages to this node that nobody has read. They return to their
+    /// senders.
     pub mail_unread: usize,
     /// The number of files at this node of which no lasting member has confirmed a copy.
     pub files_unconfirmed: usize,
@@ -145,6 +146,15 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
                 handover
             })
             .await
+    })
+}
+
+/// Returns the unread messages to their senders, through a forwarder to those that are offline.
+/// Unlike [`hand_over`], this is only for a node that is sure to leave.
+pub(crate) fn return_unread(handle: &NodeHandle) -> BoxFuture<'_, Option<()>> {
+    Box::pin(async move {
+        handle.return_unread().await?;
+        hand_mail(handle, &mut Handover::default()).await
     })
 }
 

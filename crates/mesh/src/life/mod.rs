@@ -10,4 +10,4 @@ pub(crate) mod forwarder;
 mod handover;
 
 pub use handover::Handover;
-pub(crate) use handover::{hand_over, holdings};
+pub(crate) use handover::{hand_over, holdings, return_unread};

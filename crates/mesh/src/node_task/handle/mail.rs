@@ -33,6 +33,11 @@ impl NodeHandle {
         sent.await.ok_or(WriteError::Stopped)?
     }
 
+    /// Queues all unread direct messages for their senders, because this node leaves.
+    pub(crate) async fn return_unread(&self) -> Option<()> {
+        self.run(|task| task.node.return_unread(task.now, task.effects)).await
+    }
+
     /// The last direct messages that this node sent, and their states.
     pub(crate) async fn sent_mail(&self) -> Option<Vec<Sent>> {
         self.run(|task| task.node.outbox().sent().cloned().collect()).await

@@ -1,0 +1,136 @@
+//! Returns the direct messages that cannot reach a reader to the agents that sent them (ADR 0045).
+//!
+//! A notice is an ordinary message: a line with the receiver and the cause, and then the content.
+//! It enters the outbox in the disk write that removes the original, so a crash loses neither.
+
+use core::time::Duration;
+
+use super::{Node, NodeId, Now, Phase};
+use crate::mail::{Mail, MailId, OnDisk, Received, TO_FORWARD, expiry_cutoff};
+use crate::messages::Sink;
+use crate::time::WallMs;
+
+const NOTICE: &str = "Not delivered to ";
+/// The longest notice. It has space for the longest message that can be sent, and fits a batch.
+const MAX_NOTICE: usize = 65_000;
+/// The minimum time between two searches for old messages in a crowded inbox.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+/// A sender that lacks a right gets notices while fewer bytes wait for it, so that a member without
+/// rights cannot fill the outbox.
+const MAX_REFUSED_BYTES: usize = 1 << 20;
+
+fn is_notice(mail: &Mail) -> bool {
+    mail.from_agent.is_empty() && mail.payload.starts_with(NOTICE.as_bytes())
+}
+
+impl Node {
+    /// The notice that `mail` has not reached its agent at the node `receiver`.
+    fn notice(&self, now: Now, mail: &Mail, receiver: &NodeId, why: &str) -> Mail {
+        let name = match self.member(receiver) {
+            _ if *receiver == self.id() => self.settings.name.clone(),
+            Some(member) => member.name,
+            None => receiver.short(),
+        };
+        let at = if mail.to_agent.is_empty() { "" } else { "@" };
+        let mut text = format!("{NOTICE}{}{at}{name}, {why}: ", mail.to_agent).into_bytes();
+        text.extend_from_slice(&mail.payload);
+        text.truncate(MAX_NOTICE);
+        Mail {
+            id: self.mail.last_id.next(self.writer_incarnation()),
+            from_agent: String::new(),
+            to_agent: mail.from_agent.clone(),
+            time: self.stamping_time(now),
+            payload: text.into(),
+        }
+    }
+
+    fn queue_notice(&mut self, now: Now, to: NodeId, notice: Mail) -> OnDisk {
+        self.mail.last_id = notice.id;
+        self.mail.outbox.push(now.mono, to, notice)
+    }
+
+    /// Queues the notice for a message that this node has received, if it may and has the capacity.
+    fn send_back(&mut self, now: Now, sender: NodeId, mail: &Mail, why: &str) -> Option<OnDisk> {
+        if sender != self.id() {
+            self.may_send(&sender, &mail.from_agent).ok()?;
+        }
+        let notice = self.notice(now, mail, &self.id(), why);
+        let fits = self.mail.outbox.is_full_for(&sender, &notice).is_none();
+        fits.then(|| self.queue_notice(now, sender, notice))
+    }
+
+    /// Returns the queued messages that have expired, or whose receivers are gone.
+    pub(super) fn return_undelivered(&mut self, now: Now, sink: &mut dyn Sink) {
+        let (me, mut on_disk) = (self.id(), Vec::new());
+        for to in self.mail.outbox.due_receivers(now.mono) {
+            let (cutoff, why) = match self.is_receiver(&to) {
+                Some(false) => (WallMs(u64::MAX), "which is gone for good"),
+                _ => (expiry_cutoff(self.verified_time(now)), "which did not take it in 7 days"),
+            };
+            // A notice for an agent of this node has nowhere to return to, so it never expires.
+            let stays = |mail: &Mail| to == me && is_notice(mail);
+            for mail in self.mail.outbox.give_up(&to, cutoff, stays, &mut on_disk) {
+                let notice = self.notice(now, &mail, &to, why);
+                on_disk.push(self.queue_notice(now, me, notice));
+            }
+        }
+        self.store_mail(on_disk, sink);
+    }
+
+    /// If the inbox is more than half full, returns the messages that nobody has read for a week.
+    pub(super) fn return_overdue(&mut self, now: Now, sink: &mut dyn Sink) {
+        if self.mail.next_search.is_some_and(|at| now.mono < at) {
+            return;
+        }
+        let overdue = self.mail.inbox.overdue(self.verified_time(now));
+        if !overdue.is_empty() {
+            self.mail.next_search = Some(now.mono + SEARCH_INTERVAL);
+            self.return_received(now, overdue, "which did not read it in 7 days", sink);
+        }
+    }
+
+    /// Returns all unread direct messages to their senders. Call it before the node leaves the
+    /// mesh, and then let the outbox drain.
+    pub fn return_unread(&mut self, now: Now, sink: &mut impl Sink) {
+        if self.phase == Phase::Ready {
+            let all = self.mail.inbox.arrived_after(MailId::default()).map(|(place, _)| place);
+            self.return_received(now, all.collect(), "which left the mesh with it unread", sink);
+        }
+    }
+
+    /// Moves the messages at `places` from the inbox to the outbox. Those that cannot be returned
+    /// stay, as do notices, unless their author has left the mesh.
+    fn return_received(&mut self, now: Now, places: Vec<MailId>, why: &str, sink: &mut dyn Sink) {
+        let (mut on_disk, mut removed) = (Vec::new(), Vec::new());
+        for place in places {
+            let Some(Received { sender, mail }) = self.mail.inbox.get(place).cloned() else {
+                continue;
+            };
+            if mail.from_agent == TO_FORWARD || self.is_receiver(&sender) == Some(false) {
+                removed.push(place);
+            } else if !is_notice(&mail)
+                && let Some(notice) = self.send_back(now, sender, &mail, why)
+            {
+                on_disk.push(notice);
+                removed.push(place);
+            }
+        }
+        on_disk.extend(self.mail.inbox.delete(removed));
+        self.store_mail(on_disk, sink);
+    }
+
+    /// Returns a message that the rights of `sender` do not allow. An honest sender has checked
+    /// them, but this node may have changed its name since.
+    pub(super) fn return_refused(
+        &mut self,
+        now: Now,
+        sender: NodeId,
+        mail: &Mail,
+    ) -> Option<OnDisk> {
+        let is_owed = !is_notice(mail)
+            && mail.from_agent != TO_FORWARD
+            && self.is_receiver(&sender) == Some(true)
+            && self.mail.outbox.bytes_for(&sender) < MAX_REFUSED_BYTES;
+        is_owed.then(|| self.send_back(now, sender, mail, "for which the sender has no right"))?
+    }
+}
