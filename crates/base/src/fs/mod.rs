@@ -5,6 +5,7 @@ pub mod advice;
 pub mod key_file;
 pub mod new_file;
 pub mod sealed;
+pub mod space;
 pub mod text_file;
 
 use std::io;

@@ -43,9 +43,36 @@ impl NewFile {
     pub fn finish(self) -> io::Result<()> {
         File::open(&self.temporary)?.sync_all()?;
         // Unlike a rename, a link does not overwrite a file.
-        fs::hard_link(&self.temporary, &self.name)?;
+        match fs::hard_link(&self.temporary, &self.name) {
+            // File systems without hard links, such as exFAT, answer with various errors.
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                rename_exclusively(&self.temporary, &self.name)?;
+            }
+            linked => linked?,
+        }
         sync_folder_of(&self.name)
     }
+}
+
+/// Renames a file, unless `to` exists.
+fn rename_exclusively(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(any(target_os = "linux", target_vendor = "apple"))]
+    {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+            // Many FUSE file systems lack this flag too.
+            Err(error) if error != rustix::io::Errno::EXIST => {}
+            renamed => return Ok(renamed?),
+        }
+    }
+    rename_over_placeholder(from, to)
+}
+
+/// Takes the name `to` with an empty file, and replaces that. A crash in between leaves the empty
+/// file, which every reader refuses as damaged.
+fn rename_over_placeholder(from: &Path, to: &Path) -> io::Result<()> {
+    File::create_new(to)?;
+    fs::rename(from, to).inspect_err(|_| drop(fs::remove_file(to)))
 }
 
 impl Drop for NewFile {
@@ -79,4 +106,23 @@ pub fn read(path: &Path, max: u64) -> io::Result<Option<Vec<u8>>> {
 pub fn sync_folder_of(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ways_without_a_hard_link_overwrite_nothing_and_leave_nothing() {
+        for rename in [rename_exclusively, rename_over_placeholder] {
+            let folder = tempfile::tempdir().unwrap();
+            let [first, second, name] =
+                ["first", "second", "name"].map(|it| folder.path().join(it));
+            assert!(rename(&first, &name).is_err() && !name.exists());
+            fs::write(&first, "1").and(fs::write(&second, "2")).unwrap();
+            rename(&first, &name).unwrap();
+            assert_eq!(rename(&second, &name).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            assert_eq!((fs::read(&name).unwrap(), first.exists()), (b"1".to_vec(), false));
+        }
+    }
 }

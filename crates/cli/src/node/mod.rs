@@ -1,6 +1,7 @@
 //! The node of this machine: its configuration, its start and stop, its log, and `doctor`.
 
 pub(crate) mod config;
+mod disk;
 pub(crate) mod doctor;
 pub(crate) mod down;
 pub(crate) mod fixed_access;

@@ -22,7 +22,13 @@ impl Scratch {
         let mut file = tempfile::NamedTempFile::new_in(parent)?;
         file.as_file().lock()?;
         file.write_all(also_in.as_os_str().as_encoded_bytes())?;
-        Ok(Scratch { lock: file.persist_noclobber(folder.with_extension("lock"))?, folder })
+        let path = folder.with_extension("lock");
+        let lock = match file.persist_noclobber(&path) {
+            // Some file systems have neither hard links nor an exclusive rename.
+            Err(failed) if path.symlink_metadata().is_err() => failed.file.persist(&path)?,
+            persisted => persisted?,
+        };
+        Ok(Scratch { lock, folder })
     }
 }
 

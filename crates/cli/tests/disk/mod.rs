@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::preload_library;
 use crate::common::{Connection, set};
-use knhk_mesh_testkit::{Folder, Node, Run, command, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
 use rustix::process::Signal;
 
 /// Long enough for a request to reach its node.
@@ -87,4 +87,49 @@ fn a_node_that_was_killed_anywhere_in_its_first_start_starts_again_and_writes() 
             return;
         }
     }
+}
+
+#[test]
+fn a_start_on_a_full_disk_and_doctor_name_the_cause_and_keep_the_folder() {
+    let folder = Folder::new();
+    let data = folder.path("a");
+    let node = Node::start(&data, &[]);
+    node.tell(&["set", "k", "v"]);
+    node.stop();
+    let full = folder.write("full", "");
+    let run = |args: &[&str]| {
+        let mut run = command();
+        run.env("LD_PRELOAD", faulty_disk()).env("DISK_FULL_WHILE_THERE_IS", &full);
+        run.args(args).args(["--bind", "127.0.0.1:0", "--data-dir"]).arg(&data).finish()
+    };
+    for args in [&["run"][..], &["up"], &["up", "--detach"], &["doctor"]] {
+        let output = run(args);
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
+        assert!(said.contains(" is full: ") && said.contains("the same data folder"), "{said}");
+        assert!(!said.contains("choose a folder") && !said.contains("writable and free"), "{said}");
+    }
+    std::fs::remove_file(&full).unwrap();
+    assert!(run(&["doctor"]).status.success());
+    assert_eq!(Node::start(&data, &[]).get("k").as_deref(), Some("v"));
+}
+
+#[test]
+fn a_node_starts_and_is_backed_up_and_restored_without_hard_links() {
+    let folder = Folder::new();
+    let without_links = || {
+        let mut run = command();
+        run.env("LD_PRELOAD", preload_library("disk/no_links.c"));
+        run
+    };
+    let (backup, taken) = (folder.at("backup"), folder.write("taken", "mine"));
+    let node = Node::start_with(&folder.path("a"), &[], &mut without_links());
+    node.tell(&["set", "k", "v"]);
+    node.tell(&["backup", &backup, "--with-keys"]);
+    assert!(!node.ask(&["backup", &taken]).status.success());
+    assert_eq!(std::fs::read_to_string(&taken).unwrap(), "mine");
+    node.stop();
+    let again = folder.path("again");
+    without_links().args(["restore", &backup, "--newest", "--data-dir"]).arg(&again).succeed();
+    assert_eq!(Node::start_with(&again, &[], &mut without_links()).get("k").as_deref(), Some("v"));
 }

@@ -5,7 +5,7 @@ pub mod backup;
 pub(crate) mod restored;
 
 #[doc(hidden)]
-pub use knhk_mesh_base::fs::text_file;
+pub use knhk_mesh_base::fs::{space::Space, text_file};
 #[doc(hidden)]
 pub use knhk_mesh_store::CHECK_THREAD;
 pub(crate) use knhk_mesh_store::*;

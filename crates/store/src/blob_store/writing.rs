@@ -3,7 +3,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, Write};
-use std::path::Path;
 use std::sync::Arc;
 
 use super::ranges::{self, BlobFiles, Range};
@@ -13,13 +12,13 @@ use super::{
 };
 use crate::create_folder;
 use crate::fs::new_file::{NewFile, sync_folder_of};
+use crate::fs::space::Space;
 use crate::protocol::files::{Content, MAX_FILE_SIZE};
 
 /// The interval between syncs of a blob, in bytes. Commits of records and claims share the disk,
 /// and could otherwise wait behind a gigabyte of dirty pages.
 const FLUSH_BYTES: u64 = 16 << 20;
 /// The disk space that blobs leave free for records; on a small disk, a twentieth of it.
-#[cfg(unix)]
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
 impl State {
@@ -54,9 +53,26 @@ impl BlobStore {
         Ok(())
     }
 
+    /// The number of task blobs or of file blobs, and its limit.
+    pub fn count(&self, of_task: bool) -> (usize, usize) {
+        self.lock().count(of_task)
+    }
+
+    /// The space of the disk, without the part that blobs leave free for records. Blocks.
+    pub fn usable_space(&self) -> Option<Space> {
+        // The folder is made with the first blob.
+        let mut space = Space::of(&self.folder).or_else(|| Space::of(self.folder.parent()?))?;
+        let reserve = MIN_FREE_BYTES.min(space.total_bytes / 20);
+        space.total_bytes -= reserve;
+        space.free_bytes = space.free_bytes.saturating_sub(reserve);
+        Some(space)
+    }
+
     fn check_disk(&self, needed: u64) -> Result<(), FileError> {
-        match free_bytes(&self.folder) {
-            Some(free) if free < needed => Err(FileError::DiskFull(self.folder.clone())),
+        match self.usable_space() {
+            Some(space) if space.free_bytes < needed => {
+                Err(FileError::DiskFull(self.folder.clone()))
+            }
             _ => Ok(()),
         }
     }
@@ -70,19 +86,6 @@ impl BlobStore {
         }
         Ok(())
     }
-}
-
-#[cfg(unix)]
-fn free_bytes(folder: &Path) -> Option<u64> {
-    // Some file systems report no size.
-    let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    Some(bytes(disk.f_bavail).saturating_sub(MIN_FREE_BYTES.min(bytes(disk.f_blocks) / 20)))
-}
-
-#[cfg(not(unix))]
-fn free_bytes(_: &Path) -> Option<u64> {
-    None
 }
 
 /// Writes a new blob. If it is dropped unfinished, nothing remains.

@@ -242,13 +242,21 @@ impl Locked {
     }
 }
 
-/// Keeps the original under a hard link. The original of an earlier upgrade, from before a backup
-/// was restored, is not overwritten.
+/// Keeps the original under a hard link, or else as a copy. The original of an earlier upgrade,
+/// from before a backup was restored, is not overwritten.
 fn keep_original(folder: &Path) -> io::Result<()> {
     let state = folder.join(STATE_FILE);
     let mut kept = folder.join(ORIGINAL_FILE);
     for number in 2u32.. {
-        match fs::hard_link(&state, &kept) {
+        let linked = fs::hard_link(&state, &kept).or_else(|error| {
+            if error.kind() == io::ErrorKind::AlreadyExists {
+                return Err(error);
+            }
+            let (copy, mut file) = NewFile::create(&kept)?;
+            io::copy(&mut File::open(&state)?, &mut file)?;
+            copy.finish()
+        });
+        match linked {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             Err(_) if fs::read(&kept)? != fs::read(&state)? => {
                 kept = folder.join(format!("state-5034089-{number}.redb"));

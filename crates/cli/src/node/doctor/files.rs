@@ -1,9 +1,9 @@
-//! Checks the configuration, the key and the data folder. An empty file is created in an existing
-//! data folder and deleted again.
+//! Checks the configuration, the key and the data folder. A few files are written to the disk of
+//! the data folder, and deleted again.
 
 use std::fs::{self, Metadata, OpenOptions};
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use knhk_mesh::JoinError;
 use knhk_mesh::config_file::NodeConfig;
@@ -13,7 +13,7 @@ use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::{self, StoreError};
 
 use super::{Check, State};
-use crate::node::node_yaml;
+use crate::node::{disk, node_yaml};
 
 const CONFIGURATION: &str = "configuration";
 const KEY: &str = "key";
@@ -132,7 +132,7 @@ fn owner(_path: &Path, _metadata: &Metadata) -> Option<Check> {
 pub(super) struct Folder {
     /// `None` if one of the files keeps the node from starting.
     pub(super) check: Option<Check>,
-    /// The files that are older, damaged or newer.
+    /// The files that are older, damaged or newer, and a full disk.
     pub(super) files: Vec<Check>,
     /// Whether a running node uses it.
     pub(super) in_use: bool,
@@ -145,9 +145,10 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
         let help = "give --data-dir DIR to keep records across restarts";
         return free(Check::warn(FOLDER, "none: records are in memory only", help));
     };
-    if let Err(check) = writable(folder) {
-        return free(check);
-    }
+    let is_full = match writable(folder) {
+        Ok(is_full) => is_full,
+        Err(check) => return free(check),
+    };
     let node: Option<NodeId> = keypair.map(Signer::node_id);
     let mesh = config.core_config().genesis.mesh_id();
     let found = data_folder::examine(folder, keypair, mesh);
@@ -155,6 +156,14 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
     files.extend(upgrade(config, node));
     let inspected = storage::inspect(folder, node, mesh);
     let in_use = matches!(inspected, Err(StoreError::InUse { .. }));
+    // A trial write could take the last bytes from a running node.
+    let is_short = || match in_use {
+        true => disk::reported_shortage(folder).is_some(),
+        false => disk::refuses_a_start(folder),
+    };
+    if is_full || is_short() {
+        files.push(Check::fail(FOLDER, disk::full_in_words(folder), disk::REMEDY));
+    }
     let check = match inspected {
         // With a damaged membership, for example, the records would seem to be of another mesh.
         _ if !in_use && files.iter().any(|file| file.state == State::Fail) => None,
@@ -196,10 +205,11 @@ fn folder_help(error: &StoreError) -> &'static str {
     }
 }
 
-/// Whether this user can write to `folder`, or could create it.
-fn writable(folder: &Path) -> Result<(), Check> {
+/// Checks that this user may write to `folder`, or could create it. Returns whether its disk is too
+/// full even for an empty file.
+fn writable(folder: &Path) -> Result<bool, Check> {
     let failed = |at: &Path, why: &dyn std::fmt::Display| {
-        let help = "choose a folder that this user can write to, on a disk with free space";
+        let help = "choose a folder that this user can write to";
         Err(Check::fail(FOLDER, format!("{}: {why}", at.display()), help))
     };
     match folder.metadata() {
@@ -209,28 +219,21 @@ fn writable(folder: &Path) -> Result<(), Check> {
             match OpenOptions::new().write(true).create_new(true).open(&probe) {
                 Ok(_) => {
                     let _ = fs::remove_file(&probe);
-                    Ok(())
+                    Ok(false)
                 }
+                Err(error) if disk::is_full(&error) => Ok(true),
                 Err(error) => failed(folder, &error),
             }
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let above = existing_above(folder);
+            let above = disk::nearest_existing(folder);
             match above.metadata() {
-                Ok(metadata) if !metadata.is_dir() => failed(&above, &"is not a folder"),
-                Ok(metadata) if metadata.permissions().readonly() => {
-                    failed(&above, &"is read-only")
-                }
-                Ok(_) => Ok(()),
-                Err(error) => failed(&above, &error),
+                Ok(metadata) if !metadata.is_dir() => failed(above, &"is not a folder"),
+                Ok(metadata) if metadata.permissions().readonly() => failed(above, &"is read-only"),
+                Ok(_) => Ok(false),
+                Err(error) => failed(above, &error),
             }
         }
         Err(error) => failed(folder, &error),
     }
-}
-
-/// The nearest existing parent.
-fn existing_above(folder: &Path) -> PathBuf {
-    let mut above = folder.ancestors().filter(|path| !path.as_os_str().is_empty());
-    above.find(|path| path.exists()).unwrap_or(Path::new(".")).into()
 }

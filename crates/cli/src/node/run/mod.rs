@@ -105,7 +105,11 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
             let folder = socket::default_data_dir();
             run.node.data_dir = folder.map(|folder| folder.display().to_string());
         }
-        block_on_node_runtime(serve(&run, log, &entry, None))
+        let folder = config.node.data_dir.or_else(|| run.node.data_dir.clone().map(Into::into));
+        block_on_node_runtime(serve(&run, log, &entry, None)).map_err(|why| match &folder {
+            Some(folder) => super::disk::explain(why, folder),
+            None => why,
+        })
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
 }

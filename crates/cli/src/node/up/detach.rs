@@ -17,8 +17,11 @@ use serde_json::Value as Json;
 use super::Up;
 use super::greeting::{Greeter, Greeting};
 use crate::failure::{Failure, Local, exit};
-use crate::node::log;
 use crate::node::run::Entry;
+use crate::node::{disk, log};
+
+/// The message if the process has left no error in its log.
+const NO_CAUSE: &str = "the node stopped again";
 
 /// Starts the node in the background, and prints its greeting.
 pub(super) fn start(
@@ -60,7 +63,10 @@ pub(super) fn start(
             let mut output_text = String::new();
             file.seek(SeekFrom::Start(begin)).map_err(failed)?;
             file.read_to_string(&mut output_text).map_err(failed)?;
-            Err(why_it_ended(&output_text, &path, code))
+            let why = why_it_ended(&output_text, &path, code);
+            // On a full disk, the process cannot write its error to the log.
+            let is_full = why.message == NO_CAUSE && disk::refuses_a_start(folder);
+            Err(if is_full { disk::blame(why, folder) } else { why })
         }
     }
 }
@@ -71,7 +77,7 @@ fn why_it_ended(output_text: &str, log: &Path, code: i32) -> Failure {
     let error = errors.next_back().map(|line| line["error"].clone()).unwrap_or_default();
     let text = |name: &str| error[name].as_str().map(str::to_owned);
     let help = text("help").unwrap_or_else(|| format!("see {}", log.display()));
-    let message = text("message").unwrap_or_else(|| "the node stopped again".into());
+    let message = text("message").unwrap_or_else(|| NO_CAUSE.into());
     let code_of_error = text("code").unwrap_or_else(|| "stopped".into());
     let exit_code = u8::try_from(code).ok().filter(|code| *code != 0).unwrap_or(exit::FAILED);
     Failure::from(knhk_mesh_gateway::Error::new(&code_of_error, message, &help))

@@ -105,6 +105,16 @@ fn configured_via(run: &Run) -> Option<String> {
 fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     let log = Log::of_up(up.run.log, json)?;
     let folder = folder(&up.run)?;
+    start_in(folder.clone(), up, entry, log, json).map_err(|why| super::disk::explain(why, &folder))
+}
+
+fn start_in(
+    folder: PathBuf,
+    up: &Up,
+    entry: &Entry,
+    log: Log,
+    json: bool,
+) -> Result<ExitCode, Failure> {
     let options = Options::new(&up.run, &folder);
     let mut run = options.for_this_start(log)?;
     let config = run::load(&run)?;
