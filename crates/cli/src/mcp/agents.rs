@@ -35,8 +35,10 @@ struct Agents {
 
 async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer {
     let address = address(&session).await?;
-    let status = session.link.call(GetStatus::new()).await?.status;
+    let whole = session.link.call(GetStatus::new()).await?;
+    let (warnings, status) = (whole.warnings(), whole.status);
     let mut problems: Vec<_> = status.problems.into_iter().map(|one| one.message).collect();
+    problems.extend(warnings);
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
     }

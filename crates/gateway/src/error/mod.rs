@@ -178,7 +178,7 @@ impl From<WriteError> for Error {
             WriteError::KeyReused => refused(Code::KeyReused, "choose a new key for each request"),
             WriteError::Overflow => refused(Code::Overflow, "nothing was written"),
             WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {
-                let help = "try again when `knhk-mesh status` shows `no problems`, or set \
+                let help = "try again when `knhk-mesh status --check` succeeds, or set \
                             `partition.mode: available`; see docs/reference/partitions.md";
                 refused(Code::Partitioned, help).with(&json!({
                     "kind": if *recovering { "recovering" } else { "partitioned" },

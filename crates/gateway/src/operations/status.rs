@@ -121,6 +121,27 @@ pub struct WholeStatus {
     pub copies: Vec<Copies>,
 }
 
+impl WholeStatus {
+    /// What needs attention although it is not among the problems. A report may say that there are
+    /// no problems only if this is empty too.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let is_offline = |name: &&String| {
+            self.status.others.iter().any(|other| other.name == **name && other.state == "asleep")
+        };
+        let warning = |copies: &Copies| {
+            // A node of an older release lists an offline voter as current.
+            let offline = Vec::from_iter(copies.current.iter().filter(is_offline).cloned());
+            let of = copies.region.as_ref().map(|region| format!(" of region {region}"));
+            let (of, names) = (of.unwrap_or_default(), offline.join(", "));
+            let stale =
+                format!("an offline copy may lack the latest tasks and claims{of}: {names}");
+            copies.warning.clone().or((!offline.is_empty()).then_some(stale))
+        };
+        self.copies.iter().filter_map(warning).collect()
+    }
+}
+
 /// Another member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Member {

@@ -144,10 +144,14 @@ fn status(whole: &WholeStatus) -> String {
     for copies in copies.iter().filter(|_| !others.is_empty()) {
         out.push_str(&copies_in_words(copies, status));
     }
+    let warnings = whole.warnings();
+    for warning in &warnings {
+        let _ = writeln!(out, "WARNING: {warning}");
+    }
     for problem in problems {
         let _ = writeln!(out, "PROBLEM: {}", problem.message);
     }
-    if problems.is_empty() {
+    if problems.is_empty() && warnings.is_empty() && state == "ready" {
         out.push_str("no problems\n");
     }
     out
@@ -155,8 +159,9 @@ fn status(whole: &WholeStatus) -> String {
 
 fn copies_in_words(copies: &Copies, status: &Status) -> String {
     let Copies { region, current, behind, warning, .. } = copies;
-    if let Some(warning) = warning {
-        return format!("WARNING: {warning}\n");
+    if warning.is_some() && current.len() <= 1 {
+        // The warning names the only copy.
+        return String::new();
     }
     let of = region.as_ref().map(|region| format!(" of region {region}")).unwrap_or_default();
     let behind = match &behind[..] {
@@ -274,6 +279,19 @@ mod tests {
         absent_voter["copies"] = json!([{ "current": ["ada", "bob", "cat"], "behind": [] }]);
         let shown = status(&from_value(absent_voter).unwrap());
         assert!(shown.contains("are stored on ada, bob, cat (asleep)\n"), "{shown}");
+        let mut calm = whole.clone();
+        calm["problems"] = json!([]);
+        for (copies, state, is_well) in [
+            (json!({ "current": ["ada", "bob"], "behind": ["cat"] }), "ready", true),
+            (json!({ "current": ["ada", "bob"], "behind": [] }), "starting", false),
+            (json!({ "current": ["ada", "bob", "cat"], "behind": [] }), "ready", false),
+            (json!({ "current": ["ada"], "behind": [], "warning": "only one" }), "ready", false),
+        ] {
+            (calm["copies"], calm["state"]) = (json!([copies]), state.into());
+            let shown = status(&from_value(calm.clone()).unwrap());
+            assert_eq!(shown.contains("no problems"), is_well, "{shown}");
+            assert_eq!(shown.contains("WARNING: "), !is_well && state == "ready", "{shown}");
+        }
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));

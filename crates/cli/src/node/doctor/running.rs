@@ -8,12 +8,23 @@ use knhk_mesh::identity::{Keypair, Signer};
 use knhk_mesh_gateway::WholeStatus;
 use knhk_mesh_gateway::operations::GetStatus;
 
-use super::Check;
 use super::clock::Reading;
+use super::{Check, State};
 use crate::control::{self, socket};
 
 /// How long the node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+const NO_PROBLEMS: &str = "no problems";
+
+/// Keeps the node's own verdict from denying what another check has found.
+pub(super) fn narrow_verdict(checks: &mut [Check]) {
+    if checks.iter().any(|check| check.state != State::Ok) {
+        for check in checks.iter_mut().filter(|check| check.detail == NO_PROBLEMS) {
+            check.detail = "the node answers, and reports nothing itself".into();
+        }
+    }
+}
 
 /// Returns checks, and the clock of the members, if a node with this key answers at the socket of
 /// this node.
@@ -42,7 +53,11 @@ pub(super) async fn check(
             false => Check::fail("health", &problem.message, help),
         }
     }));
-    checks.extend(status.problems.is_empty().then(|| Check::ok("health", "no problems")));
+    let warnings = whole.warnings();
+    let help = "`knhk-mesh leaders` names the voters; docs/RECOVERY.md explains their copies";
+    checks.extend(warnings.iter().map(|warning| Check::warn("health", warning, help)));
+    let is_well = status.problems.is_empty() && warnings.is_empty();
+    checks.extend(is_well.then(|| Check::ok("health", NO_PROBLEMS)));
     checks.extend(super::network::check(&whole));
     Some((checks, status.clock_skew_ms.map(Reading::of_members)))
 }
