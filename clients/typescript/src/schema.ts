@@ -573,7 +573,8 @@ export interface components {
             name: string;
             /**
              * Format: uint
-             * @description How much is in use: bytes for `outbox`, `inbox` and `files`, and otherwise a number.
+             * @description How much is in use: bytes for `outbox`, `inbox`, `files`, `disk`, `tasks` and
+             *     `finished_tasks`, and otherwise a number.
              */
             used: number;
         };

@@ -57,6 +57,17 @@ fn a_full_disk_shows_everywhere_until_it_has_room() {
 }
 
 #[test]
+fn agent_tokens_count_against_their_quota() {
+    let folder = Folder::new();
+    let node = Node::start(&folder.path("a"), &[]);
+    node.tell(&["token", "create", "coder"]);
+    let status = node.json(&["status"]);
+    let quotas = status["health"]["quotas"].as_array().unwrap();
+    let tokens = quotas.iter().find(|quota| quota["name"] == "tokens").unwrap();
+    assert_eq!((tokens["used"].as_u64(), tokens["limit"].as_u64()), (Some(1), Some(1_024)));
+}
+
+#[test]
 fn a_stalled_disk_shows_at_its_node_and_in_the_claims_and_mail_of_another() {
     let folder = Folder::new();
     let stalled = folder.path("stalled");

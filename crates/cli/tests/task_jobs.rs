@@ -195,3 +195,17 @@ fn the_attempts_of_a_task_and_their_output_can_be_followed_and_read_afterwards()
         assert!(row.contains("coder@ada") && row.ends_with(&format!("err{number}")), "{shown}");
     }
 }
+
+#[test]
+fn a_worker_that_was_killed_is_not_listed_while_its_lease_lasts() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "x", "--id", "t"]);
+    let mut worker = worker(&ada, &["--ttl", "1h"], &gate(&folder));
+    until("its work", || ada.tell(&["task", "workers"]).contains("working").then_some(()));
+    worker.signal(Signal::KILL);
+    worker.wait();
+    until("an empty list", || (ada.json(&["task", "workers"]) == json!([])).then_some(()));
+    await_count(&ada, "held", 1);
+    folder.write("gate", "");
+}

@@ -22,7 +22,7 @@ import {
 } from "./widgets.js";
 
 const MAX_ROWS = 100;
-const IN_BYTES = ["outbox", "inbox", "files"];
+const IN_BYTES = ["outbox", "inbox", "files", "disk", "tasks", "finished_tasks"];
 
 export const useUsage = (node) => useGet(`usage/${encode(node)}`, {}, { every: 5000 });
 
@@ -124,7 +124,7 @@ export function machinesView({ query: { text = "" } }) {
 
 function quotaTable({ quotas }) {
     const row = ({ name, used, limit }) => {
-        const amount = IN_BYTES.includes(name) ? size : number;
+        const amount = IN_BYTES.includes(name.replace(/^region_/, "")) ? size : number;
         return [
             html("span", {}, words(name)),
             `${amount(used)} of ${amount(limit)}`,

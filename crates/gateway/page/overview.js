@@ -102,7 +102,19 @@ function queueRow(queue, workers) {
     );
 }
 
-function runningRows(queue) {
+// The list of workers is a few seconds old, and a long one is cut.
+const WORKERS_AGE_MS = 5000;
+const COMPLETE_WORKERS = 250;
+
+function isOffline(queue, task, runningMs, workers) {
+    const isHolder = (it) =>
+        it.queue === queue.name && it.scope === queue.scope && it.tasks.includes(task.id);
+    return (
+        runningMs > WORKERS_AGE_MS && workers?.length < COMPLETE_WORKERS && !workers.some(isHolder)
+    );
+}
+
+function runningRows(queue, workers) {
     const query = { scope: queue.scope, state: "held", limit: MAX_RUNNING };
     const held = useGet(`search/${encode(queue.name)}`, query, {
         version: versionOf(queue),
@@ -111,14 +123,16 @@ function runningRows(queue) {
     const { data: activity } = useActivity(queue);
     return (held.data?.tasks ?? []).map((task) => {
         const attempt = activity?.attempts.find(({ fence }) => fence === task.fence);
+        const runningMs = attempt && attempt.duration_ms + (attempt.end ? 0 : activity.age);
+        const holder = task.holder ?? "unknown";
         const cells = [
-            badge("held", task.holder ?? "unknown"),
+            isOffline(queue, task, runningMs, workers)
+                ? badge("waiting", `${holder} (offline)`)
+                : badge("held", holder),
             link(taskHref(queue, task.id), `${queue.name}/${task.id}`),
             mono(task.rejected ? outcomePreview(task) : bodyPreview(task)),
             `${task.attempts} of ${task.max_attempts}`,
-            attempt
-                ? duration(Math.max(1000, attempt.duration_ms + (attempt.end ? 0 : activity.age)))
-                : quiet("–"),
+            attempt ? duration(Math.max(1000, runningMs)) : quiet("–"),
         ];
         return { key: `${keyOf(queue)}/${task.id}`, cells };
     });
@@ -135,7 +149,7 @@ export function overview({ query }) {
     const all = (state) => queues.reduce((sum, queue) => sum + queue[state], 0);
     const figure = (state) => html("span", { class: all(state) ? state : "" }, number(all(state)));
     const busy = queues.filter((queue) => queue.held).slice(0, QUEUES_PER_PAGE);
-    const running = busy.flatMap(runningRows);
+    const running = busy.flatMap((queue) => runningRows(queue, workers));
     const here = status && 1 + status.others.filter((other) => other.state === "here").length;
     return [
         heading([], "Work", actions(addButton())),

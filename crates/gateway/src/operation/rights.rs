@@ -8,6 +8,7 @@ use knhk_mesh::{Rights, Verb};
 
 use crate::error::{Code, Error};
 use crate::state::AgentToken;
+use crate::state::workers::ConnectedWorkers;
 
 /// What a client needs for the operation `O`.
 pub enum Needs<O> {
@@ -66,6 +67,8 @@ pub(crate) struct Origin {
     pub(crate) has_freeze_token: bool,
     /// The agent token that came with it. On the socket too, it limits the request.
     pub(crate) token: Option<Arc<AgentToken>>,
+    /// The workers of its connection, if that is a long one.
+    pub(crate) workers: Option<Arc<ConnectedWorkers>>,
 }
 
 /// What a request may do: all that both its token and the node's pass allow.
@@ -77,6 +80,10 @@ pub struct Authority {
 impl Authority {
     pub(crate) const fn new(origin: Origin, pass: Rights) -> Self {
         Authority { origin, pass }
+    }
+
+    pub(crate) fn workers(&self) -> Option<&ConnectedWorkers> {
+        self.origin.workers.as_deref()
     }
 
     pub(crate) fn token(&self) -> Option<&AgentToken> {

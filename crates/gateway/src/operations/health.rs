@@ -44,7 +44,8 @@ pub struct Undelivered {
 pub struct Quota {
     /// A name for programs, which does not change.
     pub name: String,
-    /// How much is in use: bytes for `outbox`, `inbox` and `files`, and otherwise a number.
+    /// How much is in use: bytes for `outbox`, `inbox`, `files`, `disk`, `tasks` and
+    /// `finished_tasks`, and otherwise a number.
     pub used: usize,
     /// The limit, in the same unit.
     pub limit: usize,

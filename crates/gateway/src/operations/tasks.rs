@@ -536,11 +536,14 @@ async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, E
 }
 
 async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
-    let TakeTask { queue, authors, taking } = wanted;
+    let TakeTask { queue: name, authors, taking } = wanted;
     let _permit = call.served.stream_permit()?;
     let Taking { nonce, ttl_ms, wait_ms, until_empty, worker } = taking;
     let (mut queue, wait) =
-        (call.node.queue(&queue), Duration::from_millis(wait_ms).min(call.headers.wait_limit()));
+        (call.node.queue(&name), Duration::from_millis(wait_ms).min(call.headers.wait_limit()));
+    if let Some(workers) = call.may.workers().filter(|_| worker != 0) {
+        workers.add((worker, name, call.agent.clone(), call.scope.name()), &queue);
+    }
     if let Some(authors) = authors {
         queue = only_from(&call, &queue, &authors).await?;
     }

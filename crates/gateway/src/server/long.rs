@@ -59,7 +59,7 @@ where
     let mut requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
         served,
-        origin,
+        origin: Origin { workers: Some(Arc::default()), ..origin },
         out,
         unsent: Arc::new(Semaphore::new(MAX_UNSENT_BYTES)),
         tasks: JoinSet::new(),

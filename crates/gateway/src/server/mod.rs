@@ -90,7 +90,7 @@ impl Connection {
             self.token.send_replace(token.clone());
         }
         let has_freeze_token = served.freeze_token.is(http::bearer(headers));
-        Ok(Origin { is_socket: self.is_from_owner, has_freeze_token, token })
+        Ok(Origin { is_socket: self.is_from_owner, has_freeze_token, token, workers: None })
     }
 
     /// Exchanges the short permit for a persistent one.

@@ -5,6 +5,7 @@ mod nodes;
 mod page_tokens;
 mod seen;
 mod tokens;
+pub(crate) mod workers;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -91,7 +92,19 @@ impl Served {
             ]);
         }
         let (tokens, freeze_token, picture) = Default::default();
-        Served { nodes, faults, connections, streams, access: None, tokens, freeze_token, picture }
+        let access = None;
+        let served =
+            Served { nodes, faults, connections, streams, access, tokens, freeze_token, picture };
+        served.report_tokens();
+        served
+    }
+
+    fn report_tokens(&self) {
+        for (_, node) in self.nodes.running() {
+            let tokens = Arc::clone(&self.tokens);
+            let measure = move || (tokens.count(), tokens::MAX_TOKENS);
+            node.report_quota(QuotaKind::Tokens, Box::new(measure));
+        }
     }
 
     /// Reads the agent tokens in `file`, and keeps new ones there. Without this, they end with the
@@ -101,6 +114,7 @@ impl Served {
     /// The file cannot be read. All else is served, but no agent token works or can be made.
     pub fn keep_tokens_in(&mut self, file: &Path) -> Result<(), Error> {
         self.tokens = Arc::new(Tokens::load(file));
+        self.report_tokens();
         self.tokens.check_file()
     }
 

@@ -208,6 +208,13 @@ impl Tokens {
         token.check().map(|()| Some(token))
     }
 
+    /// The number of tokens that count against [`MAX_TOKENS`]. A new one can replace that of a
+    /// session which has ended.
+    pub(super) fn count(&self) -> usize {
+        let is_replaceable = |it: &AgentToken| it.is_session && it.is_revoked.receiver_count() == 0;
+        lock(&self.by_hash).values().filter(|it| it.check().is_ok() && !is_replaceable(it)).count()
+    }
+
     /// The valid tokens, the oldest first.
     pub(crate) fn list(&self) -> Result<Vec<Arc<AgentToken>>, Error> {
         self.check_file()?;

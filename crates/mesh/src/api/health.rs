@@ -11,6 +11,7 @@ use super::Mesh;
 use crate::error::Stopped;
 use crate::health::{Health, Problem};
 use crate::members::MemberStatus;
+use crate::monitor::Gauge;
 use crate::node_task::observer::Observer;
 
 /// The state of a node and its mesh: [`Mesh::overview`].
@@ -43,7 +44,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn health(&self) -> Result<Health, Stopped> {
-        self.inner.monitor.probe_leaders().await;
+        self.inner.monitor.probe().await;
         self.inner.monitor.health(self.handle()).await.ok_or(Stopped)
     }
 
@@ -62,6 +63,12 @@ impl Mesh {
     pub fn count_places(&self, places: [(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]) {
         // The first gateway of a node counts.
         let _ = self.inner.monitor.gateway_permits.set(places);
+    }
+
+    /// Reports a quota of a gateway. `measure` returns its use and its limit, and must not block.
+    #[doc(hidden)]
+    pub fn report_quota(&self, kind: crate::health::QuotaKind, measure: Gauge) {
+        self.inner.monitor.set_gauge(kind, measure);
     }
 
     /// Reports the cause and remedy of a failed backup as a problem of this node; `None` clears it.

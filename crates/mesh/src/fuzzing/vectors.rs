@@ -275,6 +275,23 @@ fn of_copies() -> [(&'static str, Samples); 3] {
     [("request", requests), ("answer", answers), ("announcement", announcements)]
 }
 
+fn of_quotas_and_workers() -> [(&'static str, Samples); 2] {
+    let query = |query| encode(&Request::Leader("eu".into(), query));
+    let requests = vec![
+        ("group_quotas", query(Query::GroupQuotas(name(""), [2; 32]))),
+        ("worker_disconnected", query(Query::WorkerDisconnected(name("q"), holder(), 5))),
+    ];
+    let quotas = crate::protocol::quotas::GroupQuotas {
+        claims: (1, 2),
+        tasks: (3, 4),
+        fullest: ("q".into(), Some([2; 32])),
+        queues: (5, 6),
+        finished: (7, 8),
+    };
+    let answers = vec![("group_quotas", encode(&Answer::GroupQuotas(quotas.into())))];
+    [("request", requests), ("answer", answers)]
+}
+
 fn stream_messages() -> Samples {
     let message = |is_from_opener, kind, segment: &[u8]| {
         Header { id: 300, is_from_opener, kind }.encode(segment).to_vec()
@@ -314,6 +331,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::of_inspection())
         .chain(super::merge_vectors::all())
         .chain(of_copies())
+        .chain(of_quotas_and_workers())
     {
         for (name, bytes) in samples {
             lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));

@@ -36,6 +36,27 @@ pub enum QuotaKind {
     MediumValues(Scope),
     /// The bytes of the files in the data folder, with the long bodies, results and logs of tasks.
     Files,
+    /// The number of files in the data folder, with the copies for other members.
+    FileCount,
+    /// The number of long bodies, results and logs of tasks in the data folder.
+    TaskContents,
+    /// The bytes of the disk that files may use. Of a large disk, only the last 5 GiB count.
+    Disk,
+    /// The inodes of the disk. Of a large disk, only the last 50,000 count.
+    Inodes,
+    /// The bytes of this node's unfinished tasks in its fullest queue. At the leader, those of the
+    /// node with the fullest queue.
+    Tasks(Scope),
+    /// The queues with tasks of this node. At the leader, those of the node with the most.
+    Queues(Scope),
+    /// The bytes of all finished tasks, at the leader and at the nodes that added some.
+    FinishedTasks(Scope),
+    /// The agent tokens.
+    Tokens,
+    /// The members that this node has retired.
+    Retirements,
+    /// The open calls to exposed servers: with one peer or with all, whichever is fuller.
+    Calls,
 }
 
 impl QuotaKind {
@@ -60,6 +81,19 @@ impl QuotaKind {
             QuotaKind::Connections => "connections",
             QuotaKind::EphemeralLinks => "ephemeral_links",
             QuotaKind::Files => "files",
+            QuotaKind::FileCount => "file_count",
+            QuotaKind::TaskContents => "task_contents",
+            QuotaKind::Disk => "disk",
+            QuotaKind::Inodes => "inodes",
+            QuotaKind::Tasks(Scope::Mesh) => "tasks",
+            QuotaKind::Tasks(Scope::Region) => "region_tasks",
+            QuotaKind::Queues(Scope::Mesh) => "queues",
+            QuotaKind::Queues(Scope::Region) => "region_queues",
+            QuotaKind::FinishedTasks(Scope::Mesh) => "finished_tasks",
+            QuotaKind::FinishedTasks(Scope::Region) => "region_finished_tasks",
+            QuotaKind::Tokens => "tokens",
+            QuotaKind::Retirements => "retirements",
+            QuotaKind::Calls => "calls",
         }
     }
 }
@@ -72,15 +106,21 @@ pub struct Quota {
     pub kind: QuotaKind,
     /// How much is in use.
     pub used: usize,
-    /// The limit. For mail and claims, it falls as others use the shared capacity.
+    /// The limit. For messages, claims and tasks, it falls as others use the shared capacity.
     pub limit: usize,
-    /// The receiver in the outbox, or the agent with the most messages in the inbox.
+    /// The receiver in the outbox, the agent with the most messages in the inbox, or the queue and
+    /// the author of the tasks.
     pub(crate) whose: String,
 }
 
 impl Quota {
     pub(crate) const fn new(kind: QuotaKind, used: usize, limit: usize) -> Self {
         Quota { kind, used, limit, whose: String::new() }
+    }
+
+    pub(crate) fn of_u64(kind: QuotaKind, (used, limit): (u64, u64)) -> Self {
+        let [used, limit] = [used, limit].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+        Quota::new(kind, used, limit)
     }
 
     /// The share that is in use, from 0 to 1.
@@ -95,62 +135,85 @@ impl Quota {
 
     pub(super) fn warning(&self) -> String {
         let Quota { kind, used, limit, whose } = self;
-        let scope = match kind {
-            QuotaKind::SmallValues(Scope::Region)
-            | QuotaKind::MediumValues(Scope::Region)
-            | QuotaKind::LargeValues(Scope::Region)
-            | QuotaKind::Claims(Scope::Region) => " in its region",
-            _ => "",
-        };
+        let scope = if kind.name().starts_with("region_") { " in its region" } else { "" };
+        let (percent, left) = ((100.0 * self.share()).floor(), limit.saturating_sub(*used));
+        let (what, remedy) = self.subject_and_remedy();
+        match kind {
+            QuotaKind::Disk | QuotaKind::Inodes => format!(
+                "the disk of this node is nearly full: {left} {what} are left for files, and \
+                 writes fail when it is full. {remedy}"
+            ),
+            QuotaKind::Tasks(_) => format!(
+                "the unfinished tasks {whose}{scope} use {percent} % of their quota ({used} of \
+                 {limit} {what}), and new ones are refused when it is full. {remedy}"
+            ),
+            QuotaKind::FinishedTasks(_) => format!(
+                "finished tasks{scope} use {percent} % of their capacity ({used} of {limit} \
+                 {what}), and the oldest results are forgotten early when it is full. {remedy}"
+            ),
+            _ => format!(
+                "this node uses {percent} % of its room for {what}{scope} ({used} of {limit}), and \
+                 takes no more when it is full. {remedy}"
+            ),
+        }
+    }
+
+    fn subject_and_remedy(&self) -> (String, String) {
+        let whose = &self.whose;
         let delete = "Delete keys that it wrote and nobody needs; the room of a key that others \
                       wrote too returns within two hours";
-        let (what, remedy) = match kind {
-            QuotaKind::SmallValues(_) => ("values of up to 1 KiB".into(), delete.into()),
-            QuotaKind::MediumValues(_) => ("values of 1 to 4 KiB".into(), delete.into()),
-            QuotaKind::LargeValues(_) => ("values of more than 1 KiB".into(), delete.into()),
-            QuotaKind::Outbox => (
-                format!("bytes of mail that waits for {whose}"),
-                format!("Start {whose}, and read its inbox"),
-            ),
+        let clear = "Read the results that you need, and run `knhk-mesh task clear QUEUE`";
+        let (what, remedy) = match self.kind {
+            QuotaKind::SmallValues(_) => ("values of up to 1 KiB", delete),
+            QuotaKind::MediumValues(_) => ("values of 1 to 4 KiB", delete),
+            QuotaKind::LargeValues(_) => ("values of more than 1 KiB", delete),
+            QuotaKind::Outbox => {
+                let remedy = format!("Start {whose}, and read its inbox");
+                return (format!("bytes of mail that waits for {whose}"), remedy);
+            }
             QuotaKind::Inbox => {
                 let flag = if whose.is_empty() { String::new() } else { format!(" --as {whose}") };
                 let remedy = format!("Read it: `knhk-mesh inbox{flag}`");
-                ("bytes of unread mail from one sender".into(), remedy)
+                return ("bytes of unread mail from one sender".into(), remedy);
             }
             QuotaKind::Claims(_) => (
-                "claims".into(),
+                "claims",
                 "Release claims instead of marking them as done, which keeps them for 30 days, or \
-                 keep them for less with `claim --done-for`, or use a queue"
-                    .into(),
+                 keep them for less with `claim --done-for`, or use a queue",
             ),
-            QuotaKind::Agents => ("agents".into(), "Detach agents that have ended".into()),
-            QuotaKind::Skills => ("skills".into(), "Detach agents with rare skills".into()),
+            QuotaKind::Agents => ("agents", "Detach agents that have ended"),
+            QuotaKind::Skills => ("skills", "Detach agents with rare skills"),
             QuotaKind::ReportKeys => {
-                ("keys of reports".into(), "Detach agents that report under rare keys".into())
+                ("keys of reports", "Detach agents that report under rare keys")
             }
             QuotaKind::EphemeralLinks => (
-                "links with ephemeral members".into(),
-                "Stop some of them, or raise `agent_count` on this node".into(),
+                "links with ephemeral members",
+                "Stop some of them, or raise `agent_count` on this node",
             ),
             QuotaKind::Files => (
-                "bytes of files".into(),
+                "bytes of files",
                 "Delete some with `knhk-mesh file del`, forget the results and logs of finished \
-                 tasks with `knhk-mesh task clear`, or raise `storage.file_quota_mib`"
-                    .into(),
+                 tasks with `knhk-mesh task clear`, or raise `storage.file_quota_mib`",
             ),
-            QuotaKind::Connections => (
-                "connections of agents".into(),
-                "End some agents, or connect them to another node".into(),
-            ),
-            QuotaKind::Streams => (
-                String::from("streams"),
-                String::from("End a `knhk-mesh watch` or `knhk-mesh sub`"),
-            ),
+            QuotaKind::FileCount => {
+                ("files", "Delete some with `knhk-mesh file del`, or put new ones with `--ttl`")
+            }
+            QuotaKind::TaskContents => ("long bodies, results and logs of tasks", clear),
+            QuotaKind::Disk => ("bytes", "Free space on it, or enlarge it"),
+            QuotaKind::Inodes => ("inodes", "Delete other programs' files on it, or enlarge it"),
+            QuotaKind::Tasks(_) => ("bytes", "Start workers, or use `knhk-mesh task cancel`"),
+            QuotaKind::Queues(_) => ("queues", clear),
+            QuotaKind::FinishedTasks(_) => ("bytes", clear),
+            QuotaKind::Tokens => ("agent tokens", "End some with `knhk-mesh token revoke`"),
+            QuotaKind::Retirements => {
+                ("retired members", "Retire further ones at another node that can invite")
+            }
+            QuotaKind::Calls => ("open calls to exposed servers", "End some of the calls"),
+            QuotaKind::Connections => {
+                ("connections of agents", "End some agents, or connect them to another node")
+            }
+            QuotaKind::Streams => ("streams", "End a `knhk-mesh watch` or `knhk-mesh sub`"),
         };
-        let percent = (100.0 * self.share()).floor();
-        format!(
-            "this node uses {percent} % of its room for {what}{scope} ({used} of {limit}), and \
-             takes no more when it is full. {remedy}"
-        )
+        (what.into(), remedy.into())
     }
 }

@@ -26,7 +26,10 @@ impl Leaders {
     ) -> Option<Answer> {
         let voter = self.find_voter(|owner| owner.group.region == region)?;
         voter.comparison.until_started().await;
-        let is_probe = matches!(query, Query::Silent | Query::Quota(..) | Query::Changes(_, None));
+        let is_probe = matches!(
+            query,
+            Query::Silent | Query::Quota(..) | Query::GroupQuotas(..) | Query::Changes(_, None)
+        );
         let answer = self.answer_query(&voter, from, query).await?;
         if !is_probe {
             // Reads wait too, so that nobody sees a result that one disk could take with it.
@@ -124,7 +127,12 @@ impl Leaders {
                 self.allows_action(from, region, (name, holder, *action))
             }
             Query::Claims(_) | Query::TaskRequests(_) => false,
-            Query::ReadQueue(name, _) => self.allows_name(from, region, name),
+            Query::ReadQueue(name, _) | Query::GroupQuotas(name, _) => {
+                self.allows_name(from, region, name)
+            }
+            Query::WorkerDisconnected(name, holder, _) => {
+                holder.node == from.node.0 && self.allows_name(from, region, name)
+            }
             Query::List(name, _) | Query::Changes(name, _) | Query::Quota(name, _) => {
                 self.allows_name(from, region, name)
             }

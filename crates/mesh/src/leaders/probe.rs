@@ -12,12 +12,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Context, Leaders};
+use crate::protocol::quotas::GroupQuotas;
 use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
 const PROBE_NAME: &str = "health";
 /// The protocol version from which a leader reports the claim quota.
 const QUOTA_VERSION: u8 = 2;
+/// The same for the quotas of tasks.
+const TASK_QUOTA_VERSION: u8 = 4;
 /// For this long, a failed claim outweighs a probe that the same leader answers. An overloaded
 /// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
@@ -36,7 +39,7 @@ pub(crate) enum Verdict {
 }
 
 /// What is known about the claims of one scope.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     /// The last verdict, and when it was reached.
     pub(crate) last: Option<(Verdict, Instant)>,
@@ -44,6 +47,8 @@ pub(crate) struct Known {
     pub(crate) wanted_leaders: Option<Instant>,
     /// The number of claims of this node, and its limit.
     pub(crate) room: Option<(u32, u32)>,
+    /// The quotas of this node for tasks, if the leader reports them.
+    pub(crate) quotas: Option<Arc<GroupQuotas>>,
     /// Whether the last claim was refused because of the quota.
     pub(crate) is_full: bool,
     /// When the last claim ended and who led then, if it failed.
@@ -108,7 +113,7 @@ impl Leaders {
     /// What is known about the claims of `scope`. Without a group of its own, a region has its
     /// claims in that of the mesh, whose probe stands for both.
     pub(crate) fn known(&self, scope: Scope) -> Known {
-        *self.context.probes.0[scope as usize].borrow()
+        self.context.probes.0[scope as usize].borrow().clone()
     }
 
     /// Starts a probe of each leader at which claims fail, and of each one that `may_ask` allows
@@ -142,10 +147,16 @@ impl Context {
         let begun = Instant::now();
         let name = Name { region: region.into(), text: PROBE_NAME.into() };
         let version = self.handle.protocol_of(leader);
-        let answer = match version.await.flatten().is_some_and(|protocol| protocol >= QUOTA_VERSION)
-        {
-            true => self.ask(region, typed::claim_quota(name.clone(), self.me)).await.map(Some),
-            false => self.ask(region, typed::changes(name.clone(), None)).await.map(|_| None),
+        let answer = match version.await.flatten().unwrap_or(0) {
+            TASK_QUOTA_VERSION.. => {
+                let quotas = self.ask(region, typed::group_quotas(name.clone(), self.me)).await;
+                quotas.map(|quotas| Some((quotas.claims, Some(Arc::new(quotas)))))
+            }
+            QUOTA_VERSION.. => {
+                let claims = self.ask(region, typed::claim_quota(name.clone(), self.me)).await;
+                claims.map(|claims| Some((claims, None)))
+            }
+            _ => self.ask(region, typed::changes(name.clone(), None)).await.map(|_| None),
         };
         let has_failed = known.borrow().fails();
         let verdict = match answer {
@@ -167,8 +178,8 @@ impl Context {
             if counts {
                 known.last = Some((verdict, now));
             }
-            if let Ok(Some(quota)) = answer {
-                known.room = Some(quota);
+            if let Ok(Some((claims, quotas))) = answer {
+                (known.room, known.quotas) = (Some(claims), quotas);
             }
             (known.probed, known.is_probing) = (Some(now), false);
         });

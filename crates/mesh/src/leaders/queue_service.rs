@@ -15,7 +15,7 @@ use super::table::Table;
 use super::voter::Voter;
 use super::workers::{Report, Workers};
 use crate::protocol::attempts::{TakeRequest, worker_key};
-use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Answer, Command, Name, NodeKey, Outcome};
 
 /// How long a leader holds the long poll of an idle worker.
@@ -185,6 +185,9 @@ impl Voter {
                     _ => state.table.task_query(name, task_query, elapsed),
                 }
             };
+            if let TaskReply::Workers(rows) = reply {
+                reply = TaskReply::Workers(self.context.without_offline(rows).await?);
+            }
             if is_scan {
                 // A scan blocks the log, so scans get at most a third of the time.
                 sleep(2 * began.elapsed()).await;
@@ -243,6 +246,10 @@ fn answer_without_commit(
         }
         TaskOp::Prefetch(_) => {
             return Some(Outcome::Task(TaskOutcome::Empty(table.tasks.counts(name))));
+        }
+        TaskOp::Act(id, TaskAction::Renew(fence, _)) => {
+            workers.on_renew(&table.tasks, (name, id), *fence);
+            None
         }
         TaskOp::GiveBack => {
             workers.on_give_back(name, holder, Instant::now());

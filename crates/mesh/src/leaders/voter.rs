@@ -526,6 +526,16 @@ impl Voter {
                 let (used, limit) = table.quota_of(&node);
                 Answer::Quota(used as u32, limit as u32)
             }
+            Query::GroupQuotas(name, node) if table.decides(&name.region) => {
+                let (used, limit) = table.quota_of(&node);
+                let mut quotas = table.tasks.quotas(Some(node).filter(|it| *it != self.context.me));
+                quotas.claims = (used as u32, limit as u32);
+                Answer::GroupQuotas(Box::new(quotas))
+            }
+            Query::WorkerDisconnected(name, holder, worker) => {
+                lock(&self.workers).on_disconnect(&table.tasks, (&name, &holder), worker);
+                Answer::Yes
+            }
             Query::Silent => {
                 let silent = self.seats().into_iter().filter(|(id, _)| !self.answers(*id));
                 Answer::Silent(silent.map(|(_, node)| node).collect())

@@ -6,13 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use knhk_mesh_core::backoff::Backoff;
+use knhk_mesh_core::identity::NodeId;
 use tokio::time::Instant;
 
+use super::Context;
 use super::prefetch_service::WaitingPrefetches;
 use super::tasks::{Queue, Tasks};
+use crate::dropped::Dropped;
+use crate::members::{Presence, presence};
 use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
 use crate::protocol::tasks::{PART_BYTES, TaskAction};
-use crate::protocol::{Holder, Name, NodeKey};
+use crate::protocol::{Holder, Name, NodeKey, Query};
 
 /// A worker that waits asks again after this time, which shows that it is still there.
 pub(crate) const REFRESH: Duration = Duration::from_secs(10);
@@ -28,6 +32,8 @@ const MAX_PER_NODE: usize = 2_048;
 /// The consecutive failures that pause a worker which has never succeeded, and one which has.
 const FAILURES_OF_NEW: u32 = 3;
 const FAILURES_OF_PROVEN: u32 = 6;
+/// The protocol version from which a leader can be told that a worker has disconnected.
+const DISCONNECT_VERSION: u8 = 4;
 /// The first pause. It doubles with each trial task that fails.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 /// The longest pause, before and after others have done tasks at which this worker failed.
@@ -45,6 +51,9 @@ struct Worker {
     is_selective: bool,
     streak: Option<Streak>,
     prefetched_at: Option<Instant>,
+    /// Whether its connection with its node has ended since its last request. It keeps its leases,
+    /// because it may connect again, but is not listed.
+    is_disconnected: bool,
 }
 
 /// The attempts of a worker that have failed in a row.
@@ -151,6 +160,7 @@ impl Workers {
             let until = (now + take.wait.min(REFRESH) + GRACE).max(worker.present_until);
             worker.present_until = if leaves { now } else { until };
             worker.is_selective = !take.authors.is_empty();
+            worker.is_disconnected = false;
         }
         (take.others, take.is_failing) = (Vec::new(), false);
         let view = View { workers: self.queues.get(name)?, queue, now };
@@ -243,6 +253,7 @@ impl Workers {
                 is_selective,
                 streak,
                 prefetched_at,
+                is_disconnected: false,
             };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
         }
@@ -277,6 +288,34 @@ impl Workers {
         workers
             .filter(|worker| worker.holder == *holder)
             .for_each(|worker| worker.present_until = now);
+    }
+
+    /// The connection between the worker with this `id` and its node has ended.
+    pub(super) fn on_disconnect(
+        &mut self,
+        tasks: &Tasks,
+        (name, holder): (&Name, &Holder),
+        id: u64,
+    ) {
+        let key = worker_key(holder, id);
+        // After an election, a busy worker is known only by its tasks.
+        let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.as_ref());
+        let worker = match held {
+            Some(holder) => self.register(name, key, holder, Instant::now()),
+            None => self.find(name, key),
+        };
+        if let Some(worker) = worker {
+            worker.is_disconnected = true;
+        }
+    }
+
+    /// A worker renews its attempt with `fence` at the task `id`, so it is connected.
+    pub(super) fn on_renew(&mut self, tasks: &Tasks, (name, id): (&Name, &str), fence: u64) {
+        let last = tasks.queue(name).and_then(|queue| queue.find(id)?.details.history.last());
+        let key = last.filter(|last| last.fence == fence).map(|last| last.worker);
+        if let Some(worker) = key.and_then(|key| self.find(name, key)) {
+            worker.is_disconnected = false;
+        }
     }
 
     /// The table has accepted the end of the attempt with `fence` at the task `id`.
@@ -352,6 +391,10 @@ impl Workers {
                 row.tasks.push(task.spec.id.clone());
             }
         }
+        rows.retain(|(name, key), _| {
+            let worker = self.queues.get(*name).and_then(|workers| workers.get(key));
+            worker.is_none_or(|worker| !worker.is_disconnected)
+        });
         let mut bytes = 0;
         let fits = |row: &WorkerRow| {
             let ids: usize = row.tasks.iter().map(|id| id.len() + 2).sum();
@@ -359,6 +402,37 @@ impl Workers {
             bytes <= 3 * PART_BYTES
         };
         rows.into_values().take_while(fits).collect()
+    }
+}
+
+impl Context {
+    /// Removes the workers whose nodes are offline. Their tasks stay held until the leases end.
+    pub(super) async fn without_offline(&self, mut rows: Vec<WorkerRow>) -> Option<Vec<WorkerRow>> {
+        let filtered = self.handle.read(move |view| {
+            let mut nodes = BTreeSet::from_iter(rows.iter().map(|row| NodeId(row.node)));
+            nodes.retain(|node| {
+                *node == view.node.id()
+                    || presence(view, node, view.has_link(node)) == Presence::Here
+            });
+            rows.retain(|row| nodes.contains(&NodeId(row.node)));
+            rows
+        });
+        filtered.await
+    }
+
+    /// Tells the leader that the connection of a worker has ended. If that fails, the worker is
+    /// listed until its leases end.
+    pub(crate) async fn report_disconnected(
+        &self,
+        name: Name,
+        holder: Holder,
+        id: u64,
+    ) -> Option<()> {
+        let leader = NodeId(self.deciding(&name.region)?.leader);
+        self.handle.protocol_of(leader).await?.filter(|version| *version >= DISCONNECT_VERSION)?;
+        let region = name.region.clone();
+        let answer = self.ask_untyped(&region, Query::WorkerDisconnected(name, holder, id)).await;
+        answer.or_debug("the leader is not told that a worker has disconnected").map(drop)
     }
 }
 

@@ -4,13 +4,14 @@
 //!   the state of the node, its last writes ──> writes.rs ──────┐
 //!   its last claims, the leader's answer ────> claims.rs ──────┤
 //!   the outbox ──────────────────────────────> mail.rs ────────┼─> Health, with its problems
-//!   slots, mail, claims, agents ─────────────> quotas.rs ──────┤
+//!   slots, mail, tasks, files, the disk ─────> quotas.rs ──────┤
 //!   pass, certificates ──────────────────────> credentials.rs ─┘
 //! ```
 
 mod causes;
 mod claims;
 mod credentials;
+mod disk;
 mod mail;
 mod quotas;
 mod work;
@@ -31,9 +32,10 @@ use crate::agents::Agents;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::blobs::Blobs;
-use crate::health::{Health, Problem};
+use crate::health::{Health, Problem, QuotaKind};
 use crate::leaders::Leaders;
 use crate::members::{labels, members};
+use crate::multiplexer::Streams;
 use crate::node_task::observer::Services;
 use crate::node_task::spans::Spans;
 use crate::node_task::{NodeHandle, NodeView};
@@ -49,6 +51,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// In a large mesh, that interval is this much per member, so that a leader gets ten probes a
 /// second.
 const PROBE_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
+/// [`Mesh::recent_health`] measures the free space of the disk this often at most.
+const MEASURE_DISK_EVERY: Duration = Duration::from_secs(30);
 /// How often the observer gets a report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
@@ -63,6 +67,9 @@ fn name_of(names: &Names<'_>, node: &NodeId) -> String {
     names.get(node).cloned().unwrap_or_else(|| node.short())
 }
 
+/// Returns the use and the limit of a quota. It runs in the node task, so it must not block.
+pub(crate) type Gauge = Box<dyn Fn() -> (usize, usize) + Send + Sync>;
+
 /// The parts outside the node task on which a node's health depends.
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
@@ -71,7 +78,10 @@ pub(crate) struct Monitor {
     spans: Arc<Spans>,
     pub(crate) counters: work::Counters,
     /// The semaphores that limit a gateway's connections and streams, and their limits.
-    pub(crate) gateway_permits: OnceLock<[(crate::health::QuotaKind, Arc<Semaphore>, usize); 2]>,
+    pub(crate) gateway_permits: OnceLock<[(QuotaKind, Arc<Semaphore>, usize); 2]>,
+    /// The quotas of the parts that are made after the monitor, or outside the library.
+    gauges: Mutex<Vec<(QuotaKind, Gauge)>>,
+    disk: disk::Disk,
     /// What is wrong with the scheduled backups, which the command line makes.
     pub(crate) backups: Mutex<Option<Problem>>,
 }
@@ -93,17 +103,47 @@ impl Monitor {
         blobs: Arc<Blobs>,
         spans: Arc<Spans>,
     ) -> Arc<Self> {
-        let (counters, gateway_permits, backups) = Default::default();
-        Arc::new(Monitor { leaders, agents, blobs, spans, counters, gateway_permits, backups })
+        let (counters, gateway_permits, gauges, disk, backups) = Default::default();
+        Arc::new(Monitor {
+            leaders,
+            agents,
+            blobs,
+            spans,
+            counters,
+            gateway_permits,
+            gauges,
+            disk,
+            backups,
+        })
     }
 
-    /// Probes the leaders, and waits a short time for their answers.
-    pub(crate) async fn probe_leaders(&self) {
+    /// Reports `gauge` as the quota `kind`, in place of an earlier one.
+    pub(crate) fn set_gauge(&self, kind: QuotaKind, gauge: Gauge) {
+        if let Ok(mut gauges) = self.gauges.lock() {
+            gauges.retain(|(other, _)| *other != kind);
+            gauges.push((kind, gauge));
+        }
+    }
+
+    /// Reports the open calls among `streams` as a quota, and returns `streams`.
+    pub(crate) fn with_call_quota(&self, streams: Arc<Streams>) -> Arc<Streams> {
+        let counted = Arc::clone(&streams);
+        self.set_gauge(QuotaKind::Calls, Box::new(move || counted.fullest()));
+        streams
+    }
+
+    fn measure_disk(&self, fresh: Duration) {
+        self.blobs.store.iter().for_each(|store| self.disk.measure(store, fresh));
+    }
+
+    /// Probes the leaders and the disk, and waits a short time for their answers.
+    pub(crate) async fn probe(&self) {
+        self.measure_disk(FRESH);
         let has_failed = claims::have_just_failed(&self.leaders);
         let limit = if has_failed { PROBE_TIMEOUT_AFTER_FAILURE } else { PROBE_TIMEOUT };
         self.leaders.probe(FRESH, |_| true);
         // Without an answer in time, the last one counts.
-        let _ = timeout(limit, self.leaders.probed()).await;
+        let _ = tokio::join!(timeout(limit, self.leaders.probed()), self.disk.measured());
     }
 
     /// Reports the health and the work to the observer, until the node stops.
@@ -133,6 +173,7 @@ impl Monitor {
 
     /// Like [`Monitor::health`], and probes the leaders in the background if that is due.
     pub(crate) async fn recent_health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
+        self.measure_disk(MEASURE_DISK_EVERY);
         let monitor = Arc::clone(self);
         let health = handle.read_with_usage(move |view, status, slots| {
             monitor.probe_if_due(view);
@@ -160,7 +201,7 @@ impl Monitor {
         problems.extend(self.leaders.unmerged());
         let (undelivered, of_mail) = mail::assess(view, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
-        let quotas = quotas::all(view, slots, self, &undelivered);
+        let quotas = quotas::all(view, slots, self, &undelivered, &names);
         problems
             .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
         problems.extend(quotas::small_room_mismatch(view, &names));

@@ -1,18 +1,23 @@
 //! Measures how full each quota is.
 
-use knhk_mesh_core::identity::Scope;
+use std::sync::PoisonError;
+
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::Outbox;
 use knhk_mesh_core::node::SlotUse;
 
 use super::{Monitor, Names, name_of};
 use crate::health::{Problem, Quota, QuotaKind, Undelivered};
 use crate::node_task::NodeView;
+use crate::protocol::quotas::GroupQuotas;
 
 pub(super) fn all(
     view: &NodeView<'_>,
     slots: [[SlotUse; 3]; 2],
     monitor: &Monitor,
     undelivered: &[Undelivered],
+    names: &Names<'_>,
 ) -> Vec<Quota> {
     let mut all = Vec::new();
     for (scope, [small, medium, large]) in Scope::ALL.into_iter().zip(slots) {
@@ -30,6 +35,7 @@ pub(super) fn all(
         let quota =
             |(used, limit)| Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize);
         all.extend(room.map(quota));
+        all.extend(known.quotas.iter().flat_map(|quotas| of_tasks(scope, quotas, names)));
     }
     all.extend(monitor.agents.quotas());
     all.extend(monitor.gateway_permits.get().into_iter().flatten().map(
@@ -39,11 +45,35 @@ pub(super) fn all(
     ));
     all.extend(ephemeral_links(view));
     // A quota of 0 says that the node is not meant to hold files.
-    all.extend(monitor.blobs.store.iter().filter(|store| store.quota > 0).map(|store| {
-        let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-        Quota::new(QuotaKind::Files, bytes(store.used()), bytes(store.quota))
+    if let Some(store) = monitor.blobs.store.as_ref().filter(|store| store.quota > 0) {
+        all.push(Quota::of_u64(QuotaKind::Files, (store.used(), store.quota)));
+        for (kind, of_task) in [(QuotaKind::FileCount, false), (QuotaKind::TaskContents, true)] {
+            let (used, limit) = store.count(of_task);
+            all.push(Quota::new(kind, used, limit));
+        }
+    }
+    all.extend(monitor.disk.quotas());
+    let (retired, limit) = view.node.retired_by_this_node();
+    all.extend((retired > 0).then(|| Quota::new(QuotaKind::Retirements, retired, limit)));
+    let gauges = monitor.gauges.lock().unwrap_or_else(PoisonError::into_inner);
+    all.extend(gauges.iter().map(|(kind, measure)| {
+        let (used, limit) = measure();
+        Quota::new(*kind, used, limit)
     }));
     all
+}
+
+fn of_tasks(scope: Scope, quotas: &GroupQuotas, names: &Names<'_>) -> [Quota; 3] {
+    let mut tasks = Quota::of_u64(QuotaKind::Tasks(scope), quotas.tasks);
+    if tasks.is_short() {
+        // The name comes from the leader, which must not be able to inject free text.
+        let (queue, author) = &quotas.fullest;
+        let queue = if is_name(queue) { &queue[..] } else { "?" };
+        let author = author.map(|node| format!("of {} ", name_of(names, &NodeId(node))));
+        tasks.whose = format!("{}in the queue {queue}", author.unwrap_or_default());
+    }
+    let queues = Quota::of_u64(QuotaKind::Queues(scope), quotas.queues);
+    [tasks, queues, Quota::of_u64(QuotaKind::FinishedTasks(scope), quotas.finished)]
 }
 
 /// The problem that members differ in the setting `small_room`.

@@ -108,6 +108,17 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
+    /// The open streams and their limit: with one peer or with all, whichever is fuller.
+    pub(crate) fn fullest(&self) -> (usize, usize) {
+        let table = self.table.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let sides = Vec::from_iter(table.open.keys().map(|(side, _)| side));
+        let most = sides.chunk_by(|a, b| a == b).map(<[_]>::len).max().unwrap_or(0);
+        match most * MAX_STREAMS > sides.len() * MAX_PER_PEER {
+            true => (most, MAX_PER_PEER),
+            false => (sides.len(), MAX_STREAMS),
+        }
+    }
+
     /// `first_id` is random, so that a peer does not mix up the streams of two processes.
     pub(crate) fn start(
         node: NodeId,

@@ -39,6 +39,10 @@ pub(crate) enum Query {
     TaskRequests(Vec<TaskRequest>),
     /// Reads a queue. From version 2 on.
     ReadQueue(Name, TaskQuery),
+    /// The quotas of a node for claims and tasks, in the scope of a name. Since version 4.
+    GroupQuotas(Name, NodeKey),
+    /// The worker with this id on a queue has lost its connection with its node. Since version 4.
+    WorkerDisconnected(Name, Holder, u64),
 }
 
 /// A position in the stream of claim changes: the group, and the number of changes so far.

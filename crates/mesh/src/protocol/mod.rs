@@ -14,6 +14,7 @@ mod groups;
 mod inbox;
 pub(crate) mod inspection;
 pub(crate) mod merge;
+pub(crate) mod quotas;
 mod raft_runtime;
 pub(crate) mod signatures;
 pub(crate) mod streams;
@@ -174,4 +175,5 @@ pub(crate) enum Answer {
     CopyPart(Vec<u8>),
     Usage(Usage),
     LogComparison(Box<copies::LogComparison>),
+    GroupQuotas(Box<quotas::GroupQuotas>),
 }

@@ -15,6 +15,7 @@ use super::changes::{ChangesQuery, WorkChange};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::inspection::{FailureGroup, LastHour, Search};
 use super::merge::EventRow;
+use super::quotas::GroupQuotas;
 use super::survey::Report;
 use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -232,6 +233,10 @@ pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {
 /// The reply has the number of claims of `node`, and its limit.
 pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<(u32, u32), Query> {
     typed!(Query::Quota(name, node), Answer::Quota(used, limit) => (used, limit))
+}
+
+pub(crate) fn group_quotas(name: Name, node: NodeKey) -> Typed<GroupQuotas, Query> {
+    typed!(Query::GroupQuotas(name, node), Answer::GroupQuotas(quotas) => *quotas)
 }
 
 // Queries about a queue.

@@ -6,6 +6,7 @@ use knhk_mesh::admission::Grant;
 use knhk_mesh::config::Config;
 use knhk_mesh::health::{Quota, QuotaKind};
 use knhk_mesh::identity::Scope;
+use knhk_mesh::tasks::NewTask;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, Mesh, SendError, WriteError};
@@ -159,4 +160,44 @@ async fn ephemeral_members_take_links_until_they_stop() {
     assert!(shows(&ada, "quota").await.contains("ephemeral members (2 of 2)"));
     guests[0].close().await;
     is_well(&ada).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_tasks_warn_at_their_author_and_at_the_leader() {
+    let hub = MemoryHub::new();
+    let ada = on(&hub, 1).name("ada").join().await.unwrap();
+    ada.init_leaders(None).await.unwrap();
+    let bob = on(&hub, 2).name("bob").seed(ada.local_addr()).join().await.unwrap();
+    eventually(|| async { bob.workers().await.is_ok() }).await;
+    let tasks = |count| Vec::from_iter((0..count).map(|_| NewTask::new(vec![7; 4_000])));
+    bob.queue("q").add_all(tasks(12_000)).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert!((0.7..0.8).contains(&quota(&bob, QuotaKind::Tasks(Scope::Mesh)).await.share()));
+    assert!(!problem_names(&bob).await.contains(&"quota"));
+    bob.queue("q").add_all(tasks(1_000)).await.unwrap();
+    for node in [&ada, &bob] {
+        assert!(shows(node, "quota").await.contains("tasks of bob in the queue q use 8"));
+    }
+}
+
+#[tokio::test]
+async fn the_number_of_files_warns_at_four_fifths() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = folder.path().join("files/mesh");
+    std::fs::create_dir_all(&files).unwrap();
+    // A node counts what it finds in its folder.
+    for number in 0..7_999 {
+        std::fs::write(files.join(format!("{number:064x}-1")), "x").unwrap();
+    }
+    let ada = on(&MemoryHub::new(), 1).data_dir(folder.path()).join().await.unwrap();
+    let of_files = async || {
+        let problems = ada.health().await.unwrap().problems;
+        problems.iter().find(|problem| problem.subject() == "file_count").map(ToString::to_string)
+    };
+    assert_eq!(of_files().await, None);
+    ada.put_file("f", &b"one more"[..], None).await.unwrap();
+    assert!(of_files().await.unwrap().contains("files (8000 of 10000)"));
+    assert_eq!(quota(&ada, QuotaKind::TaskContents).await.limit, 500_000);
+    assert_eq!(quota(&ada, QuotaKind::Calls).await.used, 0);
+    assert!(quota(&ada, QuotaKind::Disk).await.limit > 0);
 }

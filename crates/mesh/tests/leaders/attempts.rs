@@ -1,6 +1,8 @@
 //! Fair attempts, their history and their output on whole nodes.
 
-use knhk_mesh::tasks::{AttemptEnd, MAX_LOG, NewTask, Stream, TaskError, TaskState};
+use knhk_mesh::tasks::{
+    AttemptEnd, MAX_LOG, NewTask, Next, Stream, TakeOptions, TaskAction, TaskError, TaskState,
+};
 use knhk_mesh_testkit::{InTime, eventually};
 use tokio::time::sleep;
 
@@ -112,4 +114,24 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
         (100_000 - MAX_LOG as u64, &b"begun\n"[..])
     );
     assert!(log.stdout.bytes == output[100_000 - MAX_LOG..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_worker_is_not_listed_although_its_task_is_still_held() {
+    let cluster = cluster("Aaa").await;
+    let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
+    let [queue, remote] = [leader, (leader + 1) % 3].map(|i| cluster.nodes[i].queue("q"));
+    queue.add(NewTask::new("x").id("t")).await.unwrap();
+    let mut options = TakeOptions::new(1, 7);
+    options.ttl = seconds(600);
+    let Next::Task(task) = remote.take_with(options).await.unwrap() else { panic!("no task") };
+    let listed = async || queue.workers().await.unwrap().len();
+    assert_eq!(listed().await, 1);
+    remote.report_disconnected(7).await;
+    assert_eq!(listed().await, 0);
+    remote.act("t", TaskAction::Renew(task.fence, options.ttl)).await.unwrap();
+    assert_eq!(listed().await, 1, "it has connected again");
+    cluster.kill((leader + 1) % 3).await;
+    sleep(seconds(40)).await;
+    assert_eq!((listed().await, queue.get("t").await.unwrap().state), (0, TaskState::Held));
 }

@@ -100,6 +100,14 @@ impl Queue {
         self.attempt(true).await
     }
 
+    /// Tells the leader that the process with the id `worker` has lost its connection with this
+    /// node. It is then not listed until it asks for a task or renews one.
+    #[doc(hidden)]
+    pub async fn report_disconnected(&self, worker: u64) {
+        let (context, holder) = (&self.mesh.inner.leaders.context, self.mesh.holder(0));
+        Box::pin(context.report_disconnected(self.name.clone(), holder, worker)).await;
+    }
+
     async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
         let context = &self.mesh.inner.leaders.context;
         let nonce = context.random();

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::queue_mut::{QueueMut, set, size_of_task};
-use super::{MAX_QUEUES, OPEN_BYTES, Tasks, Timer};
+use super::{FINISHED_BYTES, FINISHED_BYTES_3, MAX_QUEUES, OPEN_BYTES, Tasks, Timer};
+use crate::protocol::quotas::GroupQuotas;
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey};
 
@@ -95,6 +96,45 @@ impl Tasks {
             // A task keeps a queue that another node began.
             Some(queue) => own < MAX_QUEUES || queue.shares.contains_key(&Some(author)),
             None => self.queues.len() + own < 2 * MAX_QUEUES,
+        }
+    }
+
+    /// How full the shares of `node` are, by the rules above. For `None`, the fullest of all nodes.
+    pub(in crate::leaders) fn quotas(&self, node: Option<NodeKey>) -> GroupQuotas {
+        let (totals, is_version_3) = (&self.totals, self.is_version_3());
+        let is_wanted = |author: &Option<NodeKey>| node.is_none() || *author == node;
+        let open_limit = |own: usize, here: usize| {
+            let of_node = match is_version_3 {
+                true => (2 * OPEN_BYTES).saturating_sub(totals.open_bytes - own) / 2,
+                false => OPEN_BYTES.saturating_sub(totals.open_bytes - own),
+            };
+            of_node.saturating_sub(own - here) as u64 / 2
+        };
+        let (mut tasks, mut fullest) = ((0, open_limit(0, 0)), ("", None));
+        for (name, queue) in &self.queues {
+            for (author, here) in queue.shares.iter().filter(|(author, _)| is_wanted(author)) {
+                let own = totals.shares.get(author).map_or(here.open_bytes, |it| it.open_bytes);
+                let (used, limit) = (here.open_bytes as u64, open_limit(own, here.open_bytes));
+                if used * tasks.1 > tasks.0 * limit || (tasks.0 == 0 && used > 0) {
+                    (tasks, fullest) = ((used, limit), (&name.text[..], *author));
+                }
+            }
+        }
+        let shares = || totals.shares.iter().filter(|(it, _)| is_wanted(it)).map(|(_, it)| it);
+        let queues = shares().map(|share| share.queues).max().unwrap_or(0);
+        let most_queues = match is_version_3 {
+            true => (2 * MAX_QUEUES).saturating_sub(self.queues.len() - queues).div_ceil(2),
+            false => MAX_QUEUES,
+        };
+        let has_finished = shares().any(|share| share.finished_bytes != [0; 2]);
+        let finished = if has_finished { totals.finished_bytes.iter().sum() } else { 0 };
+        let capacity = if is_version_3 { FINISHED_BYTES_3 } else { FINISHED_BYTES };
+        GroupQuotas {
+            tasks,
+            fullest: (fullest.0.into(), fullest.1),
+            queues: (queues as u64, most_queues as u64),
+            finished: (finished as u64, capacity as u64),
+            ..GroupQuotas::default()
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::protocol::changes::{ChangesQuery, Exclusion};
+use crate::protocol::tasks::Payload;
 use crate::protocol::{Action, ClaimState};
 
 const GOOD: u8 = 1;
@@ -260,4 +261,32 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn the_quota_of_a_queue_is_full_exactly_when_tasks_are_refused() {
+    let mut bench = of_version_3();
+    let mut ids = 0..;
+    for (node, queue) in [(BAD, "a"), (GOOD, "b"), (GOOD, "c")] {
+        let quotas = |bench: &Bench| bench.0.tasks.quotas(Some([node; 32]));
+        let mut add = |bench: &mut Bench| {
+            let body = Payload::Bytes(vec![0; 1 << 20]);
+            let spec = TaskSpec { body, ..spec(&ids.next().unwrap().to_string(), &[]) };
+            bench.ask(holder(node, ""), queue, TaskOp::Submit(vec![(spec, Schedule::default())]))
+        };
+        while add(&mut bench) != Outcome::Full {}
+        let (used, limit) = quotas(&bench).tasks;
+        match queue {
+            // The second queue of a node lowers the limit of its first one.
+            "c" => assert!(used > limit && quotas(&bench).fullest.0 == "b"),
+            _ => assert!(used <= limit && limit - used < 11 << 17, "{used} of {limit}"),
+        }
+        assert_eq!(quotas(&bench).fullest.1, Some([node; 32]));
+    }
+    assert_eq!(bench.0.tasks.quotas(Some([GOOD; 32])).queues, (2, MAX_QUEUES as u64));
+    assert_eq!(bench.0.tasks.quotas(Some([9; 32])).tasks.0, 0);
+    assert!(bench.0.tasks.quotas(None).tasks.0 > 0);
+    bench.ask(holder(BAD, ""), "a", TaskOp::Act("0".into(), Cancel));
+    let finished = [Some([BAD; 32]), None, Some([GOOD; 32])].map(|it| bench.0.tasks.quotas(it));
+    assert_eq!(finished.map(|quotas| quotas.finished.0 > 1 << 20), [true, true, false]);
 }

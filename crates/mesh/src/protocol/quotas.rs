@@ -1,0 +1,22 @@
+//! What a leader tells a member about its shares of the group's capacity. Since version 4.
+
+use serde::{Deserialize, Serialize};
+
+use super::NodeKey;
+
+/// What is in use, and the limit.
+pub(crate) type Use = (u64, u64);
+
+/// The quotas of one node in a group. The leader's own report has the fullest shares of all nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct GroupQuotas {
+    pub(crate) claims: (u32, u32),
+    /// The bytes of unfinished tasks in the queue that is closest to its limit.
+    pub(crate) tasks: Use,
+    /// The name of that queue, and the node that added the tasks, if it is known.
+    pub(crate) fullest: (String, Option<NodeKey>),
+    /// The queues in which the node has tasks.
+    pub(crate) queues: Use,
+    /// The bytes of all finished tasks; 0 for a node that has none.
+    pub(crate) finished: Use,
+}
