@@ -272,6 +272,7 @@ mod tests {
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\
                      tasks and claims are stored on ada, bob (behind: cat)\n\
+                     WARNING: an offline copy may lack the latest tasks and claims: cat\n\
                      WARNING: only one\n\
                      PROBLEM: the clock is wrong: set it\n";
         assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
@@ -282,7 +283,8 @@ mod tests {
         let mut calm = whole.clone();
         calm["problems"] = json!([]);
         for (copies, state, is_well) in [
-            (json!({ "current": ["ada", "bob"], "behind": ["cat"] }), "ready", true),
+            (json!({ "current": ["ada", "bob"], "behind": [] }), "ready", true),
+            (json!({ "current": ["ada", "bob"], "behind": ["cat"] }), "ready", false),
             (json!({ "current": ["ada", "bob"], "behind": [] }), "starting", false),
             (json!({ "current": ["ada", "bob", "cat"], "behind": [] }), "ready", false),
             (json!({ "current": ["ada"], "behind": [], "warning": "only one" }), "ready", false),
@@ -292,6 +294,9 @@ mod tests {
             assert_eq!(shown.contains("no problems"), is_well, "{shown}");
             assert_eq!(shown.contains("WARNING: "), !is_well && state == "ready", "{shown}");
         }
+        calm["copies"] = json!([{ "current": ["ada", "bob"], "behind": ["cat"] }]);
+        calm["only_voter"] = "ada".into();
+        assert!(status(&from_value(calm).unwrap()).ends_with("no problems\n"), "cat is a learner");
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));

@@ -105,24 +105,24 @@ fn configured_via(run: &Run) -> Option<String> {
 fn start(up: &Up, entry: &Entry, json: bool) -> Result<ExitCode, Failure> {
     let log = Log::of_up(up.run.log, json)?;
     let folder = folder(&up.run)?;
-    start_in(folder.clone(), up, entry, log, json).map_err(|why| super::disk::explain(why, &folder))
+    start_in(&folder, up, entry, log, json).map_err(|why| super::disk::explain(why, &folder))
 }
 
 fn start_in(
-    folder: PathBuf,
+    folder: &Path,
     up: &Up,
     entry: &Entry,
     log: Log,
     json: bool,
 ) -> Result<ExitCode, Failure> {
-    let options = Options::new(&up.run, &folder);
+    let options = Options::new(&up.run, folder);
     let mut run = options.for_this_start(log)?;
     let config = run::load(&run)?;
     // A node whose configuration names a secret or an invitation must not found a mesh.
     let is_up = matches!(entry, Entry::Found);
     let of_files = if is_up { Entry::of_files(&mut run, &config)? } else { None };
     let entry = of_files.as_ref().unwrap_or(entry);
-    let is_new = is_new(&folder, entry)?;
+    let is_new = is_new(folder, entry)?;
     if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
         let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
                       with invitations";
@@ -136,7 +136,7 @@ fn start_in(
         run.node.name = Some(of_secret.unwrap_or_else(host_name));
     }
     if let Some(mark) =
-        ServiceMark::read(&folder).filter(|_| running::has_ended(&socket::in_folder(&folder)))
+        ServiceMark::read(folder).filter(|_| running::has_ended(&socket::in_folder(folder)))
     {
         marking::warn_of_up(&mark, log);
     }
@@ -145,9 +145,9 @@ fn start_in(
     if let Some(invitation) = entry.invitation()
         && !is_up
         && !is_new
-        && !socket::is_free(&socket::in_folder(&folder))
+        && !socket::is_free(&socket::in_folder(folder))
         && block_on_current_thread(reconnect::running_node(
-            &folder,
+            folder,
             invitation,
             &config.reach.via,
             &progress,
@@ -158,19 +158,12 @@ fn start_in(
         return Ok(ExitCode::SUCCESS);
     }
     let is_invited = !matches!(entry, Entry::Found);
-    let greeter = Greeter {
-        json,
-        is_new,
-        is_invited,
-        joined_with,
-        folder: folder.clone(),
-        options,
-        progress,
-    };
+    let greeter =
+        Greeter { json, is_new, is_invited, joined_with, folder: folder.into(), options, progress };
     if up.detach {
         // The other process reads the files itself.
         let entry = if is_up { &Entry::Found } else { entry };
-        return detach::start(up, &folder, entry, &greeter, run.log_format(&config).is_some());
+        return detach::start(up, folder, entry, &greeter, run.log_format(&config).is_some());
     }
     let log = Log::of_up(run.log_format(&config), json)?;
     block_on_node_runtime(run::serve(&run, log, entry, Some(greeter)))
