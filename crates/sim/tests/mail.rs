@@ -231,9 +231,9 @@ fn notices_that_do_not_fit_into_the_inbox_never_expire() {
 
 #[test]
 fn what_a_crowded_inbox_removes_after_a_week_returns_to_its_senders() {
-    let mut world = settled(8, Config::default(), 1);
+    let mut world = settled(9, Config::default(), 1);
     let (to, text) = (world.id(0), "x".repeat(60_000));
-    for sender in 1..8 {
+    for sender in 1..9 {
         (0..80).for_each(|_| _ = world.send_mail(sender, to, &text));
         world.run_for(seconds(20));
     }
@@ -244,7 +244,7 @@ fn what_a_crowded_inbox_removes_after_a_week_returns_to_its_senders() {
     world.send_mail(1, to, "new");
     world.run_for(seconds(90));
     assert_eq!(read(&mut world, 0), ["new"]);
-    for sender in 1..8 {
+    for sender in 1..9 {
         let notices = read(&mut world, sender);
         assert_eq!(notices.len(), 80);
         assert!(notices.iter().all(|it| it.starts_with("Not delivered") && it.ends_with(&text)));

@@ -93,7 +93,7 @@ fn a_node_that_was_killed_anywhere_in_its_first_start_starts_again_and_writes() 
 fn a_start_on_a_full_disk_and_doctor_name_the_cause_and_keep_the_folder() {
     let folder = Folder::new();
     let data = folder.path("a");
-    let node = Node::start(&data, &[]);
+    let (node, _) = Node::named(&data, "ada", &["up"], &mut command());
     node.tell(&["set", "k", "v"]);
     node.stop();
     let full = folder.write("full", "");
@@ -102,7 +102,7 @@ fn a_start_on_a_full_disk_and_doctor_name_the_cause_and_keep_the_folder() {
         run.env("LD_PRELOAD", faulty_disk()).env("DISK_FULL_WHILE_THERE_IS", &full);
         run.args(args).args(["--bind", "127.0.0.1:0", "--data-dir"]).arg(&data).finish()
     };
-    for args in [&["run"][..], &["up"], &["up", "--detach"], &["doctor"]] {
+    for args in [&["up"][..], &["up", "--detach"], &["run"], &["doctor"]] {
         let output = run(args);
         let said = text(&output.stdout) + &text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
@@ -111,7 +111,8 @@ fn a_start_on_a_full_disk_and_doctor_name_the_cause_and_keep_the_folder() {
     }
     std::fs::remove_file(&full).unwrap();
     assert!(run(&["doctor"]).status.success());
-    assert_eq!(Node::start(&data, &[]).get("k").as_deref(), Some("v"));
+    let (node, _) = Node::named(&data, "ada", &["up"], &mut command());
+    assert_eq!(node.get("k").as_deref(), Some("v"));
 }
 
 #[test]

@@ -119,8 +119,7 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
 #[tokio::test(start_paused = true)]
 async fn a_dead_worker_is_not_listed_although_its_task_is_still_held() {
     let cluster = cluster("Aaa").await;
-    let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
-    let [queue, remote] = [leader, (leader + 1) % 3].map(|i| cluster.nodes[i].queue("q"));
+    let [queue, remote] = [0, 1].map(|i| cluster.nodes[i].queue("q"));
     queue.add(NewTask::new("x").id("t")).await.unwrap();
     let mut options = TakeOptions::new(1, 7);
     options.ttl = seconds(600);
@@ -131,7 +130,7 @@ async fn a_dead_worker_is_not_listed_although_its_task_is_still_held() {
     assert_eq!(listed().await, 0);
     remote.act("t", TaskAction::Renew(task.fence, options.ttl)).await.unwrap();
     assert_eq!(listed().await, 1, "it has connected again");
-    cluster.kill((leader + 1) % 3).await;
+    cluster.kill(1).await;
     sleep(seconds(40)).await;
     assert_eq!((listed().await, queue.get("t").await.unwrap().state), (0, TaskState::Held));
 }
