@@ -45,8 +45,8 @@ pub struct Hierarchy {
     region_changed: bool,
     /// Whether the last report of this node lacked a link that it was not allowed to dial.
     waits_to_dial: bool,
-    /// The last totals of the mesh, and when they were computed.
-    totals: Option<(Time, Aggregate)>,
+    /// The last totals of the mesh, and when they were computed. Few nodes have them.
+    totals: Option<Box<(Time, Aggregate)>>,
 }
 
 #[derive(Debug, Default)]
@@ -299,7 +299,7 @@ impl Hierarchy {
     /// The cached totals, unless they are due to be recomputed.
     #[must_use]
     pub fn recent_totals(&self, settings: &Settings, now: Time) -> Option<Aggregate> {
-        let (at, all) = self.totals.as_ref()?;
+        let (at, all) = self.totals.as_deref()?;
         let age = Some(now.since(*at)).filter(|age| *age < settings.summaries.global_every)?;
         let mut all = all.clone();
         all.regions.values_mut().chain([&mut all.mesh]).for_each(|totals| totals.age += age);
@@ -335,7 +335,7 @@ impl Hierarchy {
             summaries.push(summary);
         }
         all.mesh.keys = Summary::sum(summaries.iter()).stats();
-        self.totals = Some((now, all.clone()));
+        self.totals = Some(Box::new((now, all.clone())));
         all
     }
 }

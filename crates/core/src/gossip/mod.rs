@@ -97,7 +97,7 @@ pub struct Gossip {
     /// Whether a peer had an unknown root since the last round, or repair found a difference.
     differed: bool,
     /// The author whose frames may currently prune the tree, and the time of its last frame.
-    shaped_by: Option<(NodeId, Time)>,
+    shaped_by: Option<Box<(NodeId, Time)>>,
     /// Set after a restart. The node's disk may be outdated, so it sends no records in sessions
     /// until it has caught up with a peer.
     catching_up: Option<CatchingUp>,

@@ -136,7 +136,7 @@ impl Gossip {
     /// one with the smallest id may, so that two frames do not cut one cycle in two places.
     fn shapes_tree(&self, author: &NodeId, now: Time) -> bool {
         let is_over = |(_, last): &(NodeId, Time)| now.since(*last) > SHAPING_TIME;
-        self.shaped_by.as_ref().is_none_or(|by| is_over(by) || *author <= by.0)
+        self.shaped_by.as_deref().is_none_or(|by| is_over(by) || *author <= by.0)
     }
 
     /// Adds the link to the tree, because it brought something new from `author`.
@@ -149,7 +149,7 @@ impl Gossip {
         let now = context.now.mono;
         let shapes = self.shapes_tree(author, now);
         if shapes {
-            self.shaped_by = Some((*author, now));
+            **self.shaped_by.get_or_insert_with(|| Box::new((*author, now))) = (*author, now);
         }
         if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;

@@ -67,7 +67,7 @@ pub(super) struct Mailbox {
     /// The nodes that were dialled for direct messages, and when to end the links with them.
     dialled: BTreeMap<NodeId, Time>,
     /// Until then, the inbox is not searched again for messages to return.
-    pub(super) next_search: Option<Time>,
+    pub(super) next_search: Time,
 }
 
 impl Mailbox {

@@ -46,6 +46,13 @@ impl Node {
             return Err(WriteError::TooLarge { len, max: MAX_VALUE });
         }
         self.check_clock(now)?;
+        // Peers would refuse the message, and unlike a value it is never signed again.
+        if let Some(ahead) = self.stamps_ahead(now)
+            && self.announced_by_members().next().is_some()
+        {
+            let ahead_ms = -i64::try_from(ahead.as_millis()).unwrap_or(i64::MAX);
+            return Err(WriteError::WrongClock { ahead_ms });
+        }
         let wall = self.mesh_time(now);
         let mut clock = self.writer.clock.clone();
         let hlc = clock.stamp(wall, Hlc(0));

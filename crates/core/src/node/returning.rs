@@ -18,6 +18,9 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// A sender that lacks a right gets notices while fewer bytes wait for it, so that a member without
 /// rights cannot fill the outbox.
 const MAX_REFUSED_BYTES: usize = 1 << 20;
+/// Beyond these bytes of notices that wait for the own inbox, messages stay queued for their
+/// receivers, so that unread notices do not take the capacity for all others.
+const MAX_UNREAD_NOTICES: usize = 8 << 20;
 
 fn is_notice(mail: &Mail) -> bool {
     mail.from_agent.is_empty() && mail.payload.starts_with(NOTICE.as_bytes())
@@ -63,6 +66,9 @@ impl Node {
     pub(super) fn return_undelivered(&mut self, now: Now, sink: &mut dyn Sink) {
         let (me, mut on_disk) = (self.id(), Vec::new());
         for to in self.mail.outbox.due_receivers(now.mono) {
+            if self.mail.outbox.bytes_for(&me) >= MAX_UNREAD_NOTICES {
+                break;
+            }
             let (cutoff, why) = match self.is_receiver(&to) {
                 Some(false) => (WallMs(u64::MAX), "which is gone for good"),
                 _ => (expiry_cutoff(self.verified_time(now)), "which did not take it in 7 days"),
@@ -79,12 +85,12 @@ impl Node {
 
     /// If the inbox is more than half full, returns the messages that nobody has read for a week.
     pub(super) fn return_overdue(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.mail.next_search.is_some_and(|at| now.mono < at) {
+        if now.mono < self.mail.next_search {
             return;
         }
         let overdue = self.mail.inbox.overdue(self.verified_time(now));
         if !overdue.is_empty() {
-            self.mail.next_search = Some(now.mono + SEARCH_INTERVAL);
+            self.mail.next_search = now.mono + SEARCH_INTERVAL;
             self.return_received(now, overdue, "which did not read it in 7 days", sink);
         }
     }

@@ -37,12 +37,21 @@ pub(super) struct Timekeeping {
     last: (Now, Hlc),
     /// The first reading after the start or the last step, and the latest stamp before it.
     steady_since: (Now, Hlc),
-    /// The last step, unless it went forward.
-    step_back: Option<StepBack>,
     /// The latest time that both this node's clock and that of another member have shown.
     confirmed: WallMs,
+    /// When a peer's clock was last compared with it.
+    compared_at: Time,
     /// A time that was reached, and when.
     verified: Now,
+    /// In a box, because most clocks never go back.
+    gone_back: Option<Box<GoneBack>>,
+}
+
+/// What a node knows about a clock that has gone back.
+#[derive(Default)]
+struct GoneBack {
+    /// The last step, unless it went forward.
+    step_back: Option<StepBack>,
     /// Whether each peer agrees with a clock that has gone back.
     votes: BTreeMap<PeerIx, bool>,
     /// The number of merged records at the last lowering, if some records have to wait for others.
@@ -62,12 +71,19 @@ impl Timekeeping {
         Timekeeping {
             last: (now, Hlc::default()),
             steady_since: (now, Hlc::default()),
-            step_back: None,
             confirmed: WallMs(0),
+            compared_at: now.mono,
             verified: now,
-            votes: BTreeMap::new(),
-            blocked_at: None,
+            gone_back: None,
         }
+    }
+
+    fn gone_back(&mut self) -> &mut GoneBack {
+        self.gone_back.get_or_insert_default()
+    }
+
+    fn blocked_at(&self) -> Option<u64> {
+        self.gone_back.as_ref()?.blocked_at
     }
 }
 
@@ -163,9 +179,10 @@ impl Node {
             return;
         }
         let from = times.steady_since.0.wall;
-        times.step_back = expected.0.checked_sub(now.wall.0).map(|by_ms| StepBack { from, by_ms });
+        times.gone_back().step_back =
+            expected.0.checked_sub(now.wall.0).map(|by_ms| StepBack { from, by_ms });
         times.steady_since = (now, stamp);
-        times.votes.clear();
+        times.gone_back().votes.clear();
         self.compare_again(now, sink);
     }
 
@@ -210,12 +227,15 @@ impl Node {
         }
         // A clock that is behind stays so when it passes the time at which that was noticed.
         let is_behind = excess(times.confirmed, own).is_some();
-        times.confirmed = times.confirmed.max(if is_behind { theirs } else { theirs.min(shown) });
-        let is_unblocked = times.blocked_at.is_some_and(|merged| merged != self.counters.merged);
+        // No peer moves it further than the time that has passed, since its clock may be ahead.
+        let since = core::mem::replace(&mut times.compared_at, now.mono);
+        let passed = advanced(Now { wall: times.confirmed, mono: since }, now.mono);
+        times.confirmed = times.confirmed.max(theirs.min(if is_behind { passed } else { shown }));
+        let is_unblocked = times.blocked_at().is_some_and(|merged| merged != self.counters.merged);
         if !is_unblocked && !self.has_clock_gone_back(now) {
-            return self.timekeeping.votes.clear();
+            return self.timekeeping.gone_back.iter_mut().for_each(|it| it.votes.clear());
         }
-        let votes = &mut self.timekeeping.votes;
+        let votes = &mut self.timekeeping.gone_back().votes;
         votes.insert(peer, agrees);
         votes.retain(|peer, _| self.links.get(*peer).is_some());
         let heard = votes.len().max(self.links.len().min(AWAITED_PEERS));
@@ -223,7 +243,8 @@ impl Node {
         if is_confirmed && self.shown_phase() == Phase::Ready {
             // If other clocks showed the later time too, it may be all of them that are wrong now.
             let times = &self.timekeeping;
-            let is_disputed = times.blocked_at.is_some() || excess(times.confirmed, own).is_some();
+            let is_disputed =
+                times.blocked_at().is_some() || excess(times.confirmed, own).is_some();
             self.accept_clock(now, Hlc(if is_disputed { u64::MAX } else { 0 }), sink);
         }
     }
@@ -235,12 +256,16 @@ impl Node {
         let were_stamps_ahead = self.stamps_ahead(now).is_some();
         let times = &mut self.timekeeping;
         times.confirmed = time;
-        times.votes.clear();
-        let step = times.step_back.take().filter(|_| time.0.abs_diff(now.wall.0) <= TOLERANCE_MS);
+        times.gone_back().votes.clear();
+        let step = times
+            .gone_back()
+            .step_back
+            .take()
+            .filter(|_| time.0.abs_diff(now.wall.0) <= TOLERANCE_MS);
         let step = step.map(|step| (step, times.steady_since.1));
         let (clock, is_blocked) =
             self.lower_stamps(now, Lowering { time, step, keeps_expiry }, sink);
-        self.timekeeping.blocked_at = is_blocked.then_some(self.counters.merged);
+        self.timekeeping.gone_back().blocked_at = is_blocked.then_some(self.counters.merged);
         if were_stamps_ahead {
             // Peers have refused the latest messages on topics, so a new log has to begin.
             self.start_above(self.writer_incarnation());

@@ -32,7 +32,9 @@ pub struct MergeReport {
     pub known: u64,
     /// The number of those that only the file has.
     pub left: u64,
-    /// Up to 100 of these.
+    /// How many of these are results in whose place the mesh keeps something else.
+    pub other_results: u64,
+    /// Up to 100 of those that are left.
     pub left_lines: Vec<LeftLine>,
 }
 
@@ -42,7 +44,7 @@ pub struct MergeReport {
 pub struct LeftLine {
     /// Its number, from 1.
     pub line: u64,
-    /// The reason.
+    /// Its task, and the reason.
     pub why: String,
 }
 
@@ -70,9 +72,9 @@ async fn merge_unmerged(wanted: MergeUnmerged, call: Call) -> Result<MergeReport
         Err(MergeError::Stopped(stopped)) => return Err(stopped.into()),
         Err(error) => return Err(failed(&error)),
     };
-    let line = |(line, why): (u64, &str)| LeftLine { line, why: why.into() };
-    let left_lines = done.reasons.into_iter().map(line).collect();
-    Ok(MergeReport { merged: done.merged, known: done.known, left: done.left, left_lines })
+    let knhk_mesh::leaders::Merged { merged, known, left, other_results, reasons, .. } = done;
+    let left_lines = reasons.into_iter().map(|(line, why)| LeftLine { line, why }).collect();
+    Ok(MergeReport { merged, known, left, other_results, left_lines })
 }
 
 fn failed(error: &MergeError) -> Error {

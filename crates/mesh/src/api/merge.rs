@@ -13,6 +13,7 @@ use super::Mesh;
 use super::tasks::{NewTask, Payload, Purpose, TaskError};
 use crate::error::Stopped;
 use crate::fs::blocking;
+use crate::leaders::task_client::{check_id, check_queue};
 use crate::leaders::unmerged::{self, Record};
 use crate::leaders::{FoundError, MergeError, Merged};
 use crate::protocol::ClaimError;
@@ -33,27 +34,30 @@ enum Line {
     Plain(Map<String, Value>),
 }
 
-fn parse(text: &[u8]) -> Result<Line, &'static str> {
-    let mut fields: Map<String, Value> =
-        serde_json::from_slice(text).map_err(|_| "it is no JSON object")?;
+fn parse(number: u64, text: &[u8]) -> Result<(Place, Line), &'static str> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text)
+        .map_err(|_| "it is no JSON object, or the file is cut short")?;
+    let place = Place::of(number, &fields);
     let Some(record) = fields.remove("record") else {
         let has = |name| fields.get(name).is_some_and(Value::is_string);
         return match fields.get("kind").and_then(Value::as_str) {
-            Some("claim") if has("name") => Ok(Line::Plain(fields)),
-            Some("task" | "result") if has("queue") && has("id") => Ok(Line::Plain(fields)),
+            Some("claim") if has("name") => Ok((place, Line::Plain(fields))),
+            Some("task" | "result") if has("queue") && has("id") => {
+                Ok((place, Line::Plain(fields)))
+            }
             _ => Err("it is no task, result or claim of an unmerged.jsonl"),
         };
     };
     let record = record.as_str().and_then(Record::decode).ok_or("its record is damaged")?;
     let original = record.fields().and_then(|start| serde_json::from_str(&(start + "}")).ok());
     match original == Some(fields) {
-        true => Ok(Line::Record(record.into())),
+        true => Ok((place, Line::Record(record.into()))),
         false => Err("it was edited, and no longer matches its signed record"),
     }
 }
 
 /// Reads all lines with their numbers, so that a bad file changes nothing.
-fn read(path: &Path) -> Result<Vec<(u64, Line)>, MergeError> {
+fn read(path: &Path) -> Result<Vec<(Place, Line)>, MergeError> {
     let failed = |source| MergeError::Read { path: path.into(), source };
     if !path.metadata().map_err(failed)?.is_file() {
         return Err(failed(io::Error::other("it is no regular file")));
@@ -66,29 +70,52 @@ fn read(path: &Path) -> Result<Vec<(u64, Line)>, MergeError> {
         }
         let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text).trim_ascii();
         if !text.is_empty() {
-            let line = parse(text).map_err(|why| MergeError::Line { number, why })?;
-            lines.push((number, line));
+            lines.push(parse(number, text).map_err(|why| MergeError::Line { number, why })?);
         }
     }
-    Ok(lines)
+    if lines.is_empty() { Err(failed(io::Error::other("it is empty"))) } else { Ok(lines) }
+}
+
+/// Where a line is, and what it is about.
+struct Place {
+    number: u64,
+    /// The queue and the id of its task, if they are valid names.
+    task: Option<String>,
+    is_result: bool,
+}
+
+impl Place {
+    fn of(number: u64, fields: &Map<String, Value>) -> Place {
+        let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
+        let (queue, id) = (text("queue"), text("id"));
+        let task = check_queue(queue).and(check_id(id)).ok().map(|()| format!("{queue} {id}"));
+        Place { number, task, is_result: text("kind") == "result" }
+    }
 }
 
 impl Merged {
-    fn count(&mut self, line: u64, outcome: MergeOutcome) {
-        match outcome {
-            MergeOutcome::Merged => self.merged += 1,
-            MergeOutcome::Known => self.known += 1,
-            MergeOutcome::Unmerged => self.leave(line, "the mesh has something else in its place"),
-            MergeOutcome::Rejected => self.leave(
-                line,
-                "it is forged, or comes from a node that is frozen, denied or lacks the right",
-            ),
-        }
+    fn count(&mut self, line: &Place, outcome: MergeOutcome) {
+        let why = match outcome {
+            MergeOutcome::Merged => return self.merged += 1,
+            MergeOutcome::Known => return self.known += 1,
+            MergeOutcome::Unmerged if line.is_result => {
+                self.other_results += 1;
+                "the mesh keeps another result, or has retried, cancelled or replaced the task"
+            }
+            MergeOutcome::Unmerged => {
+                "the mesh has another task with this id, or its quota is full; add it again"
+            }
+            MergeOutcome::Rejected => {
+                "it is forged, or comes from a node that is frozen, denied or lacks the right"
+            }
+        };
+        self.leave(line, why);
     }
 
-    fn leave(&mut self, line: u64, why: &'static str) {
+    fn leave(&mut self, line: &Place, why: &str) {
         self.left += 1;
-        self.reasons.extend((self.reasons.len() < MAX_NAMED).then_some((line, why)));
+        let why = line.task.as_ref().map_or(why.into(), |task| format!("{task}: {why}"));
+        self.reasons.extend((self.reasons.len() < MAX_NAMED).then_some((line.number, why)));
     }
 }
 
@@ -118,7 +145,7 @@ impl Mesh {
             let lines = blocking(move || read(&path)).await?;
             self.check_sources(&lines).await?;
             let (mut merged, mut records) = (Merged::default(), Vec::new());
-            for (number, line) in lines {
+            for (place, line) in lines {
                 let region = match &line {
                     Line::Record(record) => &record.queue.region[..],
                     Line::Plain(it) => it.get("region").and_then(Value::as_str).unwrap_or_default(),
@@ -129,36 +156,38 @@ impl Mesh {
                         self.region()
                     }
                     _ => {
-                        merged.leave(number, "it belongs to another region; merge it there");
+                        merged.leave(&place, "it belongs to another region; merge it there");
                         continue;
                     }
                 };
                 match line {
                     Line::Plain(fields) => match node.merge_plain(&fields).await? {
-                        Ok(outcome) => merged.count(number, outcome),
-                        Err(why) => merged.leave(number, why),
+                        Ok(outcome) => merged.count(&place, outcome),
+                        Err(why) => merged.leave(&place, why),
                     },
                     Line::Record(record) if node.import_contents(&folder, &record).await? => {
-                        records.push((number, *record));
+                        records.push((place, *record));
                     }
                     Line::Record(_) => merged.leave(
-                        number,
-                        "its long body or result is neither in the folder `unmerged` beside the \
-                         file nor in the mesh",
+                        &place,
+                        "its long body or result is missing or damaged in the folder `unmerged` \
+                         beside the file, and the mesh lacks it too",
                     ),
                 }
             }
-            for (number, outcome) in self.inner.leaders.context.merge_records(records).await? {
-                merged.count(number, outcome);
+            let (places, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
+            let outcomes = self.inner.leaders.context.merge_records(&records).await?;
+            for (place, outcome) in places.iter().zip(outcomes) {
+                merged.count(place, outcome);
             }
             merged.reasons.sort_unstable();
             Ok(merged)
         })
     }
 
-    async fn check_sources(&self, lines: &[(u64, Line)]) -> Result<(), MergeError> {
+    async fn check_sources(&self, lines: &[(Place, Line)]) -> Result<(), MergeError> {
         let mut sources = std::collections::BTreeSet::new();
-        for (number, line) in lines {
+        for (Place { number, .. }, line) in lines {
             let Line::Record(record) = line else { continue };
             if record.mesh != self.inner.mesh.0 {
                 return Err(MergeError::Line { number: *number, why: "it is from another mesh" });

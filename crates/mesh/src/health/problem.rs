@@ -337,7 +337,7 @@ pub enum Problem {
     },
     /// A copy of the claims and tasks on this node had diverged, and some of it was not merged.
     #[error(
-        "the mesh went on without what only this node had accepted (tasks: {tasks}, \
+        "this node has work that was not merged, and that the mesh may lack (tasks: {tasks}, \
          results: {results}, done claims: {claims}). {}",
         match file {
             Some(file) => format!(

@@ -133,6 +133,11 @@ impl Quota {
         self.used.saturating_mul(100) >= self.limit.saturating_mul(WARN_AT_PERCENT)
     }
 
+    /// A busy queue keeps its capacity for finished tasks full, so that is only a warning.
+    pub(crate) const fn is_problem(&self) -> bool {
+        self.is_short() && !matches!(self.kind, QuotaKind::FinishedTasks(_))
+    }
+
     pub(super) fn warning(&self) -> String {
         let Quota { kind, used, limit, whose } = self;
         let scope = if kind.name().starts_with("region_") { " in its region" } else { "" };

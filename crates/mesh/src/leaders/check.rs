@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::members::{is_gone, label, reaches, reads_version_2};
 use super::repair::LogFault;
 use super::{Context, Leaders, lock};
+use crate::admission::Doubt;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::health::obstacle::{Obstacle, ObstacleKind};
@@ -187,7 +188,17 @@ impl Leaders {
             format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
         };
         let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
-        obstacle(&voters, (self.own_disk(scope), is_offline), recover)
+        let mut obstacle = obstacle(&voters, (self.own_disk(scope), is_offline), recover);
+        let is_voter = |node: &NodeId| known.as_ref().is_some_and(|known| known.names(node.0));
+        let doubts = view.trust().doubts().recent();
+        let is_clock =
+            doubts.iter().any(|(node, it)| is_voter(node) && matches!(it, Doubt::FarClock(_)));
+        if is_clock && obstacle.kind == ObstacleKind::VotersAbsent {
+            obstacle.remedy = "the clocks of this node and of a voter differ too much for a link. \
+                `knhk-mesh status` says by how much; set the one that is wrong"
+                .into();
+        }
+        obstacle
     }
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.

@@ -365,6 +365,12 @@ impl Voter {
             let id = log.id.ok_or(RequestError::Unreadable)?;
             let limit = self.context.settings.longest_wait();
             self.context.handle.ask(node, typed::discard_log(group.clone(), id), limit).await?;
+            let member = self.context.name_of(node).await.unwrap_or_default();
+            tracing::warn!(
+                target: "knhk_mesh", %member,
+                "a member has claims or tasks that this log has lost, and merges them; work \
+                 that was done meanwhile may have run twice"
+            );
         }
         self.note_agreement(node);
         Ok(())

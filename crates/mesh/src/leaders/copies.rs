@@ -134,7 +134,8 @@ impl Leaders {
         let of_log = (!uncompared.is_empty()).then(|| {
             let is_old = uncompared.iter().any(|node| is_outdated(view.node, *node, 4));
             format!(
-                "the log of {subject} was not compared with that of {} since this node started{}",
+                "the log of {subject} was not compared with that of {} since this node started. If \
+                 this disk went back in time, finished work may run again until they are back{}",
                 names(&uncompared).join(", "),
                 if is_old { "; upgrade knhk-mesh there if that lasts" } else { "" }
             )

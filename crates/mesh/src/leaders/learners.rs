@@ -97,6 +97,8 @@ impl Voter {
                 copies.behind.push(*node);
             }
         }
+        // The former log of a node stays a member for a while.
+        copies.behind.retain(|node| *node != self.context.me && !copies.in_sync.contains(node));
         let missing = self.context.missing[self.log.owner.group.scope() as usize].borrow();
         copies.behind.extend(missing.is_stuck().then_some(self.context.me));
         copies

@@ -32,8 +32,10 @@ pub struct Merged {
     pub known: u64,
     /// The number of those that only the file has.
     pub left: u64,
-    /// The numbers of up to 100 such lines, each with the reason.
-    pub reasons: Vec<(u64, &'static str)>,
+    /// How many of these are results in whose place the mesh keeps something else.
+    pub other_results: u64,
+    /// The numbers of up to 100 lines that are left, each with its task and the reason.
+    pub reasons: Vec<(u64, String)>,
 }
 
 /// Why a file was not merged.
@@ -161,19 +163,17 @@ impl Context {
         Ok(Some(left))
     }
 
-    /// Merges the numbered lines of a file, whose unfinished tasks a person wants.
+    /// Merges the lines of a file, whose unfinished tasks a person wants.
     pub(crate) async fn merge_records(
         &self,
-        records: Vec<(u64, Record)>,
-    ) -> Result<Vec<(u64, MergeOutcome)>, ClaimError> {
+        records: &[Record],
+    ) -> Result<Vec<MergeOutcome>, ClaimError> {
         let mut all = Vec::new();
-        let are_alike = |a: &Record, b: &Record| a.queue == b.queue && a.terms == b.terms;
-        for some in records.chunk_by(|a, b| are_alike(&a.1, &b.1)) {
-            let Record { queue, terms, .. } = &some[0].1;
-            let items = Vec::from_iter(some.iter().map(|(_, record)| record.item.clone()));
+        for some in records.chunk_by(|a, b| a.queue == b.queue && a.terms == b.terms) {
+            let Record { queue, terms, .. } = &some[0];
+            let items = Vec::from_iter(some.iter().map(|record| record.item.clone()));
             let terms = MergeTerms { adds_unfinished: true, ..*terms };
-            let outcomes = self.merge_items(queue, &items, terms).await?;
-            all.extend(some.iter().map(|(number, _)| *number).zip(outcomes));
+            all.extend(self.merge_items(queue, &items, terms).await?);
         }
         Ok(all)
     }

@@ -206,7 +206,11 @@ impl Leaders {
                     continue;
                 }
                 match context.merge_table(region, &copy.table, terms).await {
-                    Ok(Some(some)) => left.extend(some),
+                    Ok(Some(some)) => {
+                        let unmerged = some.len();
+                        tracing::warn!(target: "knhk_mesh", unmerged, "a diverged log was merged");
+                        left.extend(some);
+                    }
                     // That also holds for a region whose tasks have moved to its own group since.
                     Ok(None) => break,
                     Err(ClaimError::Version(_)) => {
@@ -221,7 +225,7 @@ impl Leaders {
                         return Err(error).or_debug("a superseded log is not merged yet");
                     }
                     Err(error) => {
-                        tracing::warn!(target: "knhk_mesh", %error, "a superseded log is not merged");
+                        tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");
                         left.extend(items_in(&copy.table, region));
                     }
                 }

@@ -203,7 +203,7 @@ impl Monitor {
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
         let quotas = quotas::all(view, slots, self, &undelivered, &names);
         problems
-            .extend(quotas.iter().filter(|quota| quota.is_short()).cloned().map(Problem::Quota));
+            .extend(quotas.iter().filter(|quota| quota.is_problem()).cloned().map(Problem::Quota));
         problems.extend(quotas::small_room_mismatch(view, &names));
         let credentials = credentials::all(view, &names);
         problems.extend(

@@ -139,7 +139,7 @@ async fn the_leader_tells_each_node_its_room_for_claims_which_released_ones_give
         let Quota { used, limit, .. } = quota(node, QuotaKind::Claims(Scope::Mesh)).await;
         (used, limit)
     };
-    bob.claim("done", TTL).await.unwrap().done().await.unwrap();
+    let _kept = bob.claim("kept", TTL).await.unwrap();
     let held = bob.claim("held", TTL).await.unwrap();
     assert_eq!([room(&ada).await, room(&bob).await], [(0, 131_071), (2, 131_072)]);
     held.release().await.unwrap();

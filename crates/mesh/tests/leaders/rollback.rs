@@ -195,18 +195,23 @@ async fn former_learners_are_merged_although_others_have_taken_their_places() {
 
 #[tokio::test(start_paused = true)]
 async fn of_two_voters_that_both_start_alone_one_stays() {
-    let mut cluster = Cluster::new("aa", 2, 1).await;
+    let mut cluster = Cluster::new("aaA", 2, 1).await;
     until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    work(&cluster.nodes[0], "old").await;
     let before = snapshot(&mut cluster, 0).await;
-    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
-    // It hands its vote over.
-    cluster.nodes[0].close().await;
+    // The always-on node takes the vote over.
+    cluster.add().await;
+    until_copies(&cluster.nodes[2], &["n2", "n0", "n1"]).await;
     work(&cluster.nodes[1], "lost").await;
-    cluster.kill(1).await;
+    for i in [1, 2] {
+        cluster.kill(i).await;
+    }
     roll_back(&mut cluster, 0, &before, false).await;
     work(&cluster.nodes[0], "meanwhile").await;
     sleep(seconds(40)).await;
-    cluster.restart(1, true).await;
+    for i in [2, 1] {
+        cluster.restart(i, true).await;
+    }
     for node in &cluster.nodes {
         has_work(node, "lost").await;
         has_work(node, "meanwhile").await;

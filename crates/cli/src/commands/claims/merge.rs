@@ -7,11 +7,12 @@ use std::time::Duration;
 use knhk_mesh_gateway::merge::{LeftLine, MergeReport, MergeSource};
 use knhk_mesh_gateway::operations::MergeUnmerged;
 
-use crate::commands::{absolute_path, show};
+use crate::commands::{absolute_path, print_json, without_controls};
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::formatting::counted;
+use crate::output::stdout;
 
 /// The default of `--timeout`. Long results may have to be copied over a slow line.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -24,7 +25,18 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     at.connection.timeout.get_or_insert(TIMEOUT);
     let merge = MergeUnmerged::new(MergeSource { path: absolute_path(path)?, key });
-    show(&Link::to(&at.connection)?, merge, json, |report| text(&report)).await
+    let answer = Link::to(&at.connection)?.json(merge).await?;
+    let report: MergeReport = without_controls(&answer)?;
+    if json {
+        print_json(&answer)?;
+    } else {
+        stdout::print(&text(&report))?;
+    }
+    if report.left == report.other_results {
+        return Ok(());
+    }
+    let help = "keep the file. Mend what the lines say, and run the command again";
+    Err(Failure::new(Code::Conflict, &"some lines were not merged", help))
 }
 
 fn text(MergeReport { merged, known, left, left_lines, .. }: &MergeReport) -> String {

@@ -57,7 +57,7 @@ pub(crate) enum Command {
     Reopen(Reopen),
     /// List the claims that are held or done
     Claims(Claims),
-    /// Show the nodes that decide about claims, replace lost ones, or merge what they had
+    /// Show the voters, replace lost ones, or merge what they had
     Leaders(Leaders),
 }
 

@@ -69,7 +69,8 @@ fn kept(recovery: &Recovery) -> String {
     }
     format!(
         "{first}not reached: {}. When they return, the work that they have finished is merged, \
-         and each lists its unfinished tasks\n",
+         and each lists its unfinished tasks. One that was retired lists both, for \
+         `leaders merge`\n",
         unreached.join(", ")
     )
 }
