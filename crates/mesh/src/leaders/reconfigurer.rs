@@ -307,6 +307,9 @@ impl Reconfigurer {
         nodes: Vec<(NodeKey, State)>,
         limit: Duration,
     ) -> BTreeMap<NodeKey, VoterId> {
+        // A node may return while its invitation times out, and must not be paused for that.
+        let unreached = nodes.iter().filter(|(_, state)| *state != State::Here);
+        self.unreached.extend(unreached.map(|(node, _)| *node));
         let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
             let (voter, group) = (Arc::clone(&self.voter), group.clone());
             async move {

@@ -452,6 +452,9 @@ pub(crate) struct Subscribers {
     copies: [ReplayCache; 2],
     /// The number of new subscriptions until the next sweep for ended ones.
     until_cleanup: usize,
+    /// The last backward step of the clock in milliseconds, and the former start of each queue that
+    /// it has changed.
+    last_step_back: (u64, Vec<(Weak<Queue>, WallMs)>),
 }
 
 impl Subscribers {
@@ -487,11 +490,25 @@ impl Subscribers {
 
     /// Handles a clock that was set back to `now`, by `step_ms`. Subscriptions that began while it
     /// was ahead would skip all messages until that time.
-    pub(super) fn set_back(&self, now: WallMs, step_ms: u64) {
+    pub(super) fn set_back(&mut self, now: WallMs, step_ms: u64) {
+        let mut changed = Vec::new();
         let queues = Scope::ALL.into_iter().flat_map(|scope| self.all(scope));
         for queue in queues.filter(|queue| queue.since() > now) {
+            changed.push((Arc::downgrade(&queue), queue.since()));
             let began = queue.since().0.saturating_sub(step_ms).min(now.0);
             queue.since.store(began, Ordering::Relaxed);
+        }
+        self.last_step_back = (step_ms, changed);
+    }
+
+    /// Handles a clock that was set forward. If that reverses the last backward step, the starts
+    /// were right, and old messages that anti-entropy brings have to be skipped again.
+    pub(super) fn set_forward(&mut self, step_ms: u64) {
+        if self.last_step_back.0.abs_diff(step_ms) > MAX_AHEAD.as_millis() as u64 {
+            return;
+        }
+        for (queue, since) in std::mem::take(&mut self.last_step_back).1 {
+            queue.upgrade().inspect(|queue| queue.since.store(since.0, Ordering::Relaxed));
         }
     }
 
@@ -513,5 +530,26 @@ impl Drop for Subscribers {
         for queue in Scope::ALL.into_iter().flat_map(|scope| self.all(scope)) {
             queue.push(queue.end.cursor(), Arc::new(Err(SubscribeError::Stopped)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_follows_the_clock_back_and_returns_only_if_that_step_is_reversed() {
+        const HOUR: u64 = 3_600_000;
+        let mut subscribers = Subscribers::default();
+        let queue = subscribers.queue(Scope::Mesh, WallMs(100 * HOUR));
+        subscribers.add(Scope::Mesh, Pattern::new(b"news"), &queue);
+
+        subscribers.set_back(WallMs(91 * HOUR), 10 * HOUR);
+        assert_eq!(queue.since(), WallMs(90 * HOUR));
+        // The machine sleeps.
+        subscribers.set_forward(12 * HOUR);
+        assert_eq!(queue.since(), WallMs(90 * HOUR));
+        subscribers.set_forward(10 * HOUR + 20);
+        assert_eq!(queue.since(), WallMs(100 * HOUR));
     }
 }

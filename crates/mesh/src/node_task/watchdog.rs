@@ -91,6 +91,8 @@ impl NodeTask {
             self.effects.subscribers.set_back(now.wall, expected - now.wall.0);
             self.effects.dialler.reset_backoffs(Instant::now());
             self.input(Input::Moved(&[]));
+        } else if let Some(step_ms) = now.wall.0.checked_sub(expected) {
+            self.effects.subscribers.set_forward(step_ms);
         }
     }
 
