@@ -7,6 +7,7 @@ use crate::regions;
 use bytes::Bytes;
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::identity::{Incarnation, NodeId, Scope};
+use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::topics::{Delivery, for_each};
 use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::{Network, World};
@@ -98,6 +99,22 @@ fn the_messages_of_a_region_stay_there_and_those_of_a_denied_node_go() {
     world.run_for(seconds(3));
     let kept = |i: usize| Scope::ALL.into_iter().any(|s| !world.node(i).topics(s).is_empty());
     assert!(!(1..6).any(kept));
+}
+
+#[test]
+fn a_peer_with_the_messages_of_a_retired_node_does_not_bring_them_a_second_time() {
+    let mut world = settled(4, Config::default(), 1);
+    let author = world.id(3);
+    publish(&mut world, 3, Scope::Mesh, "once");
+    world.run_for(seconds(1));
+    let frame = world.node(1).topics(Scope::Mesh).kept().next().unwrap().clone();
+    world.kill(3);
+    world.run_for(seconds(5));
+    world.retire(0, author, true).unwrap();
+    world.run_for(seconds(5));
+    world.inject(1, 0, Lane::Bulk, &Message::Signed(frame).encode());
+    world.run_for(seconds(5));
+    assert_eq!(delivered(&mut world, 0)[&author], ["once"]);
 }
 
 #[test]
