@@ -105,6 +105,7 @@ fn the_messages_of_a_region_stay_there_and_those_of_a_denied_node_go() {
 fn a_peer_with_the_messages_of_a_retired_node_does_not_bring_them_a_second_time() {
     let mut world = settled(4, Config::default(), 1);
     let author = world.id(3);
+    world.take_deliveries(0);
     publish(&mut world, 3, Scope::Mesh, "once");
     world.run_for(seconds(1));
     let frame = world.node(1).topics(Scope::Mesh).kept().next().unwrap().clone();
