@@ -77,7 +77,7 @@ impl Content {
         Some((Content { of_task: *kind >= 2, ..content }, rest))
     }
 
-    /// Formats its [`StoredName`] at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
+    /// The name by which a task refers to it at `node`. `stem` is `tasks/QUEUE/PURPOSE`.
     pub fn stored_name(&self, stem: &str, node: NodeId) -> String {
         format!("{stem}-{}-{}-{}", HEXLOWER.encode(&self.hash), self.size, HEXLOWER.encode(&node.0))
     }
@@ -90,37 +90,6 @@ impl Content {
     /// The number of bytes in the ranges before `index`.
     pub fn bytes_before(&self, index: u32) -> u64 {
         self.size.min(u64::from(index) * RANGE)
-    }
-}
-
-/// The name by which a task refers to a blob: `tasks/QUEUE/PURPOSE-HASH-SIZE-NODE`. It can be read
-/// like a file, but is not in the catalogue, so nobody can overwrite it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StoredName {
-    /// The BLAKE3 hash.
-    pub hash: [u8; 32],
-    /// The size in bytes.
-    pub size: u64,
-    /// The node that stored it, which readers ask first.
-    pub node: NodeId,
-}
-
-impl StoredName {
-    /// Returns `None` if `name` does not have this form.
-    pub fn parse(name: &str) -> Option<Self> {
-        let bytes = |hex: &str| HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok();
-        let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
-        let (_purpose, rest) = rest.split_once('-')?;
-        let (hash, rest) = rest.split_once('-')?;
-        let (size, node) = rest.split_once('-')?;
-        let Content { hash, size, .. } =
-            Content::new(Scope::Mesh, bytes(hash)?, size.parse().ok()?)?;
-        Some(StoredName { hash, size, node: NodeId(bytes(node)?) })
-    }
-
-    /// The blob that it names in `scope`.
-    pub const fn content(&self, scope: Scope) -> Content {
-        Content { of_task: true, scope, hash: self.hash, size: self.size }
     }
 }
 

@@ -1,17 +1,28 @@
 //! The arrows between the crates: cli -> gateway -> mesh -> net, store -> base -> core <- sim <-
-//! cli. The command line also uses mesh and core directly, and telemetry stands beside the gateway.
+//! cli, and mesh -> table -> core. The command line also uses mesh and core directly, and telemetry
+//! stands beside the gateway.
 
 use super::source::Source;
 use super::tree::Tree;
 use super::{Violation, found, holds};
 
 /// Each crate's folder, and the crates of this repository that it may depend on.
-const ARROWS: [(&str, &[&str]); 10] = [
+const ARROWS: [(&str, &[&str]); 11] = [
     ("core", &[]),
     ("base", &["knhk-mesh-core"]),
     ("net", &["knhk-mesh-base", "knhk-mesh-core"]),
     ("store", &["knhk-mesh-base", "knhk-mesh-core"]),
-    ("mesh", &["knhk-mesh-base", "knhk-mesh-core", "knhk-mesh-net", "knhk-mesh-store"]),
+    ("table", &["knhk-mesh-core"]),
+    (
+        "mesh",
+        &[
+            "knhk-mesh-base",
+            "knhk-mesh-core",
+            "knhk-mesh-net",
+            "knhk-mesh-store",
+            "knhk-mesh-table",
+        ],
+    ),
     ("sim", &["knhk-mesh-core"]),
     ("gateway", &["knhk-mesh"]),
     ("telemetry", &["knhk-mesh", "knhk-mesh-core"]),
@@ -29,9 +40,19 @@ const ARROWS: [(&str, &[&str]); 10] = [
 ];
 /// The test harness, which mesh, gateway and cli may have as a dev-dependency.
 const TESTKIT: &str = "knhk-mesh-testkit";
-/// Crates with sockets, threads or the system's randomness: none is for core.
-const NOT_IN_CORE: [&str; 9] =
-    ["tokio", "mio", "quinn", "rustls", "socket2", "rand", "getrandom", "rayon", "redb"];
+/// Crates with sockets, threads or the system's randomness: none is for core or the table.
+const IMPURE: [&str; 10] = [
+    "tokio",
+    "openraft",
+    "mio",
+    "quinn",
+    "rustls",
+    "socket2",
+    "rand",
+    "getrandom",
+    "rayon",
+    "redb",
+];
 
 /// The dependencies of a manifest: name, line, and whether only tests see it.
 fn dependencies(manifest: &Source) -> Vec<(&str, usize, bool)> {
@@ -71,8 +92,8 @@ fn arrows_point_one_way(tree: &Tree) -> Vec<Violation> {
                 let say = format!("{folder} depends on {name}; it may only on {allowed:?}");
                 out.push(Violation::new(&manifest.path, line, say));
             }
-            if folder == "core" && !dev && NOT_IN_CORE.contains(&name) {
-                let say = format!("{name} in core; it belongs in the shell (crates/mesh)");
+            if matches!(folder, "core" | "table") && !dev && IMPURE.contains(&name) {
+                let say = format!("{name} in {folder}; it belongs in the shell (crates/mesh)");
                 out.push(Violation::new(&manifest.path, line, say));
             }
         }
@@ -92,6 +113,7 @@ fn crates_depend_in_one_direction() {
         ("crates/mesh/Cargo.toml", "[dependencies.knhk-mesh-core]\npath = \"../core\"\n"),
         ("crates/sim/Cargo.toml", "[target.'cfg(unix)'.dependencies.knhk-mesh]\npath = \"\"\n"),
         ("crates/cli/Cargo.toml", "[dependencies]\nknhk-mesh-fuzz.workspace = true\n"),
+        ("crates/table/Cargo.toml", "[dependencies]\nopenraft = \"1\"\nknhk-mesh-base = \"1\"\n"),
         ("crates/fifth/Cargo.toml", "[package]\nname = \"fifth\"\n"),
     ];
     assert_eq!(
@@ -101,7 +123,9 @@ fn crates_depend_in_one_direction() {
             "crates/core/Cargo.toml:4",
             "crates/core/Cargo.toml:8",
             "crates/fifth/Cargo.toml:1",
-            "crates/sim/Cargo.toml:1"
+            "crates/sim/Cargo.toml:1",
+            "crates/table/Cargo.toml:2",
+            "crates/table/Cargo.toml:3"
         ]
     );
 }

@@ -49,6 +49,12 @@ const BASE: Crate = Crate {
 const NET: Crate =
     Crate { root: "crates/net/src/lib.rs", layers: &[&["admission"], &["transport"]], beside: &[] };
 
+const TABLE: Crate = Crate {
+    root: "crates/table/src/lib.rs",
+    layers: &[&["protocol"], &["tasks"], &["table"]],
+    beside: &[],
+};
+
 const MESH: Crate = Crate {
     root: "crates/mesh/src/lib.rs",
     layers: &[
@@ -127,7 +133,7 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, BASE, NET, MESH, SIM, TELEMETRY, GATEWAY, CLI];
+const CRATES: &[Crate] = &[CORE, BASE, NET, TABLE, MESH, SIM, TELEMETRY, GATEWAY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.

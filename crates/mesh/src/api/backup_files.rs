@@ -18,9 +18,9 @@ use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
-use crate::protocol::SavedClaims;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::Task;
+use crate::protocol::{SavedClaims, content_of};
 use crate::storage::blob_store::RemovalPause;
 use crate::storage::with_files::Head;
 
@@ -45,7 +45,10 @@ pub(super) fn needed_contents(
     let mut seen = BTreeSet::new();
     let of_tasks = saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|(queue, tasks)| {
         let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
-        tasks.iter().flat_map(Task::stored).map(move |name| (name.content(scope), Some(name.node)))
+        tasks
+            .iter()
+            .flat_map(Task::stored)
+            .map(move |name| (content_of(&name, scope), Some(name.node)))
     });
     files
         .into_iter()

@@ -22,7 +22,8 @@ use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::node_task::NodeView;
 use crate::node_task::observer::Deed;
-use crate::protocol::files::{Content, RANGE, StoredName};
+use crate::protocol::StoredName;
+use crate::protocol::files::{Content, RANGE};
 use crate::storage::blob_store::{BlobWriter, FileError};
 use crate::task_storage;
 

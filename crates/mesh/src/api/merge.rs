@@ -16,9 +16,8 @@ use crate::fs::blocking;
 use crate::leaders::task_client::{check_id, check_queue};
 use crate::leaders::unmerged::{self, Record};
 use crate::leaders::{FoundError, MergeError, Merged};
-use crate::protocol::ClaimError;
-use crate::protocol::files::StoredName;
 use crate::protocol::merge::MergeOutcome;
+use crate::protocol::{ClaimError, StoredName, content_of};
 use crate::storage::blob_store::FileError;
 
 /// A line of the longest task is shorter.
@@ -205,7 +204,7 @@ impl Mesh {
         for stored in record.stored() {
             let path = folder.join(unmerged::path_of(&stored));
             let is_imported = self.import_content(&record.queue.text, path, &stored).await?;
-            let name = stored.content(self.scope).stored_name("tasks/q/body", stored.node);
+            let name = content_of(&stored, self.scope).stored_name("tasks/q/body", stored.node);
             if !is_imported && !self.can_read(&name).await {
                 return Ok(false);
             }

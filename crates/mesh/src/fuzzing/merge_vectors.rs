@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use knhk_mesh_table::Table;
 use openraft::StoredMembership;
 
 use super::vectors::{Samples, announcement, batch, group, holder, log_id, members, name};
-use crate::leaders::table::Table;
 use crate::protocol::copies::{LogComparison, LogEnd, LogReport};
 use crate::protocol::merge::{Events, Merge, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery, TaskRequest, TaskSpec};

@@ -10,13 +10,13 @@ mod vectors;
 
 use std::time::Duration;
 
+use knhk_mesh_table::Table;
 use openraft::{Entry, EntryPayload, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::agents::read_index;
 use crate::leaders::log::{Meta, Owner};
-use crate::leaders::table::Table;
 use crate::protocol::streams::Header;
 use crate::protocol::{Agent, Announcement, Answer, Batch, Name, Request, Types, VoterId, encode};
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{Keypair, MeshId};
+use knhk_mesh_table::Table;
 
 use super::vectors::{Samples, batch, holder, name};
-use crate::leaders::table::Table;
 use crate::protocol::attempts::{FinishAndTake, Pause, Schedule, TakeRequest, WorkerRow};
 use crate::protocol::changes::{ChangesQuery, Exclusion};
 use crate::protocol::inspection::{FailureGroup, LastHour, Search, Span};
@@ -95,7 +95,7 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
     table.is_open = true;
     let mut outcomes =
         table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.clone().into() });
-    let pause = Pause { failures: 3, left: TTL };
+    let pause = Pause::new(3, TTL);
     outcomes.push(Outcome::Task(TaskOutcome::Paused(pause, Default::default())));
     let queries = [
         ("all_counts", TaskQuery::AllCounts),
@@ -217,9 +217,12 @@ pub(super) fn of_exclusions() -> [(&'static str, Samples); 4] {
 pub(super) fn of_inspection() -> [(&'static str, Samples); 2] {
     let query = |query| encode(&Request::Leader("eu".into(), Query::ReadQueue(name("q"), query)));
     let reply = |reply| encode(&Answer::TaskReply(reply));
-    let (state, cause) = (Some(TaskState::Failed), Some("c".into()));
-    let search = Search { state, text: "t".into(), cause, after: 1 };
-    let group = FailureGroup { cause: "c".into(), count: 2, task: "a".into(), example: "e".into() };
+    let mut search = Search::default();
+    search.state = Some(TaskState::Failed);
+    search.text = "t".into();
+    search.cause = Some("c".into());
+    search.after = 1;
+    let group = FailureGroup::new("c".into(), 2, "a".into(), "e".into());
     let (task, worker) = ("a".into(), ([9; 32], "w".into()));
     let span = Span { task, number: 1, fence: 2, worker, started_ms: 3, duration_ms: 4, end: None };
     let hour = LastHour { now_ms: 7, intervals: vec![[5, 6]], spans: vec![span] };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
+use knhk_mesh_table::Table;
 use openraft::error::{InstallSnapshotError, SnapshotMismatch};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
@@ -15,7 +16,6 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Stored
 use super::decode;
 use crate::agents::index_of;
 use crate::leaders::log::{Meta, Owner};
-use crate::leaders::table::Table;
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
 use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};

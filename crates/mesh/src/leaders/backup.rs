@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_table::Table;
 use tokio::time::sleep;
 
 use super::merging::{Items, of_claims};
-use super::table::Table;
 use super::{Context, Leaders};
 use crate::dropped::Dropped;
 use crate::error::{Stopped, VersionError};

@@ -7,12 +7,12 @@ use std::time::Duration;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::time::WallMs;
+use knhk_mesh_table::Table;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Leaders;
 use super::duties::announcement;
-use super::table::Table;
 use crate::admission::FirstGroup;
 use crate::dropped::Dropped;
 use crate::protocol::copies::Origin;

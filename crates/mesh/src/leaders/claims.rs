@@ -13,11 +13,11 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::batcher::Op;
-use super::table::Table;
 use super::timeouts::{timeout_for, until_overdue};
 use super::{Context, Leaders, lock};
 use crate::error::Stopped;

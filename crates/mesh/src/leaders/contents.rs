@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_table::Shared;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::members::is_outdated;
-use super::tasks::Shared;
 use super::voter::Voter;
 use super::{Context, Leaders, lock};
 use crate::fs::blocking;
 use crate::protocol::attempts::Fingerprint;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::{Payload, fingerprint};
-use crate::protocol::{Answer, NodeKey, VoterId, typed};
+use crate::protocol::{Answer, NodeKey, VoterId, content_of, typed};
 use crate::storage::blob_store::BlobStore;
 
 /// The shortest time between two scans of the tasks. A scan gets at most a twentieth of the time.
@@ -68,7 +68,7 @@ fn missing_in(
                 [(Some(&task.spec.body), task.author()), (task.result.as_ref(), worker)]
             {
                 let Some(stored) = payload.and_then(Payload::stored) else { continue };
-                let content = stored.content(scope);
+                let content = content_of(&stored, scope);
                 if store.is_none_or(|store| !store.is_whole(&content)) {
                     missing.insert(content, by.map_or(stored.node, NodeId));
                 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
+use knhk_mesh_table::Table;
 
 use super::members::{is_gone, is_outdated, label, reaches};
 use super::probe::Verdict;
-use super::table::Table;
 use super::{Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;

@@ -43,8 +43,7 @@ impl Voter {
     pub(super) async fn apply_exclusions(&self, excluded: &Excluded) {
         let is_due = {
             let table = &self.log.state().table;
-            let known = &table.tasks.exclusions;
-            table.version() >= 3 && table.is_open && (known.is_stale || known.nodes != *excluded)
+            table.version() >= 3 && table.is_open && !table.tasks.excludes(excluded)
         };
         if is_due {
             self.propose(Command::Exclude(excluded.clone())).await;

@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
+use knhk_mesh_table::Table;
 
 use super::copies::{Recovery, RecoverySource};
 use super::duties::announcement;
 use super::members::label;
 use super::recovery::LogCopy;
 use super::repair::LogFault;
-use super::table::Table;
 use super::{Context, Leaders, lock};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -248,7 +248,7 @@ impl Leaders {
         // The operator says that no node with a disk will return.
         context.handle.end_recovery_if(|view| view.node.recovers_silently()).await;
         if epoch > 0 {
-            table.start_fences(&group);
+            table.start_fences(group.epoch, group.random);
         }
         let (source, as_of_ms) =
             self.fall_back_on_backup(&mut table, &group.region, holder).await?;

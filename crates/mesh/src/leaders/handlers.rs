@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_table::Table;
 use tokio::time::Instant;
 
 use super::access::refusal_of_claim;
 use super::log::Owner;
-use super::table::Table;
 use super::voter::Voter;
 use super::{Leaders, claims, lock, task_client};
 use crate::dropped::Dropped;

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
     Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
@@ -28,7 +29,6 @@ use tokio::time::Instant;
 use super::lock;
 use super::snapshots::{Growth, read_parts};
 use super::stall::Writes;
-use super::table::Table;
 use crate::fs::{StoreError, blocking};
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
 use crate::storage::rows::{self, FORMAT_KNOWN, RowFile, Rows};

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_table::Table;
 
 use super::Context;
-use super::table::Table;
 use super::unmerged::Record;
 use crate::error::Stopped;
 use crate::protocol::merge::{EventRow, Merge, MergeItem, MergeOutcome, MergeTerms};

@@ -27,6 +27,8 @@ mod contents;
 mod copies;
 mod duties;
 mod exclusion;
+#[cfg(test)]
+mod fairness_tests;
 mod groups;
 mod hand_over;
 mod handlers;
@@ -53,9 +55,7 @@ mod snapshots;
 mod space;
 mod stall;
 mod superseded;
-pub(crate) mod table;
 pub(crate) mod task_client;
-mod tasks;
 mod timeouts;
 pub(crate) mod unmerged;
 mod vanished;
@@ -76,6 +76,7 @@ use knhk_mesh_core::config::{OutOfRange, Settings};
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_core::summary::Roles;
+use knhk_mesh_table::Table;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -89,7 +90,6 @@ use crate::protocol::{Announcement, GroupId, NodeKey};
 use crate::storage::blob_store::BlobStore;
 use log::Log;
 use repair::LogFault;
-use table::Table;
 use voter::Voter;
 
 pub use crate::health::obstacle::{Obstacle, ObstacleKind};
@@ -102,9 +102,9 @@ pub(crate) use contents::Missing;
 pub use copies::{Copies, Recovery, RecoverySource};
 pub use groups::FoundError;
 pub use hand_over::{KeptSeat, WhyKept};
+pub(crate) use knhk_mesh_table::FORGOTTEN_AT_ONCE;
 pub(crate) use log::inspect as inspect_log;
 pub use merging::{MergeError, Merged};
-pub(crate) use tasks::FORGOTTEN_AT_ONCE;
 
 /// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;

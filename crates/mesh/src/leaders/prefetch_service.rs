@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use knhk_mesh_table::Pending;
+use knhk_mesh_table::Tasks;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::lock;
-use super::tasks::Tasks;
-use super::tasks::prefetch::Pending;
 use super::voter::Voter;
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Command, Name, Outcome};

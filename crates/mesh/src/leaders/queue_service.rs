@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use knhk_mesh_core::node::Node;
+use knhk_mesh_table::Table;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::Verdict;
 use super::lock;
 use super::members::{is_outdated, reads_version};
-use super::table::Table;
 use super::voter::Voter;
 use super::workers::{Report, Workers};
 use crate::protocol::attempts::{TakeRequest, worker_key};

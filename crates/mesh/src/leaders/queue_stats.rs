@@ -15,14 +15,14 @@ impl Leaders {
             let state = voter.log.state();
             let mut queues = state.table.queues();
             all.extend(queues.by_ref().take(MAX_NAMED).map(|(name, counts)| (name.into(), counts)));
-            let rest = queues.map(|(_, counts)| counts).reduce(|a, b| Counts {
-                waiting: a.waiting + b.waiting,
-                ready: a.ready + b.ready,
-                held: a.held + b.held,
-                done: a.done + b.done,
-                failed: a.failed + b.failed,
-                cancelled: a.cancelled + b.cancelled,
-                ..Counts::default()
+            let rest = queues.map(|(_, counts)| counts).reduce(|mut sum, counts| {
+                sum.waiting += counts.waiting;
+                sum.ready += counts.ready;
+                sum.held += counts.held;
+                sum.done += counts.done;
+                sum.failed += counts.failed;
+                sum.cancelled += counts.cancelled;
+                sum
             });
             all.extend(rest.map(|counts| (String::new(), counts)));
         }

@@ -12,13 +12,13 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_table::Table;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::copies::Recovery;
 use super::log::Log;
 use super::members::{reaches, reads_version};
-use super::table::Table;
 use super::{Context, FoundError, Leaders, lock};
 use crate::dropped::Dropped;
 use crate::error::Stopped;

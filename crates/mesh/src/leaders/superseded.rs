@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
 use tokio::time::timeout;
 
 use super::log::Log;
 use super::merging::{Items, of_claims};
 use super::recovery::{LogCopy, MAX_TABLE};
-use super::table::Table;
 use super::{Leaders, lock};
 use crate::dropped::Dropped;
 use crate::fs::{blocking, new_file};

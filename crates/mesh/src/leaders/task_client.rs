@@ -23,8 +23,8 @@ use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, TakeReq
 use crate::protocol::merge::MergeItem;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
-    MAX_INLINE, PART_BYTES, Payload, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
-    TaskRequest, TaskSpec, TaskState,
+    MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
+    TaskReply, TaskRequest, TaskSpec, TaskState,
 };
 use crate::protocol::{Action, Answer, ClaimError, ClaimState, Name, Outcome, Query, Typed, typed};
 
@@ -67,11 +67,11 @@ pub(crate) fn check_id(id: &str) -> Checked {
 }
 
 fn check_payload(payload: &Payload) -> Checked {
-    match payload {
-        Payload::Bytes(bytes) => {
+    match payload.borrowed() {
+        PayloadRef::Bytes(bytes) => {
             require(bytes.len() <= MAX_INLINE, "a body or a result has up to 4,096 bytes")
         }
-        Payload::File(name) => {
+        PayloadRef::File(name) => {
             require((1..=255).contains(&name.len()), "the name of a file has 1 to 255 bytes")
         }
     }

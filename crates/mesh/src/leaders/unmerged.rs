@@ -22,10 +22,10 @@ use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::fs::new_file::{self, NewFile};
 use crate::health::Problem;
-use crate::protocol::files::{Content, StoredName};
+use crate::protocol::files::Content;
 use crate::protocol::merge::{MergeItem, MergeTerms};
-use crate::protocol::tasks::{Payload, Task, TaskState};
-use crate::protocol::{Name, NodeKey, encode};
+use crate::protocol::tasks::{Payload, PayloadRef, Task, TaskState};
+use crate::protocol::{Name, NodeKey, StoredName, content_of, encode};
 use crate::storage::blob_store::BlobStore;
 
 pub(crate) const FILE: &str = "unmerged.jsonl";
@@ -144,7 +144,7 @@ impl Leaders {
                 let record = Record { mesh, source, terms, queue, item };
                 if let Some((folder, store)) = folder.as_ref().zip(store.as_ref()) {
                     for stored in record.stored() {
-                        let content = stored.content(record.scope());
+                        let content = content_of(&stored, record.scope());
                         export(store, &content, &folder.join(path_of(&stored)))?;
                     }
                 }
@@ -187,9 +187,9 @@ fn task_fields(queue: &Name, task: &Task) -> String {
     );
     for (field, payload) in [("body", Some(&task.spec.body)), ("result", task.result.as_ref())] {
         let Some(payload) = payload else { continue };
-        let (suffix, value) = match payload {
-            Payload::File(name) => ("_file", quoted(name)),
-            Payload::Bytes(bytes) => match str::from_utf8(bytes) {
+        let (suffix, value) = match payload.borrowed() {
+            PayloadRef::File(name) => ("_file", quoted(name)),
+            PayloadRef::Bytes(bytes) => match str::from_utf8(bytes) {
                 Ok(text) => ("", quoted(text)),
                 Err(_) => ("_base64", quoted(&BASE64.encode(bytes))),
             },

@@ -26,7 +26,9 @@ pub(crate) struct SeenQueues(Mutex<BTreeMap<Key, Seen>>);
 impl SeenQueues {
     /// The worker has got a task from the leaders of `epoch`, so its queue has at least that one.
     pub(crate) fn note_task(&self, key: Key, epoch: u16) {
-        entry(&mut lock(&self.0), key, Counts { held: 1, epoch, ..Counts::default() });
+        let mut counts = Counts::default().in_epoch(epoch);
+        counts.held = 1;
+        entry(&mut lock(&self.0), key, counts);
     }
 
     /// How many tasks the queue had when the worker last saw it.

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use knhk_mesh_table::Table;
 use tokio::time::{sleep, timeout};
 
 use super::Leaders;
-use super::table::Table;
 use crate::protocol::Name;
 
 /// The shortest time between two checks, so that many waiters do not slow down each commit.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_table::{Queue, Tasks};
 use tokio::time::Instant;
 
 use super::Context;
 use super::prefetch_service::WaitingPrefetches;
-use super::tasks::{Queue, Tasks};
 use crate::dropped::Dropped;
 use crate::members::{Presence, presence};
 use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
@@ -136,7 +136,7 @@ impl View<'_> {
         // After a pause, it tries one task at a time.
         let is_paused =
             (!left.is_zero() || self.is_busy(key)) && (streak.is_broken() || has_healthy());
-        is_paused.then_some(Pause { failures: streak.failures, left })
+        is_paused.then_some(Pause::new(streak.failures, left))
     }
 }
 

@@ -1,7 +1,5 @@
-//! Claims: the queries to a leader, the commands in its Raft log, and the types that callers see.
+//! Claims: the queries to a leader, and the types that callers see.
 
-use std::cmp::Ordering;
-use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
@@ -9,16 +7,11 @@ use knhk_mesh_core::error::{MissingRight, in_words};
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::changes::Excluded;
-use super::merge::EventChunk;
-use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskQuery, TaskRequest};
-use super::{GroupId, NodeKey, VoterId};
+use super::tasks::{Part, TaskQuery, TaskRequest};
+use super::{Action, ClaimState, GroupId, Holder, Lease, Name, NodeKey};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::{Stopped, VersionError};
-
-/// The most claims or changes in one answer.
-pub(crate) const PAGE: usize = 128;
 
 /// What any member may ask a leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,193 +40,6 @@ pub(crate) enum Query {
 
 /// A position in the stream of claim changes: the group, and the number of changes so far.
 pub(crate) type Position = (GroupId, u64);
-
-/// What to do with a claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Action {
-    /// Gets the claim for this time, unless somebody else has it.
-    Take(Duration),
-    /// Keeps the claim for this time from now.
-    Renew(Duration),
-    /// Frees the claim.
-    Release,
-    /// Marks the claim as done, so that nobody gets it for 30 days.
-    Done,
-}
-
-impl Action {
-    /// The time to live of the claim after this action, if it is still held then.
-    pub(crate) const fn ttl(self) -> Option<Duration> {
-        match self {
-            Action::Take(ttl) | Action::Renew(ttl) => Some(ttl),
-            Action::Release | Action::Done => None,
-        }
-    }
-}
-
-/// The state of a claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ClaimState {
-    /// Somebody holds it.
-    Held,
-    /// Its holder finished the work.
-    Done,
-    /// Its holder freed it. Only a stream of changes shows this.
-    Released,
-    /// Its time ran out. Only a stream of changes shows this.
-    Expired,
-}
-
-/// The name of a claim in its scope.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Name {
-    /// Empty in the scope of the mesh.
-    pub(crate) region: String,
-    pub(crate) text: String,
-}
-
-impl Name {
-    pub(crate) fn starts_with(&self, prefix: &Name) -> bool {
-        self.region == prefix.region && self.text.starts_with(&prefix.text)
-    }
-}
-
-impl Ord for Name {
-    fn cmp(&self, other: &Self) -> Ordering {
-        // An empty string has no valid address, at which glibc's `memcmp` is slow with AVX-512.
-        let regions = self.region.bytes().cmp(other.region.bytes());
-        regions.then_with(|| self.text.cmp(&other.text))
-    }
-}
-
-impl PartialOrd for Name {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-/// Who has a claim. Two holders differ if any of the fields does.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct Holder {
-    pub(crate) node: NodeKey,
-    pub(crate) agent: String,
-    /// A random number of the holder. A retry has the same one, which makes requests idempotent.
-    pub(crate) nonce: u64,
-}
-
-/// A claim with its holder, as the table of a group keeps it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Lease {
-    pub(crate) name: Name,
-    pub(crate) holder: Holder,
-    pub(crate) fence: u64,
-    pub(crate) state: ClaimState,
-    /// The remaining time. Inside the table, this is the expiry time on the table's clock instead.
-    pub(crate) left: Duration,
-}
-
-impl Lease {
-    pub(crate) fn seen_at(&self, clock: Duration) -> Lease {
-        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
-    }
-}
-
-/// A chunk of the initial claims of a new group.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Import {
-    pub(crate) leases: Vec<Lease>,
-    pub(crate) last_fence: u64,
-    pub(crate) is_last: bool,
-}
-
-/// A change of the table, which all voters make in the order of the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Command {
-    Claim(Name, Holder, Action),
-    /// Names the founder of a region's group, unless there is one. From then on, the claims of the
-    /// region do not change here.
-    Appoint(String, VoterId, NodeKey),
-    Import(Import),
-    /// Only advances the clock.
-    Tick,
-    /// Only marks the table as one of version 2. Voters of version 1 cannot read this command and
-    /// those that follow.
-    Upgrade,
-    TaskRequest(TaskRequest),
-    /// A chunk of the initial tasks of a new group.
-    Tasks(Part),
-    /// Forgets the tasks of a region, whose own group has them now.
-    Moved(String),
-    /// The leader's time in milliseconds since 1970, for the history of tasks. It also marks the
-    /// table as one of version 3. Voters of version 2 cannot read it.
-    WallClock(u64),
-    /// Replaces the list of the nodes that are frozen or denied. Since version 3.
-    Exclude(Excluded),
-    /// The random number from which this leader counts the ids of events. It also marks the table
-    /// as one of version 4. Older voters cannot read it, or the next command.
-    Begin(u64),
-    /// A chunk of the events of the group that a new one continues.
-    Events(EventChunk),
-}
-
-impl Command {
-    /// An estimate of its encoded length in bytes.
-    pub(crate) fn weight(&self) -> usize {
-        match self {
-            Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
-            Command::TaskRequest(request) => request.weight(),
-            Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
-            Command::Exclude(nodes) => 64 + 33 * nodes.len(),
-            Command::Events(_) => PART_BYTES,
-            _ => 64,
-        }
-    }
-}
-
-/// The result of applying a [`Command`] to the table.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Outcome {
-    /// The caller holds the claim with this fence.
-    Granted(u64),
-    /// Any other command was carried out.
-    Applied,
-    Taken(Box<Lease>),
-    /// The caller does not hold the claim.
-    Lost,
-    Full,
-    /// This group does not decide about the claim, or not yet.
-    Elsewhere,
-    /// The mesh or a voter lacks the protocol version of the request.
-    Outdated,
-    Task(TaskOutcome),
-    /// The leader did not put the request into its log. Since version 3.
-    Refused(Refusal),
-}
-
-/// Why a leader refuses a request for good.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Refusal {
-    /// The sender lacks the right that the request needs. For paths, this has the index of the
-    /// first one that it may not claim.
-    MissingRight(u8),
-    /// The sender is no admin, or the holder is neither frozen nor denied.
-    NotRevocable,
-    /// The region has no group, and no member that could start one.
-    NoRegionLeaders,
-    /// The sender may not merge a backup into this group.
-    NotMergeable,
-}
-
-/// An entry of the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Batch {
-    /// The number of batches that the leader had applied when it proposed this one.
-    pub(crate) after: u64,
-    /// The time since the last of them.
-    pub(crate) elapsed: Duration,
-    /// Shared, because openraft clones an entry for each follower and each read of the log.
-    pub(crate) commands: Arc<[Command]>,
-}
 
 /// The claims in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -269,6 +75,7 @@ pub struct ClaimInfo {
     pub left: Duration,
 }
 
+#[doc(hidden)]
 impl From<Lease> for ClaimInfo {
     fn from(Lease { name, holder, fence, state, left }: Lease) -> Self {
         let Holder { node, agent, .. } = holder;

@@ -10,12 +10,9 @@ use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::raft_runtime::RaftRuntime;
-use super::{Batch, Import, Outcome};
+use super::{Batch, Import, Outcome, VoterId};
 
 pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
-
-/// The Raft id of a voter. It is random, and new with each new log.
-pub(crate) type VoterId = u64;
 
 openraft::declare_raft_types!(
     pub(crate) Types: D = Batch, R = Vec<Outcome>, NodeId = VoterId, Node = NodeKey,

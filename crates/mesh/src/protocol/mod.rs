@@ -6,43 +6,35 @@
 //! part of the protocol. `fuzzing/vectors.txt` pins their bytes.
 
 mod agents;
-pub(crate) mod attempts;
-pub(crate) mod changes;
 mod claims;
 pub(crate) mod copies;
 mod groups;
 mod inbox;
-pub(crate) mod inspection;
-pub(crate) mod merge;
-pub(crate) mod quotas;
 mod raft_runtime;
-pub(crate) mod signatures;
 pub(crate) mod streams;
 pub(crate) mod survey;
-pub(crate) mod tasks;
-mod trace;
 pub(crate) mod typed;
 
 use std::net::SocketAddr;
 
 pub use agents::{Agent, AgentState, Filter};
-pub use claims::{Action, ClaimError, ClaimInfo, ClaimState};
-pub(crate) use claims::{
-    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Position, Query, Refusal,
-    SavedClaims,
-};
+pub use claims::{ClaimError, ClaimInfo};
+pub(crate) use claims::{Position, Query, SavedClaims};
 pub use groups::Group;
-pub(crate) use groups::{
-    Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Types, VoterId,
-};
+pub(crate) use groups::{Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Types};
 pub use inbox::Unanswerable;
 pub(crate) use inbox::{InboxRequest, Question, Standing};
 pub(crate) use knhk_mesh_base::protocol::files;
+use knhk_mesh_core::identity::Scope;
+pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
+pub(crate) use knhk_mesh_table::protocol::{
+    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterId,
+    attempts, changes, encode, inspection, merge, quotas, signatures, tasks,
+};
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
-pub use trace::{NotATraceparent, TraceContext};
 pub(crate) use typed::{RequestError, Typed};
 
 use crate::dropped::Dropped;
@@ -58,9 +50,11 @@ pub(crate) type Holdings = [([u8; 32], u64); 2];
 /// The name, the use and the limit of each quota, and the unread messages of each agent.
 pub(crate) type Usage = (Vec<(String, u64, u64)>, Vec<(String, u64)>);
 
-pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    // Encoding fails only for sequences of unknown length, and these types have none.
-    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+const _: () = assert!(StoredName::MAX_SIZE == files::MAX_FILE_SIZE);
+
+/// The blob that `name` stands for in `scope`.
+pub(crate) const fn content_of(name: &StoredName, scope: Scope) -> files::Content {
+    files::Content { of_task: true, scope, hash: name.hash, size: name.size }
 }
 
 /// A request from one node to another. `typed.rs` builds it, and `dispatch.rs` answers it.

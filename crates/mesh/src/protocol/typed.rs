@@ -247,7 +247,9 @@ pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
         query,
         Answer::TaskReply(TaskReply::Counts(counts)) => counts,
         Answer::TaskReply(TaskReply::AllCounts(all, forgotten, epoch)) => {
-            Counts { forgotten, epoch, ..all }
+            let mut counts = all.in_epoch(epoch);
+            counts.forgotten = forgotten;
+            counts
         },
     )
 }

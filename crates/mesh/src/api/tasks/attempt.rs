@@ -328,7 +328,7 @@ impl Queue {
                 // This node may not have heard of the recovery yet, so it asks the leader.
                 let has_shrunk = seen.total(&key) > counts.total();
                 let epoch = if has_shrunk { self.counts().await?.epoch } else { epoch };
-                if let lost @ 1.. = seen.note_counts(key, Counts { epoch, ..*counts }) {
+                if let lost @ 1.. = seen.note_counts(key, counts.in_epoch(epoch)) {
                     return Err(TaskError::Vanished(lost));
                 }
             }

@@ -12,6 +12,7 @@ use super::{Payload, Purpose, TaskError};
 use crate::api::Mesh;
 use crate::blobs::catalogue;
 use crate::dropped::Dropped;
+use crate::protocol::content_of;
 use crate::start::Running;
 
 /// No new blobs are made while such a node is a member, so later rounds only find retried tasks.
@@ -66,7 +67,7 @@ async fn export(mesh: &Mesh) -> Result<(), TaskError> {
                 let (Payload::File(name), Some(stored)) = (&payload, payload.stored()) else {
                     continue;
                 };
-                if store.is_whole(&stored.content(mesh.scope))
+                if store.is_whole(&content_of(&stored, mesh.scope))
                     && mesh.file_at(name, catalogue::key_of(name)?).await.is_err()
                 {
                     let bytes = queue.read(&payload).await?;

@@ -16,7 +16,7 @@ use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::task_client::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
-use crate::protocol::tasks::TaskOp;
+use crate::protocol::tasks::{PayloadRef, TaskOp};
 use crate::protocol::{ClaimError, Name, RequestError, typed};
 use crate::start::Running;
 use crate::storage::blob_store::FileError;
@@ -192,13 +192,13 @@ impl Queue {
     async fn chunk(&self, (start, tail): Tail, wanted: u64) -> Result<LogChunk, TaskError> {
         let skipped =
             |size: u64| wanted.saturating_sub(start).max(size.saturating_sub(MAX_LOG as u64));
-        let (skipped, bytes) = match tail {
-            Payload::Bytes(bytes) => {
+        let (skipped, bytes) = match tail.borrowed() {
+            PayloadRef::Bytes(bytes) => {
                 let skipped = skipped(bytes.len() as u64);
                 (skipped, bytes[skipped.min(bytes.len() as u64) as usize..].to_vec())
             }
-            Payload::File(name) => {
-                let (mut reader, mut bytes) = (self.mesh.open_file(&name).await?, Vec::new());
+            PayloadRef::File(name) => {
+                let (mut reader, mut bytes) = (self.mesh.open_file(name).await?, Vec::new());
                 let skipped = skipped(reader.info().size);
                 reader.seek(skipped);
                 while let Some(piece) = reader.next().await? {

@@ -211,7 +211,7 @@ impl Queue {
         let counts =
             self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?;
         // A leader of protocol version 2 names no epoch.
-        Ok(Counts { epoch: counts.epoch.max(self.epoch()), ..counts })
+        Ok(counts.in_epoch(counts.epoch.max(self.epoch())))
     }
 
     fn epoch(&self) -> u16 {

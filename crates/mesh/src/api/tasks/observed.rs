@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Queue, TaskAction, TaskError, TaskInfo};
 use crate::node_task::observer::{Deed, Step};
+use crate::protocol::tasks::AttemptChange;
 
 /// What an action does to the attempt with a fence.
 #[derive(Clone, Copy)]
@@ -15,12 +16,12 @@ pub(super) enum Effect {
 
 impl Effect {
     pub(super) const fn of(action: &TaskAction) -> Option<Self> {
-        Some(match action {
-            TaskAction::Renew(fence, ttl) => Effect::Renews(*fence, *ttl),
-            TaskAction::Finish(fence, _) => Effect::Ends(*fence, Some(Deed::TaskFinished)),
-            TaskAction::Fail(fence, _) => Effect::Ends(*fence, Some(Deed::TaskFailed)),
-            TaskAction::Release(fence) => Effect::Ends(*fence, None),
-            TaskAction::Retry | TaskAction::Cancel => return None,
+        let Some((fence, change)) = action.on_attempt() else { return None };
+        Some(match change {
+            AttemptChange::Renewed(ttl) => Effect::Renews(fence, ttl),
+            AttemptChange::Finished => Effect::Ends(fence, Some(Deed::TaskFinished)),
+            AttemptChange::Failed => Effect::Ends(fence, Some(Deed::TaskFailed)),
+            AttemptChange::Released => Effect::Ends(fence, None),
         })
     }
 

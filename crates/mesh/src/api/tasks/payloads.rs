@@ -13,7 +13,9 @@ use crate::api::files::{FileInfo, FileReader, FileWriter, Target};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::verifier::GOSSIP_TIMEOUT;
-use crate::protocol::files::{Content, StoredName};
+use crate::protocol::files::Content;
+use crate::protocol::tasks::PayloadRef;
+use crate::protocol::{StoredName, content_of};
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
 
@@ -148,9 +150,9 @@ impl Queue {
     /// # Errors
     /// [`TaskError::File`] if they are gone or replaced, or if no node that holds them answers.
     pub async fn read(&self, payload: &Payload) -> Result<Vec<u8>, TaskError> {
-        let name = match payload {
-            Payload::Bytes(bytes) => return Ok(bytes.clone()),
-            Payload::File(name) => name,
+        let name = match payload.borrowed() {
+            PayloadRef::Bytes(bytes) => return Ok(bytes.to_vec()),
+            PayloadRef::File(name) => name,
         };
         let signed = self.verifier().expected_file(&self.name.region, name);
         let (mut bytes, mut backoff, began) = (Vec::new(), BACKOFF, Instant::now());
@@ -158,7 +160,7 @@ impl Queue {
             let (error, timeout) = match self.mesh.open_file(name).await {
                 Ok(file) if signed.is_none_or(|hash| hash == file.info().hash) => break file,
                 // It may still be an earlier file of this name.
-                Ok(_) => (FileError::Replaced(name.clone()), GOSSIP_TIMEOUT),
+                Ok(_) => (FileError::Replaced(name.into()), GOSSIP_TIMEOUT),
                 Err(error @ FileError::NotFound(_)) => (error, NAME_TIMEOUT),
                 Err(error) => return Err(error.into()),
             };
@@ -218,7 +220,7 @@ impl Queue {
     ) -> Vec<Content> {
         let own = payloads.into_iter().filter_map(Payload::stored);
         let own = own.filter(|name| name.node == self.mesh.node_id());
-        own.map(|name| name.content(self.mesh.scope)).collect()
+        own.map(|name| content_of(&name, self.mesh.scope)).collect()
     }
 
     /// Sends the `request` that attaches `uploads` to tasks. Before that, this checks that they are

@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
 use openraft::{EntryPayload, StoredMembership};
 
 use super::{FILES, Log, OWNER, State};
-use crate::leaders::table::Table;
 use crate::protocol::copies::LogEnd;
 use crate::protocol::{NodeKey, VoterId, encode};
 

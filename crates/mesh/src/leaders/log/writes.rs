@@ -167,8 +167,8 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::leaders::table::Table;
     use crate::protocol::{Batch, GroupId};
+    use knhk_mesh_table::Table;
 
     const ME: VoterId = 7;
 

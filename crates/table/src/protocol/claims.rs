@@ -1,0 +1,223 @@
+//! Claims, and the commands in the Raft log with their outcomes.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::changes::Excluded;
+use super::merge::EventChunk;
+use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
+use super::{NodeKey, VoterId};
+
+/// The most claims or changes in one answer.
+pub const PAGE: usize = 128;
+
+/// What to do with a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Gets the claim for this time, unless somebody else has it.
+    Take(Duration),
+    /// Keeps the claim for this time from now.
+    Renew(Duration),
+    /// Frees the claim.
+    Release,
+    /// Marks the claim as done, so that nobody gets it for 30 days.
+    Done,
+}
+
+impl Action {
+    /// The time to live of the claim after this action, if it is still held then.
+    #[doc(hidden)]
+    pub const fn ttl(self) -> Option<Duration> {
+        match self {
+            Action::Take(ttl) | Action::Renew(ttl) => Some(ttl),
+            Action::Release | Action::Done => None,
+        }
+    }
+}
+
+/// The state of a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ClaimState {
+    /// Somebody holds it.
+    Held,
+    /// Its holder finished the work.
+    Done,
+    /// Its holder freed it. Only a stream of changes shows this.
+    Released,
+    /// Its time ran out. Only a stream of changes shows this.
+    Expired,
+}
+
+/// The name of a claim in its scope.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Name {
+    /// Empty in the scope of the mesh.
+    pub region: String,
+    /// The name that callers use.
+    pub text: String,
+}
+
+impl Name {
+    /// Whether it has the scope of `prefix`, and begins with its text.
+    pub fn starts_with(&self, prefix: &Name) -> bool {
+        self.region == prefix.region && self.text.starts_with(&prefix.text)
+    }
+}
+
+impl Ord for Name {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        // An empty string has no valid address, at which glibc's `memcmp` is slow with AVX-512.
+        let regions = self.region.bytes().cmp(other.region.bytes());
+        regions.then_with(|| self.text.cmp(&other.text))
+    }
+}
+
+impl PartialOrd for Name {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// Who has a claim. Two holders differ if any of the fields does.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Holder {
+    /// The node that sends the requests.
+    pub node: NodeKey,
+    /// The agent for which it does so; empty for the node itself.
+    pub agent: String,
+    /// A random number of the holder. A retry has the same one, which makes requests idempotent.
+    pub nonce: u64,
+}
+
+/// A claim with its holder, as the table of a group keeps it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Lease {
+    /// What is claimed.
+    pub name: Name,
+    /// Who holds it, or has marked it as done.
+    pub holder: Holder,
+    /// Greater than that of every earlier holder.
+    pub fence: u64,
+    /// In the table, a claim is held or done. A change can also have the other states.
+    pub state: ClaimState,
+    /// The remaining time. Inside the table, this is the expiry time on the table's clock instead.
+    pub left: Duration,
+}
+
+impl Lease {
+    /// A copy for a reader, whose time counts from `clock`.
+    pub fn seen_at(&self, clock: Duration) -> Lease {
+        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
+    }
+}
+
+/// A chunk of the initial claims of a new group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Import {
+    /// The claims, whose times count from now.
+    pub leases: Vec<Lease>,
+    /// The new group issues only greater fences.
+    pub last_fence: u64,
+    /// Whether this chunk opens the table.
+    pub is_last: bool,
+}
+
+/// A change of the table, which all voters make in the order of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Command {
+    /// Takes, renews or ends a claim.
+    Claim(Name, Holder, Action),
+    /// Names the founder of a region's group, unless there is one. From then on, the claims of the
+    /// region do not change here.
+    Appoint(String, VoterId, NodeKey),
+    /// A chunk of the initial claims of a new group.
+    Import(Import),
+    /// Only advances the clock.
+    Tick,
+    /// Only marks the table as one of version 2. Voters of version 1 cannot read this command and
+    /// those that follow.
+    Upgrade,
+    /// Changes a queue, or claims in a way that version 1 lacks.
+    TaskRequest(TaskRequest),
+    /// A chunk of the initial tasks of a new group.
+    Tasks(Part),
+    /// Forgets the tasks of a region, whose own group has them now.
+    Moved(String),
+    /// The leader's time in milliseconds since 1970, for the history of tasks. It also marks the
+    /// table as one of version 3. Voters of version 2 cannot read it.
+    WallClock(u64),
+    /// Replaces the list of the nodes that are frozen or denied. Since version 3.
+    Exclude(Excluded),
+    /// The random number from which this leader counts the ids of events. It also marks the table
+    /// as one of version 4. Older voters cannot read it, or the next command.
+    Begin(u64),
+    /// A chunk of the events of the group that a new one continues.
+    Events(EventChunk),
+}
+
+impl Command {
+    /// An estimate of its encoded length in bytes.
+    pub fn weight(&self) -> usize {
+        match self {
+            Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
+            Command::TaskRequest(request) => request.weight(),
+            Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
+            Command::Exclude(nodes) => 64 + 33 * nodes.len(),
+            Command::Events(_) => PART_BYTES,
+            _ => 64,
+        }
+    }
+}
+
+/// The result of applying a [`Command`] to the table.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The caller holds the claim with this fence.
+    Granted(u64),
+    /// Any other command was carried out.
+    Applied,
+    /// Somebody else holds this claim, or it is done.
+    Taken(Box<Lease>),
+    /// The caller does not hold the claim.
+    Lost,
+    /// The request would exceed the quota of its node.
+    Full,
+    /// This group does not decide about the claim, or not yet.
+    Elsewhere,
+    /// The mesh or a voter lacks the protocol version of the request.
+    Outdated,
+    /// An outcome that only tasks have.
+    Task(TaskOutcome),
+    /// The leader did not put the request into its log. Since version 3.
+    Refused(Refusal),
+}
+
+/// Why a leader refuses a request for good.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The sender lacks the right that the request needs. For paths, this has the index of the
+    /// first one that it may not claim.
+    MissingRight(u8),
+    /// The sender is no admin, or the holder is neither frozen nor denied.
+    NotRevocable,
+    /// The region has no group, and no member that could start one.
+    NoRegionLeaders,
+    /// The sender may not merge a backup into this group.
+    NotMergeable,
+}
+
+/// An entry of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Batch {
+    /// The number of batches that the leader had applied when it proposed this one.
+    pub after: u64,
+    /// The time since the last of them.
+    pub elapsed: Duration,
+    /// Shared, because openraft clones an entry for each follower and each read of the log.
+    pub commands: Arc<[Command]>,
+}

@@ -1,0 +1,34 @@
+//! The commands that change a table, the queries that read it, and what it keeps.
+//!
+//! Postcard encodes them without names, so the order of all fields and variants is part of the
+//! protocol and of the stored formats. `crates/mesh/src/fuzzing/vectors.txt` pins their bytes.
+
+pub mod attempts;
+pub mod changes;
+mod claims;
+pub mod inspection;
+pub mod merge;
+pub mod quotas;
+pub mod signatures;
+mod stored_name;
+pub mod tasks;
+mod trace;
+
+pub use claims::{
+    Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal,
+};
+use serde::Serialize;
+pub use stored_name::StoredName;
+pub use trace::{NotATraceparent, TraceContext};
+
+/// The public key of a node.
+pub type NodeKey = [u8; 32];
+
+/// The Raft id of a voter. It is random, and new with each new log.
+pub type VoterId = u64;
+
+/// Encodes `value` with postcard.
+pub fn encode(value: &impl Serialize) -> Vec<u8> {
+    // Encoding fails only for sequences of unknown length, and these types have none.
+    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+}

@@ -1,0 +1,644 @@
+//! Tasks, path reservations and the claim operations of version 2: the requests to a leader, and
+//! their form in its Raft log. This needs protocol version 2, or a later one where it says so.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::attempts::{
+    Details, Fingerprint, FinishAndTake, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow,
+    weight_of_logs,
+};
+use super::changes::{ChangesQuery, Marks, WorkChange};
+use super::inspection::{FailureGroup, LastHour, Search};
+use super::merge::{EventRow, Merge, MergeItem, MergeOutcome};
+use super::signatures::Signature;
+use super::{Action, Holder, Name, NodeKey, StoredName, TraceContext};
+
+/// The longest body or result in the log, in bytes.
+pub const MAX_INLINE: usize = 4_096;
+/// A request, a chunk of an import or a page takes no further task beyond this many bytes.
+pub const PART_BYTES: usize = 48 << 10;
+/// An upper bound of the encoded length of a request or a task, without its strings.
+const FIXED_BYTES: usize = 80;
+/// The most bytes of a body, a result or an error in a sample.
+const PREVIEW: usize = 200;
+
+/// The state of a task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TaskState {
+    /// It waits for a worker, for other tasks, or for the end of the pause after a failed attempt.
+    Waiting,
+    /// A worker has it.
+    Held,
+    /// It has a result.
+    Done,
+    /// Its last attempt failed, or a task that it depends on will not be done.
+    Failed,
+    /// Somebody cancelled it.
+    Cancelled,
+}
+
+impl TaskState {
+    /// All states.
+    pub const ALL: &[TaskState] =
+        &[Self::Waiting, Self::Held, Self::Done, Self::Failed, Self::Cancelled];
+
+    /// The name in JSON and on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Held => "held",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether the task is done, failed or cancelled.
+    #[must_use]
+    pub const fn is_finished(self) -> bool {
+        !matches!(self, Self::Waiting | Self::Held)
+    }
+}
+
+/// The body or the result of a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Payload {
+    /// The bytes themselves.
+    Bytes(#[serde(with = "byte_string")] Vec<u8>),
+    /// A name under which the bytes can be read as a file, in the scope of the queue.
+    File(String),
+}
+
+/// A borrowed [`Payload`]. Other crates match on this, so that the compiler finds every place that
+/// a new variant concerns.
+#[derive(Clone, Copy)]
+pub enum PayloadRef<'a> {
+    /// The bytes themselves.
+    Bytes(&'a [u8]),
+    /// The name of a file.
+    File(&'a str),
+}
+
+impl Payload {
+    /// Borrows it for an exhaustive match.
+    #[doc(hidden)]
+    pub fn borrowed(&self) -> PayloadRef<'_> {
+        match self {
+            Payload::Bytes(bytes) => PayloadRef::Bytes(bytes),
+            Payload::File(name) => PayloadRef::File(name),
+        }
+    }
+
+    /// Its length in the log, in bytes.
+    #[doc(hidden)]
+    pub const fn weight(&self) -> usize {
+        match self {
+            Payload::Bytes(bytes) => bytes.len(),
+            Payload::File(name) => name.len(),
+        }
+    }
+
+    /// Its name in the blob store, if it is not inline and not an ordinary file.
+    #[doc(hidden)]
+    pub fn stored(&self) -> Option<StoredName> {
+        match self {
+            Payload::Bytes(_) => None,
+            Payload::File(name) => StoredName::parse(name),
+        }
+    }
+
+    /// Equal bytes have the same fingerprint, whether they are inline, stored, or in a file that
+    /// is named after their hash, as in version 2.
+    #[doc(hidden)]
+    pub fn fingerprint(&self) -> Fingerprint {
+        let name = match self {
+            Payload::Bytes(bytes) => return fingerprint(blake3::hash(bytes).as_bytes()),
+            Payload::File(name) => name,
+        };
+        let in_name = || {
+            let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
+            data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+        };
+        let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
+        self.stored()
+            .map(|stored| fingerprint(&stored.hash))
+            .or_else(in_name)
+            .unwrap_or_else(of_name)
+    }
+}
+
+/// The fingerprint of the bytes with this BLAKE3 hash.
+pub fn fingerprint(hash: &[u8; 32]) -> Fingerprint {
+    std::array::from_fn(|at| hash[at])
+}
+
+impl<T: Into<Vec<u8>>> From<T> for Payload {
+    fn from(bytes: T) -> Self {
+        Payload::Bytes(bytes.into())
+    }
+}
+
+/// Encodes a byte vector with one copy. By default, serde visits each byte.
+pub mod byte_string {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    /// Writes the length and the bytes.
+    pub fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    /// Reads what [`serialize`] has written.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        <&[u8]>::deserialize(from).map(<[u8]>::to_vec)
+    }
+}
+
+/// The immutable part of a task, as it was added.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TaskSpec {
+    /// Unique in its queue.
+    pub id: String,
+    /// What a worker gets.
+    pub body: Payload,
+    /// The ids of earlier tasks of the same queue, so there can be no cycle.
+    pub after: Vec<String>,
+    /// The task fails when this many attempts have failed.
+    pub max_attempts: u32,
+    /// The longest time of one attempt.
+    pub limit: Duration,
+    /// In a box, because most tasks have none.
+    pub trace: Option<Box<TraceContext>>,
+}
+
+impl TaskSpec {
+    /// An estimate of its encoded length in bytes.
+    pub fn weight(&self) -> usize {
+        let after: usize = self.after.iter().map(|id| id.len() + 2).sum();
+        let trace = if self.trace.is_some() { size_of::<TraceContext>() } else { 0 };
+        24 + self.id.len() + self.body.weight() + after + trace
+    }
+}
+
+/// A task, as the table of a group keeps it. There its times count from the start of the table's
+/// clock, and everywhere else from now.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Task {
+    /// Its sequence number in its queue.
+    pub number: u64,
+    /// What was added.
+    pub spec: TaskSpec,
+    /// How far it has come.
+    pub state: TaskState,
+    /// How many attempts count against [`TaskSpec::max_attempts`].
+    pub attempts: u32,
+    /// Who made the last attempt.
+    pub holder: Option<Holder>,
+    /// The fence of the last attempt; 0 before the first one.
+    pub fence: u64,
+    /// When its next timer fires: the end of its backoff, its lease or its retention.
+    pub due: Option<Duration>,
+    /// When the last attempt reaches its limit. Before the first one, the end of its delay.
+    pub ends: Duration,
+    /// What the accepted attempt has produced.
+    pub result: Option<Payload>,
+    /// Why the last attempt that failed did so.
+    pub error: String,
+    /// What protocol version 3 adds.
+    pub details: Details,
+}
+
+impl Task {
+    /// The node that added it; `None` if that was before version 3.
+    pub fn author(&self) -> Option<NodeKey> {
+        self.details.author.as_ref().map(|(node, _)| *node)
+    }
+
+    pub(crate) fn marks(&self) -> Marks {
+        self.details.marks.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn change_marks(&mut self, change: impl FnOnce(&mut Marks)) {
+        let mut marks = self.marks();
+        change(&mut marks);
+        self.details.marks = (marks != Marks::default()).then(|| Box::new(marks));
+    }
+
+    /// Whether it counts against the capacity for finished tasks. One that was only hidden keeps
+    /// its room among the others, so that a freeze displaces no results.
+    pub(crate) fn counts_as_finished(&self) -> bool {
+        self.state.is_finished() && !self.details.marks.as_ref().is_some_and(|marks| marks.was_open)
+    }
+
+    /// Whether its author is frozen or denied.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.details.marks.as_ref().is_some_and(|marks| marks.is_hidden)
+    }
+
+    /// A copy for a reader, whose times count from `clock`.
+    pub fn seen_at(&self, clock: Duration) -> Task {
+        let due = self.due.map(|due| due.saturating_sub(clock));
+        Task { due, ends: self.ends.saturating_sub(clock), ..self.clone() }
+    }
+
+    /// An upper bound of its encoded length in bytes.
+    pub fn weight(&self) -> usize {
+        let agent = self.holder.as_ref().map_or(0, |holder| holder.agent.len());
+        let Details { blocked_by, author, .. } = &self.details;
+        let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
+        let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
+        let signatures: usize = self.details.signatures().map(Signature::weight).sum();
+        let marks = self.details.marks.as_deref().map_or(0, size_of_val);
+        let texts = agent + self.error.len() + details + signatures + marks;
+        FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+    }
+
+    /// Cuts its texts for a sample.
+    pub fn shorten(&mut self) {
+        let end_of =
+            |text: &str| (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
+            if let Payload::Bytes(bytes) = payload {
+                let end = str::from_utf8(bytes).map_or(PREVIEW, end_of);
+                bytes.truncate(end);
+            }
+        }
+        self.error.truncate(end_of(&self.error));
+    }
+
+    /// The contents that nodes store for its body, its result and its logs.
+    pub fn stored(&self) -> impl Iterator<Item = StoredName> {
+        let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
+        let logs = logs.flatten().map(|(_, tail)| tail);
+        logs.chain([&self.spec.body]).chain(&self.result).filter_map(Payload::stored)
+    }
+}
+
+/// A chunk of the tasks of one queue, in order.
+pub type Part = (Name, Vec<Task>);
+
+/// A request to change the table.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TaskRequest {
+    /// A queue, a claim or a project, depending on `op`.
+    pub name: Name,
+    /// Who asks.
+    pub holder: Holder,
+    /// What to do.
+    pub op: TaskOp,
+}
+
+/// The operation of a [`TaskRequest`]. Each is idempotent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskOp {
+    /// Adds all tasks whose ids are new, or none.
+    Add(Vec<TaskSpec>),
+    /// Gets the next task for this time, or the one that the holder has.
+    Take(Duration),
+    /// Undoes the [`TaskOp::Take`] of a holder that may not have learned its outcome. The outcome
+    /// has the fence of the attempt, if there was one.
+    GiveBack,
+    /// Acts on the task with this id.
+    Act(String, TaskAction),
+    /// Forgets the finished tasks.
+    Clear,
+    /// Acts on all of these claims, which stand for paths, or on none.
+    Paths(Vec<String>, Action),
+    /// Marks a claim as done for this time.
+    DoneFor(Duration),
+    /// Frees a claim that is done.
+    Reopen,
+    /// Like [`TaskOp::Add`], but adds nothing if a known id has another body, and a dependency may
+    /// be a batch. Since version 3, like all that follow.
+    Submit(Vec<(TaskSpec, Schedule)>),
+    /// Like [`TaskOp::Take`], with the rules for fair attempts.
+    TakeAs(TakeRequest),
+    /// Keeps the output of the attempt with this fence at the task with this id.
+    Log(String, u64, Box<Logs>),
+    /// Merges the tasks of a backup while the mesh lacks version 4. Only a node that may lead can
+    /// ask for it, and most of them only after a recovery.
+    Merge(Vec<Task>),
+    /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
+    Finish(String, u64, Payload, Box<Signature>),
+    /// Like [`TaskOp::Clear`], for the tasks that the holder's node has added. The leader puts it
+    /// in place of that one if the node lacks the right to manage the queue.
+    ClearOwn,
+    /// Frees the claim of an excluded node, if it has this fence. The bytes are the operator's
+    /// signature, which an admin does not need.
+    Revoke(u64, Vec<u8>),
+    /// Has the outcome of its take, unless the result is refused. If the leader gives the worker no
+    /// task for now, it puts a [`TaskOp::Finish`] in its place.
+    FinishAndTake(Box<FinishAndTake>),
+    /// Like [`TaskOp::TakeAs`], for a worker that has not asked yet. It is a long poll, so it has
+    /// to be alone in its message.
+    Prefetch(TakeRequest),
+    /// The holder has got the prefetched task with this id and fence, and keeps it for this time.
+    Confirm(String, u64, Duration),
+    /// Merges a part of a diverged copy. Only a node that may lead can ask for it. Since version 4.
+    MergeCopy(Box<Merge>),
+}
+
+impl TaskOp {
+    /// The protocol version that has it.
+    pub const fn version(&self) -> u8 {
+        use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
+        match self {
+            Add(_) | Take(_) | GiveBack | Act(..) | Clear | Paths(..) | DoneFor(_) | Reopen => 2,
+            TaskOp::MergeCopy(_) => 4,
+            _ => 3,
+        }
+    }
+
+    /// Whether it may put tasks into its queue.
+    pub fn adds_tasks(&self) -> bool {
+        match self {
+            TaskOp::MergeCopy(merge) => {
+                merge.items.iter().any(|it| matches!(it, MergeItem::Task { .. }))
+            }
+            _ => matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_)),
+        }
+    }
+
+    /// The signatures that its sender makes.
+    pub fn own_signatures(&mut self) -> Vec<&mut Signature> {
+        match self {
+            TaskOp::Submit(tasks) => {
+                tasks.iter_mut().filter_map(|task| task.1.signature.as_deref_mut()).collect()
+            }
+            TaskOp::Finish(.., signature) => vec![&mut **signature],
+            TaskOp::FinishAndTake(both) => vec![&mut *both.signature],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Its request for a task, if it has one of version 3.
+    pub fn take_request(&self) -> Option<&TakeRequest> {
+        match self {
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => Some(take),
+            TaskOp::FinishAndTake(both) => Some(&both.take),
+            _ => None,
+        }
+    }
+}
+
+/// What to do with one task. A fence names an attempt, on which only its own node can act.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TaskAction {
+    /// Keeps the attempt with this fence for this time from now.
+    Renew(u64, Duration),
+    /// Ends the attempt with this fence with a result.
+    Finish(u64, Payload),
+    /// Ends the attempt with this fence with an error.
+    Fail(u64, String),
+    /// Ends the attempt with this fence so that it does not count.
+    Release(u64),
+    /// Gives a failed or cancelled task all its attempts again.
+    Retry,
+    /// Cancels a task that waits or is held.
+    Cancel,
+}
+
+/// What a [`TaskAction`] does to its attempt if it is applied.
+#[derive(Clone, Copy)]
+pub enum AttemptChange {
+    /// The lease lasts for this time from now.
+    Renewed(Duration),
+    /// It ends with a result.
+    Finished,
+    /// It ends with an error.
+    Failed,
+    /// It ends without counting.
+    Released,
+}
+
+impl TaskAction {
+    /// The fence of the attempt that it names, and its change. Other crates match on this, because
+    /// they cannot match exhaustively on the action.
+    #[doc(hidden)]
+    pub const fn on_attempt(&self) -> Option<(u64, AttemptChange)> {
+        match self {
+            TaskAction::Renew(fence, ttl) => Some((*fence, AttemptChange::Renewed(*ttl))),
+            TaskAction::Finish(fence, _) => Some((*fence, AttemptChange::Finished)),
+            TaskAction::Fail(fence, _) => Some((*fence, AttemptChange::Failed)),
+            TaskAction::Release(fence) => Some((*fence, AttemptChange::Released)),
+            TaskAction::Retry | TaskAction::Cancel => None,
+        }
+    }
+}
+
+impl TaskRequest {
+    /// An upper bound of its encoded length in bytes.
+    pub fn weight(&self) -> usize {
+        let TaskRequest { name, holder, op } = self;
+        let own = match op {
+            TaskOp::Add(specs) => specs.iter().map(TaskSpec::weight).sum(),
+            TaskOp::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
+            TaskOp::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
+            TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => id.len(),
+            TaskOp::Submit(tasks) => tasks.iter().map(|it| it.0.weight() + it.1.weight()).sum(),
+            TaskOp::Finish(id, _, result, by) => id.len() + result.weight() + by.weight(),
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take.weight(),
+            TaskOp::FinishAndTake(both) => {
+                both.id.len() + both.result.weight() + both.signature.weight() + both.take.weight()
+            }
+            TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
+            TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
+            TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
+            TaskOp::Revoke(_, signature) => signature.len(),
+            TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
+            _ => 0,
+        };
+        FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
+    }
+}
+
+/// The outcomes that only tasks have.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskOutcome {
+    /// Whether each task was new.
+    Added(Vec<bool>),
+    /// The task without the ids of its dependencies, which could make an answer too long.
+    Taken(Box<Task>),
+    /// No task is ready.
+    Empty(Counts),
+    /// So many finished tasks were forgotten.
+    Removed(u64),
+    /// No task has this id.
+    Unknown(String),
+    /// The state of the task does not allow the action.
+    State(TaskState),
+    /// This dependency has to be done first.
+    Blocked(String),
+    /// The outcome of a [`TaskOp::Submit`]. Since version 3, like the next one.
+    Submitted(Vec<Novelty>),
+    /// The worker gets no task for now.
+    Paused(Pause, Counts),
+    /// One for each item of a [`TaskOp::MergeCopy`].
+    Merged(Vec<MergeOutcome>),
+}
+
+/// How many tasks of a queue are in each state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Those that wait.
+    pub waiting: u64,
+    /// Those among them that a worker can take now.
+    pub ready: u64,
+    /// Those that are held.
+    pub held: u64,
+    /// Those that are done.
+    pub done: u64,
+    /// Those that failed.
+    pub failed: u64,
+    /// Those that were cancelled.
+    pub cancelled: u64,
+    /// How many finished tasks were dropped for their age or for room since the queue was last
+    /// cleared. Only `Queue::counts` tells this.
+    #[serde(skip)]
+    pub forgotten: u64,
+    /// The epoch of the leaders that counted, which rises with each recovery. Only
+    /// `Queue::counts` tells this.
+    #[serde(skip)]
+    pub epoch: u16,
+}
+
+impl Counts {
+    /// The same counts, as leaders of `epoch` tell them.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn in_epoch(self, epoch: u16) -> Self {
+        Counts { epoch, ..self }
+    }
+
+    /// How many tasks the queue has.
+    #[must_use]
+    pub const fn total(&self) -> u64 {
+        let finished = self.done.saturating_add(self.failed).saturating_add(self.cancelled);
+        finished.saturating_add(self.waiting).saturating_add(self.held)
+    }
+
+    /// How many tasks a recovery of the leaders has lost since the `earlier` counts. Call this with
+    /// successive counts while you wait, or lost tasks look like an empty queue.
+    #[must_use]
+    pub const fn lost_since(&self, earlier: &Counts) -> u64 {
+        let known = self.total().saturating_add(self.forgotten.saturating_sub(earlier.forgotten));
+        if self.epoch == earlier.epoch { 0 } else { earlier.total().saturating_sub(known) }
+    }
+
+    /// Whether no task waits or is held.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.waiting == 0 && self.held == 0
+    }
+}
+
+/// A read-only query about a queue.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum TaskQuery {
+    /// How many tasks are in each state.
+    Counts,
+    /// A long poll for the counts. It returns when a task is ready, with `until_empty` also when
+    /// the queue is empty, and after ten seconds at the latest.
+    Wait {
+        /// Whether an empty queue ends the wait too.
+        until_empty: bool,
+    },
+    /// A page of the queues whose names follow the name.
+    Queues,
+    /// A page of the tasks whose numbers follow this one.
+    Tasks(Option<TaskState>, u64),
+    /// The task with this id.
+    Task(String),
+    /// Some held, failed and done tasks, with the starts of their texts.
+    Sample,
+    /// The counts, the number of forgotten tasks, and the epoch of the group. Since version 3, like
+    /// all that follow.
+    AllCounts,
+    /// Like [`TaskQuery::Tasks`] with the details, and with the history if that is wanted.
+    TasksInFull(Option<TaskState>, u64, bool),
+    /// Like [`TaskQuery::Task`], with the details and the history.
+    TaskInFull(String),
+    /// How these ids and bodies compare with the tasks of the queue.
+    Compare(Vec<(String, Fingerprint)>),
+    /// The workers of the queue, or of all queues of the region if the name is empty.
+    Workers,
+    /// Which of these stored contents a task of the region refers to.
+    InUse(Vec<Fingerprint>),
+    /// Like [`TaskQuery::Sample`], with whole texts and their signatures.
+    SampleInFull,
+    /// What a node did to the claims and the tasks of the region.
+    ChangesBy(Box<ChangesQuery>),
+    /// One step of a search, which returns up to so many tasks.
+    Search(Box<Search>, u16),
+    /// The failed tasks, grouped by the cause of their errors.
+    Failures,
+    /// The attempts of the last hour.
+    LastHour,
+    /// A page of the events of the tasks whose numbers follow this one. Since version 4, like the
+    /// next one.
+    TaskEvents(u64),
+    /// The events of those of these claims that are done.
+    DoneEvents(Vec<String>),
+}
+
+impl TaskQuery {
+    /// The protocol version that has it.
+    pub const fn version(&self) -> u8 {
+        use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
+        match self {
+            Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample => 2,
+            Self::TaskEvents(_) | Self::DoneEvents(_) => 4,
+            _ => 3,
+        }
+    }
+
+    /// Whether its time grows with the size of the table.
+    pub const fn is_scan(&self) -> bool {
+        matches!(self, Self::ChangesBy(_) | Self::Search(..) | Self::Failures | Self::LastHour)
+    }
+
+    /// An estimate of its encoded length in bytes; 0 if it is always short.
+    pub fn weight(&self) -> usize {
+        match self {
+            TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
+            TaskQuery::DoneEvents(names) => names.iter().map(|name| name.len() + 2).sum(),
+            TaskQuery::InUse(contents) => size_of_val(&contents[..]),
+            _ => 0,
+        }
+    }
+}
+
+/// The reply to a [`TaskQuery`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum TaskReply {
+    /// How many tasks are in each state.
+    Counts(Counts),
+    /// A page of queues, sorted by name.
+    Queues(Vec<(String, Counts)>),
+    /// A page or a sample of tasks, or the one that was asked for.
+    Tasks(Vec<Task>),
+    /// The counts with the fields that version 2 lacks.
+    AllCounts(Counts, u64, u16),
+    /// One for each task of a [`TaskQuery::Compare`].
+    Compared(Vec<Novelty>),
+    /// The workers that the leader knows.
+    Workers(Vec<WorkerRow>),
+    /// Also has a digest of all contents in use. While it stays the same, so do the answers.
+    InUse(Vec<bool>, u64),
+    /// Also tells whether the leaders have dropped some of these changes.
+    Changes(Vec<WorkChange>, bool),
+    /// Also has the number after which the search goes on.
+    Found(Vec<Task>, Option<u64>),
+    /// The largest groups of failures, the largest first.
+    Failures(Vec<FailureGroup>),
+    /// The attempts of the last hour.
+    LastHour(Box<LastHour>),
+    /// A page of the events of tasks or of done claims.
+    Events(Vec<EventRow>),
+}

@@ -1,0 +1,394 @@
+//! The state machine that a Raft group replicates: the claims, the tasks, and the founders of the
+//! groups of regions. It is a pure function of the batches in the log.
+//!
+//! Leases run on the clock of the table. A batch says how much time its leader measured since the
+//! batch before it, so this clock is never faster than real time, whoever leads.
+
+mod events;
+mod exclusion;
+mod merge;
+mod version_2;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::tasks::Part;
+use crate::protocol::{
+    Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
+    VoterId,
+};
+use crate::tasks::Tasks;
+pub use version_2::Frozen;
+
+/// How long nobody gets a claim that is done.
+const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// The limit of held claims in a group, and separately of done ones. In version 1, it applies to
+/// both together. One node gets at most half of what the others leave.
+const MAX_CLAIMS: usize = 1 << 18;
+/// The number of changes that are kept for watchers.
+const MAX_CHANGES: usize = 4_096;
+
+/// The claims and tasks of one Raft group.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct Table {
+    /// How many batches were applied.
+    pub batches: u64,
+    /// Whether the initial import is complete, so that the table takes requests.
+    pub is_open: bool,
+    /// Who was appointed to found the group of each region.
+    pub founders: BTreeMap<String, (VoterId, NodeKey)>,
+    clock: Duration,
+    last_fence: u64,
+    leases: BTreeMap<Name, Lease>,
+    by_end: BTreeSet<(Duration, Name)>,
+    by_node: BTreeMap<NodeKey, usize>,
+    changes: VecDeque<Lease>,
+    /// The number of changes before those that are kept.
+    forgotten: u64,
+    // Serde sees only what version 1 has. `freeze` and `decode` add the rest.
+    #[serde(skip)]
+    pub(crate) is_version_2: bool,
+    /// The queues with their tasks.
+    #[serde(skip)]
+    pub tasks: Tasks,
+    #[serde(skip)]
+    done: usize,
+    #[serde(skip)]
+    done_by_node: BTreeMap<NodeKey, usize>,
+    #[serde(skip)]
+    claim_events: events::ClaimEvents,
+}
+
+impl Table {
+    /// Advances the clock, fires the timers that are due, and returns one outcome for each command.
+    pub fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
+        if batch.after == self.batches {
+            self.clock = self.clock.saturating_add(batch.elapsed);
+        }
+        self.batches = self.batches.saturating_add(1);
+        while self.by_end.first().is_some_and(|(end, _)| *end <= self.clock)
+            && let Some((_, name)) = self.by_end.pop_first()
+        {
+            self.end(&name, ClaimState::Expired);
+        }
+        self.tasks.advance(self.clock);
+        let outcomes = batch.commands.iter().map(|command| self.execute(command.clone())).collect();
+        self.tasks.events_mut().end_batch();
+        outcomes
+    }
+
+    fn execute(&mut self, command: Command) -> Outcome {
+        match command {
+            Command::Claim(name, holder, action) => return self.claim(name, holder, action),
+            Command::Appoint(region, voter, node) => {
+                self.founders.entry(region).or_insert((voter, node));
+            }
+            Command::Import(import) if !self.is_open => {
+                import.leases.into_iter().for_each(|lease| self.insert(lease));
+                self.last_fence = self.last_fence.max(import.last_fence);
+                self.is_open = import.is_last;
+            }
+            Command::Upgrade => self.is_version_2 = true,
+            Command::TaskRequest(request) => return self.request(request),
+            Command::Tasks(part) if !self.is_open => {
+                self.is_version_2 = true;
+                self.tasks.import(part, self.clock);
+            }
+            Command::WallClock(unix_ms) => {
+                self.is_version_2 = true;
+                self.tasks.set_wall_clock(unix_ms, self.clock);
+            }
+            Command::Exclude(nodes) => self.exclude(nodes),
+            Command::Moved(region) => self.tasks.forget_region(&region),
+            Command::Begin(random) => {
+                self.is_version_2 = true;
+                self.tasks.begin_events(random);
+            }
+            Command::Events(chunk) if !self.is_open && self.version() >= 4 => {
+                self.tasks.events_mut().cursor.is_inherited = true;
+                self.import_events(chunk);
+            }
+            Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
+        }
+        Outcome::Applied
+    }
+
+    /// Whether this group decides about the claims of `region`.
+    pub fn decides(&self, region: &str) -> bool {
+        self.is_open && !self.founders.contains_key(region)
+    }
+
+    fn claim(&mut self, name: Name, holder: Holder, action: Action) -> Outcome {
+        if !self.decides(&name.region) {
+            return Outcome::Elsewhere;
+        }
+        let lease = self.leases.get(&name).map(|lease| lease.seen_at(self.clock));
+        let own = lease.as_ref().filter(|lease| lease.holder == holder).map(|lease| lease.state);
+        match (action, lease, own) {
+            (Action::Take(ttl), None, _) => self.grant(name, holder, ttl),
+            (Action::Take(ttl) | Action::Renew(ttl), Some(lease), Some(ClaimState::Held)) => {
+                let fence = lease.fence;
+                self.insert(Lease { left: ttl.max(lease.left), ..lease });
+                Outcome::Granted(fence)
+            }
+            (Action::Take(_), Some(lease), _) => Outcome::Taken(Box::new(lease)),
+            (Action::Done, Some(lease), Some(ClaimState::Held)) => self.mark_done(lease, DONE_FOR),
+            (Action::Release, _, Some(ClaimState::Held)) => {
+                self.end(&name, ClaimState::Released);
+                Outcome::Applied
+            }
+            (Action::Release, ..) | (Action::Done, _, Some(_)) => Outcome::Applied,
+            (Action::Renew(_) | Action::Done, ..) => Outcome::Lost,
+        }
+    }
+
+    fn grant(&mut self, name: Name, holder: Holder, ttl: Duration) -> Outcome {
+        if !self.has_quota(&holder.node, 1) {
+            return Outcome::Full;
+        }
+        self.last_fence = self.last_fence.saturating_add(1);
+        let fence = self.last_fence;
+        let lease = Lease { name, holder, fence, state: ClaimState::Held, left: ttl };
+        self.note(lease.clone());
+        self.insert(lease);
+        Outcome::Granted(fence)
+    }
+
+    /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
+    /// this is the pair that is closer to its limit.
+    pub fn quota_of(&self, node: &NodeKey) -> (usize, usize) {
+        let quota =
+            |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
+        let own = self.by_node.get(node).copied().unwrap_or(0);
+        if !self.is_version_2 {
+            return quota(own, self.leases.len());
+        }
+        let done = quota(self.done_by_node.get(node).copied().unwrap_or(0), self.done);
+        let held = quota(own - done.0, self.leases.len() - self.done);
+        if done.0 as u64 * held.1 as u64 > held.0 as u64 * done.1 as u64 { done } else { held }
+    }
+
+    fn insert(&mut self, mut lease: Lease) {
+        self.remove(&lease.name);
+        lease.left = lease.left.saturating_add(self.clock);
+        self.by_end.insert((lease.left, lease.name.clone()));
+        *self.by_node.entry(lease.holder.node).or_default() += 1;
+        if lease.state == ClaimState::Done {
+            *self.done_by_node.entry(lease.holder.node).or_default() += 1;
+            self.done += 1;
+        }
+        self.leases.insert(lease.name.clone(), lease);
+    }
+
+    fn remove(&mut self, name: &Name) -> Option<Lease> {
+        let (name, lease) = self.leases.remove_entry(name)?;
+        self.by_end.remove(&(lease.left, name));
+        if let Some(count @ 2..) = self.by_node.remove(&lease.holder.node) {
+            self.by_node.insert(lease.holder.node, count - 1);
+        }
+        if lease.state == ClaimState::Done {
+            self.done = self.done.saturating_sub(1);
+            if let Some(count @ 2..) = self.done_by_node.remove(&lease.holder.node) {
+                self.done_by_node.insert(lease.holder.node, count - 1);
+            }
+        }
+        Some(lease)
+    }
+
+    fn end(&mut self, name: &Name, state: ClaimState) {
+        if let Some(lease) = self.remove(name) {
+            self.claim_events.done.remove(name);
+            self.note(Lease { state, left: Duration::ZERO, ..lease });
+        }
+    }
+
+    fn note(&mut self, change: Lease) {
+        if self.changes.len() == MAX_CHANGES {
+            self.changes.pop_front();
+            self.forgotten = self.forgotten.saturating_add(1);
+        }
+        self.changes.push_back(change);
+    }
+
+    /// The time from the last batch until the next claim expires, or something is due for a task.
+    pub fn next_expiry(&self) -> Option<Duration> {
+        let ends = self.by_end.first().map(|(end, _)| *end).into_iter();
+        ends.chain(self.tasks.next_due()).min().map(|end| end.saturating_sub(self.clock))
+    }
+
+    /// A page of the claims under `prefix` that follow `after`, `elapsed` after the last batch.
+    pub fn list(&self, prefix: &Name, after: Option<&Name>, elapsed: Duration) -> Vec<Lease> {
+        let start = after.map_or(Bound::Included(prefix), Bound::Excluded);
+        let leases = self.leases.range((start, Bound::Unbounded)).map(|(_, lease)| lease);
+        let leases = leases.take_while(|lease| lease.name.starts_with(prefix)).take(PAGE);
+        leases.map(|lease| lease.seen_at(self.clock.saturating_add(elapsed))).collect()
+    }
+
+    /// The number of all changes so far.
+    pub fn changed(&self) -> u64 {
+        self.forgotten.saturating_add(self.changes.len() as u64)
+    }
+
+    /// A page of the changes under `prefix` from the number `from` on, and the number of the next
+    /// one; `None` if they are not kept any more.
+    pub fn changes(&self, prefix: &Name, from: u64) -> Option<(Vec<Lease>, u64)> {
+        let skipped = usize::try_from(from.checked_sub(self.forgotten)?).ok()?;
+        let mut page = Vec::new();
+        let mut next = from;
+        for change in self.changes.iter().skip(skipped) {
+            if page.len() == PAGE {
+                break;
+            }
+            page.extend(change.name.starts_with(prefix).then(|| change.clone()));
+            next = next.saturating_add(1);
+        }
+        Some((page, next))
+    }
+
+    /// The greatest fence that was issued.
+    pub const fn last_fence(&self) -> u64 {
+        self.last_fence
+    }
+
+    /// The epoch of the last fence.
+    pub const fn epoch(&self) -> u16 {
+        (self.last_fence >> 48) as u16
+    }
+
+    /// Starts the fences of `epoch` at a number that grows with the wall clock. The same copy of a
+    /// table may be recovered twice, and the second recovery may know nothing of the first.
+    pub fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
+        // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
+        let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
+        self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
+    }
+
+    /// Starts the fences of `epoch` at a number that grows with `random`, of the group's id. If two
+    /// recoveries cannot reach each other, the group that remains then has the greater fences. The
+    /// number is below those of [`Table::skip_fences`].
+    pub fn start_fences(&mut self, epoch: u16, random: u64) {
+        let by_id = (random >> 54) << 30;
+        self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_id);
+    }
+
+    /// The numbers of held and of done claims.
+    pub fn held_and_done(&self) -> (u64, u64) {
+        ((self.leases.len() - self.done) as u64, self.done as u64)
+    }
+
+    /// The regions that have claims or tasks here.
+    pub fn regions(&self) -> BTreeSet<String> {
+        let names = self.leases.keys().chain(self.tasks.names());
+        BTreeSet::from_iter(names.map(|name| &name.region)).into_iter().cloned().collect()
+    }
+
+    /// The claims of `region`, whose times count from the last batch.
+    pub fn leases_of(&self, region: &str) -> Vec<Lease> {
+        let leases = self.leases.values().filter(|lease| lease.name.region == region);
+        leases.map(|lease| lease.seen_at(self.clock)).collect()
+    }
+
+    /// Initialises the table from a backup. A table that is open already is newer, and stays as it
+    /// is.
+    pub fn open_with(&mut self, leases: Vec<Lease>, tasks: Vec<Part>) {
+        for part in tasks {
+            self.execute(Command::Tasks(part));
+        }
+        self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
+    }
+
+    /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
+    pub fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
+        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
+        let leases = self.leases.values().filter(|lease| is_wanted(&lease.name.region));
+        let leases: Vec<Lease> = leases.map(|lease| lease.seen_at(self.clock)).collect();
+        let last_fence = self.last_fence.max(u64::from(epoch) << 48);
+        let part = |leases: &[Lease]| Import {
+            leases: leases.to_vec(),
+            last_fence,
+            is_last: leases.is_empty(),
+        };
+        leases.chunks(PAGE).chain([&[][..]]).map(part).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(10);
+
+    fn open() -> Table {
+        let mut table = Table::default();
+        table.execute(Command::Import(table.export(None, 0).remove(0)));
+        table
+    }
+
+    fn command(nonce: u64, action: Action) -> Command {
+        let name = Name { region: String::new(), text: "task".into() };
+        Command::Claim(name, Holder { node: [1; 32], agent: String::new(), nonce }, action)
+    }
+
+    fn after(table: &mut Table, elapsed: Duration, nonce: u64, action: Action) -> Outcome {
+        let commands = [command(nonce, action)].into();
+        table.apply(&Batch { after: table.batches, elapsed, commands }).remove(0)
+    }
+
+    #[test]
+    fn repeated_requests_have_the_same_outcome_and_a_done_claim_returns_after_thirty_days() {
+        let mut table = open();
+        let take = Action::Take(TTL);
+        for (action, outcome) in [(take, Outcome::Granted(1)), (Action::Done, Outcome::Applied)] {
+            (0..2).for_each(|_| assert_eq!(after(&mut table, TTL / 4, 1, action), outcome));
+            assert_eq!(after(&mut table, Duration::ZERO, 2, Action::Done), Outcome::Lost);
+        }
+        after(&mut table, Duration::ZERO, 1, Action::Release);
+        assert!(matches!(after(&mut table, DONE_FOR - TTL, 2, take), Outcome::Taken(_)));
+        assert_eq!(after(&mut table, TTL, 2, take), Outcome::Granted(2));
+        assert_eq!(after(&mut table, TTL, 2, Action::Renew(TTL)), Outcome::Lost);
+        assert!(table.by_end.is_empty() && table.by_node.is_empty());
+    }
+
+    #[test]
+    fn a_node_gets_as_many_claims_as_its_room_says() {
+        let mut table = open();
+        let mut take = |node: u8, number: usize| {
+            let name = Name { region: String::new(), text: format!("{node}-{number}") };
+            let holder = Holder { node: [node; 32], agent: String::new(), nonce: 0 };
+            table.claim(name, holder, Action::Take(TTL)) != Outcome::Full
+        };
+        assert!((0..3).all(|number| take(1, number)));
+        let granted = (0..).take_while(|number| take(2, *number)).count();
+        assert_eq!(table.quota_of(&[2; 32]), (granted, granted));
+    }
+
+    #[test]
+    fn done_claims_fill_their_own_room_and_block_no_lock() {
+        let mut table = open();
+        let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
+        let finished = (0..).take_while(|number| {
+            if table.wants_version_2() {
+                table.execute(Command::Upgrade);
+            }
+            let name = Name { region: String::new(), text: format!("{number}") };
+            table.claim(name.clone(), holder.clone(), Action::Take(TTL));
+            table.claim(name, holder.clone(), Action::Done) == Outcome::Applied
+        });
+        assert_eq!(finished.count(), MAX_CLAIMS / 2);
+        let lock = after(&mut table, Duration::ZERO, 1, Action::Take(TTL));
+        assert!(matches!(lock, Outcome::Granted(_)), "{lock:?}");
+        assert_eq!(after(&mut table, Duration::ZERO, 1, Action::Done), Outcome::Full);
+    }
+
+    #[test]
+    fn time_that_a_leader_measured_before_it_knew_a_lease_does_not_shorten_it() {
+        let mut table = open();
+        after(&mut table, TTL, 1, Action::Take(TTL));
+        let commands = [command(2, Action::Take(TTL))].into();
+        let outcomes = table.apply(&Batch { after: 0, elapsed: TTL, commands });
+        assert!(matches!(outcomes[..], [Outcome::Taken(_)]), "{outcomes:?}");
+    }
+}

@@ -1,0 +1,111 @@
+//! What protocol version 4 adds to the table: the events of claims, and how all events get into a
+//! snapshot or into the next group.
+
+use std::collections::BTreeMap;
+
+use super::Table;
+use crate::protocol::merge::{EventChunk, EventId, EventRow, Events, Reopening};
+use crate::protocol::{ClaimState, Name, PAGE};
+use crate::tasks::events::Cursor;
+
+/// The most reopened claims that are remembered. A merge may mark an older one as done again.
+const MAX_REOPENED: usize = 16_384;
+
+/// The end of a snapshot of version 4. An older release ignores it.
+pub(super) type Version4 = (Cursor, Vec<EventChunk>);
+
+#[derive(Clone, Default, Debug)]
+pub(super) struct ClaimEvents {
+    pub(super) done: BTreeMap<Name, EventId>,
+    pub(super) reopened: BTreeMap<Name, Reopening>,
+}
+
+impl ClaimEvents {
+    pub(super) fn note_done(&mut self, name: &Name, event: EventId) {
+        if event != 0 {
+            self.done.insert(name.clone(), event);
+        }
+    }
+
+    pub(super) fn note_reopening(&mut self, name: &Name, event: EventId, fence: u64) {
+        if event == 0 {
+            return;
+        }
+        let newest = self.reopened.values().map(|it| it.order).max().unwrap_or(0);
+        let reopening = Reopening { event, fence, order: newest.saturating_add(1) };
+        self.reopened.insert(name.clone(), reopening);
+        if self.reopened.len() > MAX_REOPENED
+            && let Some((oldest, _)) = self.reopened.iter().min_by_key(|(_, it)| it.order)
+        {
+            self.reopened.remove(&oldest.clone());
+        }
+    }
+
+    pub(super) fn of(&self, name: &Name) -> Events {
+        let done = self.done.get(name).copied().unwrap_or(0);
+        let reset = self.reopened.get(name).map_or(0, |reopening| reopening.event);
+        Events { created: done, reset, last: done }
+    }
+}
+
+impl Table {
+    /// The id of the last batch; 0 before version 4.
+    pub const fn head(&self) -> EventId {
+        self.tasks.events().cursor.head
+    }
+
+    /// Whether `event` has happened in this table, or was merged into it.
+    pub fn knows(&self, event: EventId) -> bool {
+        self.tasks.events().contains(event)
+    }
+
+    pub(super) fn version_4(&self) -> Option<Version4> {
+        let events = self.tasks.events();
+        events.is_on().then(|| (events.cursor, self.event_chunks(|_| true)))
+    }
+
+    pub(super) fn restore_events(&mut self, (cursor, chunks): Version4) {
+        self.tasks.events_mut().cursor = cursor;
+        chunks.into_iter().for_each(|chunk| self.import_events(chunk));
+    }
+
+    pub(super) fn event_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
+        fn pages<T: Copy>(
+            all: &BTreeMap<Name, T>,
+            is_wanted: impl Fn(&str) -> bool,
+        ) -> Vec<Vec<(Name, T)>> {
+            let wanted = all.iter().filter(|(name, _)| is_wanted(&name.region));
+            let wanted = Vec::from_iter(wanted.map(|(name, it)| (name.clone(), *it)));
+            wanted.chunks(PAGE).map(<[_]>::to_vec).collect()
+        }
+        let ClaimEvents { done, reopened } = &self.claim_events;
+        let mut chunks = self.tasks.event_chunks(&is_wanted);
+        chunks.extend(pages(done, &is_wanted).into_iter().map(EventChunk::Done));
+        chunks.extend(pages(reopened, &is_wanted).into_iter().map(EventChunk::Reopened));
+        chunks
+    }
+
+    pub(super) fn import_events(&mut self, chunk: EventChunk) {
+        match chunk {
+            EventChunk::Known(ranges) => self.tasks.events_mut().import(ranges),
+            EventChunk::Tasks { queue, events } => self.tasks.import_events(&queue, events),
+            // A claim may expire while a new group imports its table.
+            EventChunk::Done(all) => {
+                let kept = all.into_iter().filter(|(name, _)| self.leases.contains_key(name));
+                self.claim_events.done.extend(kept);
+            }
+            EventChunk::Reopened(all) => self.claim_events.reopened.extend(all),
+        }
+    }
+
+    pub(super) fn is_done(&self, name: &Name) -> bool {
+        self.leases.get(name).is_some_and(|lease| lease.state == ClaimState::Done)
+    }
+
+    pub(super) fn done_events(&self, region: &str, names: &[String]) -> Vec<EventRow> {
+        let names = names.iter().map(|text| Name { region: region.into(), text: text.clone() });
+        let done = names.take(PAGE).filter(|name| self.is_done(name));
+        done.map(|name| EventRow { number: 0, events: self.claim_events.of(&name), id: name.text })
+            .collect()
+    }
+}

@@ -1,0 +1,62 @@
+//! What the freeze or the denial of a node does to claims (ADR 0098). Its leases stay, because it
+//! may still be working under them: they expire, or an admin revokes them.
+
+use super::Table;
+use crate::protocol::changes::{ChangesQuery, Excluded, WorkKind};
+use crate::protocol::tasks::TaskReply;
+use crate::protocol::{ClaimState, Holder, Name, NodeKey, Outcome};
+
+impl Table {
+    /// Replaces the excluded nodes. The done claims that one of them has reopened are done again.
+    pub(super) fn exclude(&mut self, nodes: Excluded) {
+        self.is_version_2 = true;
+        let before = std::mem::take(&mut self.tasks.exclusions.nodes);
+        for node in before.keys().filter(|node| !nodes.contains_key(*node)) {
+            for done in self.tasks.journal.reopened_by(node) {
+                if self.leases.get(&done.name) == Some(&done) {
+                    self.end(&done.name, ClaimState::Released);
+                }
+            }
+        }
+        for node in nodes.keys().filter(|node| !before.contains_key(*node)) {
+            for done in self.tasks.journal.reopened_by(node) {
+                if done.left > self.clock && !self.leases.contains_key(&done.name) {
+                    self.note(done.seen_at(self.clock));
+                    self.insert(done.seen_at(self.clock));
+                }
+            }
+        }
+        self.tasks.exclude(nodes, self.clock);
+    }
+
+    /// Frees a claim that is done, or that is held with the fence `revoked`.
+    pub(super) fn reopen(&mut self, name: &Name, by: &Holder, revoked: Option<u64>) -> Outcome {
+        let Some(lease) = self.leases.get(name).cloned() else { return Outcome::Lost };
+        let is_held = lease.state == ClaimState::Held;
+        if revoked.map_or(is_held, |fence| fence != lease.fence) {
+            return Outcome::Taken(Box::new(lease.seen_at(self.clock)));
+        }
+        self.end(name, ClaimState::Released);
+        if !is_held {
+            let event = self.tasks.events_mut().next();
+            self.claim_events.note_reopening(name, event, lease.fence);
+        }
+        if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
+            let what = (WorkKind::Reopened, String::new(), lease.fence);
+            let of_other = (!is_held && lease.holder.node != by.node).then(|| Box::new(lease));
+            self.tasks.journal.note((at_ms, name, by), what, of_other);
+        }
+        Outcome::Applied
+    }
+
+    /// The node that has the claim `name` with this fence.
+    pub fn holder_with(&self, name: &Name, fence: u64) -> Option<NodeKey> {
+        self.leases.get(name).filter(|lease| lease.fence == fence).map(|lease| lease.holder.node)
+    }
+
+    pub(super) fn changes_by(&self, region: &str, query: &ChangesQuery) -> TaskReply {
+        let leases = self.leases.values().filter(|lease| lease.name.region == region);
+        let (page, has_gap) = self.tasks.changes_by(region, leases, query);
+        TaskReply::Changes(page, has_gap)
+    }
+}

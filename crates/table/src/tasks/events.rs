@@ -1,0 +1,165 @@
+//! The events that a table has seen (ADR 0114). Each leader begins with a random id and counts up
+//! from there, so copies that diverge use different ids, and a few ranges hold all of them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Tasks;
+use super::queue_mut::QueueMut;
+use crate::protocol::Name;
+use crate::protocol::merge::{EventChunk, EventId, EventRow, Events};
+
+/// The most ranges: two for each start of a leader, and one for each run of merged tasks. Beyond
+/// it, the shortest are forgotten. A later merge may then bring back their tasks, if they were
+/// cleared, and loses nothing.
+const MAX_RANGES: usize = 1 << 16;
+/// The most ranges or tasks in one [`EventChunk`].
+const CHUNK: usize = 1_024;
+/// The most tasks in one answer with their events.
+const ROWS: usize = 256;
+
+/// The state of the ids, besides the known ranges.
+#[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    /// The last id of a change of a task or a claim; 0 before version 4.
+    last: EventId,
+    /// The id of the last batch.
+    pub(crate) head: EventId,
+    /// Whether the group began with the events of a former one.
+    pub(crate) is_inherited: bool,
+}
+
+#[derive(Clone, Default, Debug)]
+pub(crate) struct EventSet {
+    pub(crate) cursor: Cursor,
+    /// The last id of each range, by its first.
+    ranges: BTreeMap<EventId, EventId>,
+}
+
+impl EventSet {
+    pub(crate) const fn is_on(&self) -> bool {
+        self.cursor.last != 0
+    }
+
+    /// Batches and other events get sequences of their own, so that merged tasks form ranges.
+    pub(crate) const fn begin(&mut self, random: u64) {
+        self.cursor.last = 1 << 62 | random >> 3;
+        self.cursor.head = 1 << 63 | random >> 3;
+    }
+
+    /// The id of a new event; 0 before version 4.
+    pub(crate) fn next(&mut self) -> EventId {
+        if self.is_on() {
+            self.cursor.last = self.cursor.last.wrapping_add(1);
+            self.insert(self.cursor.last);
+        }
+        self.cursor.last
+    }
+
+    pub(crate) fn end_batch(&mut self) {
+        if self.is_on() {
+            self.cursor.head = self.cursor.head.wrapping_add(1);
+            self.insert(self.cursor.head);
+        }
+    }
+
+    pub(crate) fn contains(&self, id: EventId) -> bool {
+        self.ranges.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
+    }
+
+    pub(crate) fn insert(&mut self, id: EventId) {
+        if id == 0 || self.contains(id) {
+            return;
+        }
+        let last = id.checked_add(1).and_then(|next| self.ranges.remove(&next)).unwrap_or(id);
+        match self.ranges.range_mut(..id).next_back().filter(|(_, end)| **end == id - 1) {
+            Some((_, end)) => *end = last,
+            None => drop(self.ranges.insert(id, last)),
+        }
+        if self.ranges.len() > MAX_RANGES {
+            let lengths = self.ranges.iter().map(|(first, last)| (last - first, *first));
+            let mut lengths = Vec::from_iter(lengths);
+            lengths.sort_unstable();
+            for (_, first) in &lengths[..MAX_RANGES / 4] {
+                self.ranges.remove(first);
+            }
+        }
+    }
+
+    pub(crate) fn import(&mut self, ranges: Vec<(EventId, EventId)>) {
+        self.ranges.extend(ranges.into_iter().filter(|(first, last)| (1..=*last).contains(first)));
+    }
+}
+
+impl QueueMut<'_> {
+    /// Gives a new event to a task. `note` stores its id, if it is more than the last one.
+    pub(super) fn note_event(&mut self, number: u64, note: fn(&mut Events, EventId)) {
+        let id = self.totals.events.next();
+        if id != 0 && self.queue.tasks.contains_key(&number) {
+            let events = self.queue.events.entry(number).or_default();
+            events.last = id;
+            note(events, id);
+        }
+    }
+}
+
+impl Tasks {
+    pub(crate) const fn events(&self) -> &EventSet {
+        &self.totals.events
+    }
+
+    pub(crate) const fn events_mut(&mut self) -> &mut EventSet {
+        &mut self.totals.events
+    }
+
+    /// Marks the table as one of version 4, and starts new sequences of ids.
+    pub fn begin_events(&mut self, random: u64) {
+        self.totals.origin_ms.get_or_insert(0);
+        self.totals.events.begin(random);
+    }
+
+    /// The known ranges, and the events of the tasks of the regions that are wanted.
+    pub(crate) fn event_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
+        let ranges =
+            Vec::from_iter(self.events().ranges.iter().map(|(first, last)| (*first, *last)));
+        let mut chunks =
+            Vec::from_iter(ranges.chunks(CHUNK).map(|it| EventChunk::Known(it.into())));
+        for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {
+            let all = Vec::from_iter(queue.events.iter().map(|(number, it)| (*number, *it)));
+            let chunk = |some: &[_]| EventChunk::Tasks { queue: name.clone(), events: some.into() };
+            chunks.extend(all.chunks(CHUNK).map(chunk));
+        }
+        chunks
+    }
+
+    pub(crate) fn import_events(&mut self, name: &Name, all: Vec<(u64, Events)>) {
+        let Some(queue) = self.queues.get_mut(name) else { return };
+        queue.events.extend(all.into_iter().filter(|(number, _)| queue.tasks.contains_key(number)));
+    }
+
+    /// A page of the events of the tasks whose numbers follow `after`.
+    pub(super) fn event_rows(&self, name: &Name, after: u64) -> Vec<EventRow> {
+        let Some(queue) = self.queues.get(name) else { return Vec::new() };
+        let row = |(number, events): (&u64, &Events)| {
+            let id = queue.tasks.get(number)?.spec.id.clone();
+            Some(EventRow { number: *number, id, events: *events })
+        };
+        queue.events.range(after.saturating_add(1)..).filter_map(row).take(ROWS).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbouring_ids_form_one_range_and_the_longest_ranges_outlast_scattered_ids() {
+        let mut set = EventSet::default();
+        [5, 7, 6, 4, 6].into_iter().for_each(|id| set.insert(id));
+        assert_eq!(set.ranges, BTreeMap::from([(4, 7)]));
+        (0..2 * MAX_RANGES as u64).for_each(|n| set.insert(100 + 2 * n));
+        assert!(set.ranges.len() <= MAX_RANGES);
+        assert!(set.contains(4) && set.contains(7) && !set.contains(8) && !set.contains(0));
+    }
+}

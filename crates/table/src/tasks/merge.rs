@@ -1,0 +1,300 @@
+//! How the tasks of a diverged copy are merged into a queue (ADR 0114).
+//!
+//! ```text
+//!   the copy      this queue                        afterwards
+//!   finished      has never had it                  finished
+//!   finished      has it unfinished                 finished, unless it was retried here since
+//!   done          has another result                the result of this queue; the other is left
+//!   unfinished    has never had it                  left, unless a person asks for the merge
+//!   any           has cleared it                    cleared
+//!   retried it    has it as failed or cancelled     waiting, unless it has ended here since
+//!   cleared it    has not finished it since         cleared
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::batch::batch_name;
+use super::queue::Queue;
+use super::queue_mut::{QueueMut, size_of_task};
+use super::{OPEN_BYTES, RETENTION, Tasks};
+use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
+use crate::protocol::merge::{EventId, EventRow, Events, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
+use crate::protocol::tasks::{Payload, Task};
+use crate::protocol::{Name, NodeKey, Outcome, encode};
+
+/// What a merge does with a task of the other copy. A number is that of the task with its id.
+#[derive(Clone, Copy)]
+pub(crate) enum Step {
+    Nothing(MergeOutcome),
+    Append,
+    Replace(u64),
+    TakeOver(u64),
+    Retry(u64),
+}
+
+/// Stands in for the id of an event before version 4, so that it too is merged only once.
+pub(crate) fn derived_id(of: &impl serde::Serialize) -> EventId {
+    let hash = blake3::hash(&encode(of));
+    // The ids of real events have one of the two highest bits.
+    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at])) >> 2
+}
+
+fn creation_of(name: &Name, task: &Task, events: Events) -> EventId {
+    match events.created {
+        0 => derived_id(&(name, &task.spec.id, task.details.added_ms, &task.spec.body)),
+        id => id,
+    }
+}
+
+fn result_of(task: &Task) -> Option<[u8; 16]> {
+    task.result.as_ref().map(Payload::fingerprint)
+}
+
+fn has_same_body(a: &Task, b: &Task) -> bool {
+    a.spec.body.fingerprint() == b.spec.body.fingerprint()
+}
+
+impl Queue {
+    fn events_of(&self, task: &Task) -> Events {
+        self.events.get(&task.number).copied().unwrap_or_default()
+    }
+}
+
+impl Tasks {
+    pub(crate) fn step_for(
+        &self,
+        name: &Name,
+        (theirs, events, seen): (&Task, Events, EventId),
+        terms: &MergeTerms,
+    ) -> Step {
+        let known = self.events();
+        if known.contains(events.last) {
+            return Step::Nothing(Known);
+        }
+        let own = self.queue(name).and_then(|queue| {
+            let own = queue.find(&theirs.spec.id)?;
+            Some((own, queue.events_of(own)))
+        });
+        if let Some((own, own_events)) = own
+            && own.details.added_ms == theirs.details.added_ms
+            && has_same_body(own, theirs)
+            && (own_events.created == events.created || own_events.created.min(events.created) == 0)
+        {
+            let may_retry = terms.adds_unfinished || own_events.last == seen;
+            return self.step_for_same((own, own_events), (theirs, events), may_retry);
+        }
+        let was_shared = |task: &Task| (1..=terms.shared_until_ms).contains(&task.details.added_ms);
+        let lacks_ids = events.created == 0 || !known.cursor.is_inherited;
+        if known.contains(creation_of(name, theirs, events)) || (lacks_ids && was_shared(theirs)) {
+            return Step::Nothing(Known);
+        }
+        let is_finished = theirs.state.is_finished();
+        let has_room = self.totals.open_bytes + size_of_task(theirs) <= 2 * OPEN_BYTES;
+        let may_add = is_finished || (terms.adds_unfinished && has_room);
+        let Some((own, _)) = own else {
+            return if may_add { Step::Append } else { Step::Nothing(Unmerged) };
+        };
+        // A backup or a file does not tell what was cleared, so only the times show it.
+        if theirs.reuses_id_of(own) && was_shared(own) && terms.adds_unfinished && may_add {
+            return Step::Replace(own.number);
+        }
+        // Somebody has added the task again, and nothing of the other one is missing.
+        let is_repeated = has_same_body(own, theirs)
+            && match theirs.state {
+                Done => result_of(own) == result_of(theirs),
+                _ => seen == 0 && !theirs.reuses_id_of(own),
+            };
+        Step::Nothing(if is_repeated { Known } else { Unmerged })
+    }
+
+    /// The step if both copies have the same adding of a task.
+    fn step_for_same(
+        &self,
+        (own, own_events): (&Task, Events),
+        (theirs, events): (&Task, Events),
+        may_retry: bool,
+    ) -> Step {
+        let is_retried_there = events.reset != 0 && !self.events().contains(events.reset);
+        let is_retried_here = match events.last {
+            0 => own_events.reset != 0 && own.fence >= theirs.fence,
+            _ => own_events.reset != events.reset && !is_retried_there,
+        };
+        let has_later_attempt = own.fence > theirs.fence;
+        match (theirs.state, own.state) {
+            _ if own.is_hidden() || theirs.is_hidden() => Step::Nothing(Unmerged),
+            (Done, Done) if result_of(own) == result_of(theirs) => Step::Nothing(Known),
+            (Done, Done) => Step::Nothing(Unmerged),
+            (Done, Cancelled) if !is_retried_there => Step::Nothing(Unmerged),
+            (Done, _) if is_retried_here => Step::Nothing(Unmerged),
+            (Done, _) => Step::TakeOver(own.number),
+            // The state of its dependency decides.
+            _ if theirs.details.blocked_by.is_some() => Step::Nothing(Known),
+            (Cancelled, Waiting | Held) if !is_retried_here => Step::TakeOver(own.number),
+            (Failed, Waiting | Held) if !is_retried_here && !has_later_attempt => {
+                Step::TakeOver(own.number)
+            }
+            (Waiting | Held, Failed | Cancelled) if is_retried_there => match may_retry {
+                true => Step::Retry(own.number),
+                false => Step::Nothing(Unmerged),
+            },
+            _ => Step::Nothing(Known),
+        }
+    }
+
+    /// Merges one task, for the node `by`.
+    pub(crate) fn merge_task(
+        &mut self,
+        (name, by): (&Name, NodeKey),
+        (task, events, seen): (Task, Events, EventId),
+        terms: &MergeTerms,
+        clock: Duration,
+    ) -> MergeOutcome {
+        let step = self.step_for(name, (&task, events, seen), terms);
+        if matches!(step, Step::Append) && !self.admits_to_queue(name, by) {
+            return Unmerged;
+        }
+        let creation = creation_of(name, &task, events);
+        self.exclusions.is_stale |= task.details.marks.is_some();
+        self.at(name, clock, |edit| {
+            let number = match step {
+                Step::Nothing(outcome) => return outcome,
+                Step::Retry(number) if edit.retry(number) != Outcome::Applied => return Unmerged,
+                Step::Retry(number) => number,
+                Step::TakeOver(number) => {
+                    edit.take_over(number, task);
+                    number
+                }
+                Step::Append => edit.append_released(task),
+                Step::Replace(number) => {
+                    edit.remove(number);
+                    edit.append_released(task)
+                }
+            };
+            edit.adopt_events(number, events, creation);
+            Merged
+        })
+    }
+
+    /// The number of the task `id`, if its last event is still `last`.
+    pub(crate) fn unchanged(&self, name: &Name, id: &str, last: EventId) -> Option<u64> {
+        let queue = self.queue(name)?;
+        let task = queue.find(id)?;
+        (last != 0 && queue.events_of(task).last == last).then_some(task.number)
+    }
+
+    /// Removes a task that the other copy has finished and cleared. It stays if a dependent waits
+    /// for it here, and nothing shows that it has succeeded there.
+    pub(crate) fn merge_clear(
+        &mut self,
+        name: &Name,
+        (number, was_done): (u64, bool),
+        clock: Duration,
+    ) -> MergeOutcome {
+        self.at(name, clock, |edit| {
+            let queue = &*edit.queue;
+            let Some(task) = queue.tasks.get(&number) else { return Known };
+            if !task.state.is_finished() {
+                let is_awaited =
+                    queue.batch_of(task).is_some() || !queue.named_dependents_of(number).is_empty();
+                if is_awaited && !was_done {
+                    return Known;
+                }
+                edit.finish(number, |task| task.state = Done);
+            }
+            edit.remove(number);
+            Merged
+        })
+    }
+
+    /// What this copy has cleared of the tasks that the group lists as `theirs`, the last first so
+    /// that no dependent becomes ready in between.
+    pub fn cleared_items(&self, name: &Name, theirs: &[EventRow]) -> Vec<MergeItem> {
+        let creation = |id: &str| {
+            let queue = self.queue(name)?;
+            Some(queue.events_of(queue.find(id)?).created)
+        };
+        let is_cleared = |row: &&EventRow| {
+            self.events().contains(row.events.last)
+                && creation(&row.id).is_none_or(|own| own != 0 && own != row.events.created)
+        };
+        let tasks = self.queue(name).into_iter().flat_map(|queue| queue.tasks.values());
+        let released = tasks.filter(|task| task.details.blocked_by.is_none());
+        let dependencies =
+            released.flat_map(|it| it.spec.after.iter().chain(&it.details.after_batches));
+        let done = BTreeSet::from_iter(dependencies.map(String::as_str));
+        let item = |EventRow { id, events, .. }: &EventRow| {
+            let was_done = batch_name(id).into_iter().chain([&id[..]]).any(|it| done.contains(it));
+            MergeItem::Cleared { id: id.clone(), last: events.last, was_done }
+        };
+        theirs.iter().rev().filter(is_cleared).map(item).collect()
+    }
+
+    /// The tasks of this copy, except those that the group lists as `theirs` with the same events.
+    pub(crate) fn task_items(
+        &self,
+        name: &Name,
+        theirs: &[EventRow],
+        clock: Duration,
+    ) -> Vec<MergeItem> {
+        let Some(queue) = self.queue(name) else { return Vec::new() };
+        let theirs = BTreeMap::from_iter(theirs.iter().map(|row| (&row.id[..], row.events)));
+        let item = |task: &Arc<Task>| {
+            let (events, listed) = (queue.events_of(task), theirs.get(&task.spec.id[..]));
+            let mut of_listed = listed.into_iter().flat_map(|it| [it.last, it.created]);
+            let seen = of_listed.find(|event| self.events().contains(*event));
+            let (task, seen) = (|| task.seen_at(clock).into(), seen.unwrap_or(0));
+            (listed != Some(&events)).then(|| MergeItem::Task { task: task(), events, seen })
+        };
+        queue.tasks.values().filter_map(item).collect()
+    }
+}
+
+impl QueueMut<'_> {
+    /// Adds a task whose times count from now, and returns its number.
+    pub(super) fn append(&mut self, task: Task) -> u64 {
+        let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
+        let due = if task.state.is_finished() { Some(RETENTION) } else { task.due };
+        self.import(Task { number: last.saturating_add(1), due, ..task });
+        last.saturating_add(1)
+    }
+
+    /// The same, but a running attempt ends without counting: its fence is of the other copy.
+    fn append_released(&mut self, task: Task) -> u64 {
+        let is_held = task.state == Held;
+        let number = self.append(task);
+        if is_held {
+            self.release(number);
+        }
+        number
+    }
+
+    pub(super) fn take_over(&mut self, number: u64, other: Task) {
+        let state = self.queue.tasks.get(&number).map(|own| own.state);
+        if matches!(state, Some(Failed | Cancelled)) && other.state == Done {
+            // Its dependents have failed with it.
+            self.retry(number);
+        }
+        self.finish(number, |task| {
+            task.change_marks(|marks| marks.undone = None);
+            (task.state, task.result, task.error) = (other.state, other.result, other.error);
+            (task.attempts, task.holder, task.fence) = (other.attempts, other.holder, other.fence);
+            task.details.blocked_by = other.details.blocked_by;
+            task.details.history = other.details.history;
+            task.details.result_signature = other.details.result_signature;
+        });
+    }
+
+    /// From now on, this table knows the events of a merged task, also after it is cleared.
+    fn adopt_events(&mut self, number: u64, theirs: Events, creation: EventId) {
+        for id in [creation, theirs.reset, theirs.last] {
+            self.totals.events.insert(id);
+        }
+        if theirs.last != 0 && self.queue.tasks.contains_key(&number) {
+            let own = self.queue.events.entry(number).or_default();
+            *own = Events { created: own.created.max(theirs.created), ..theirs };
+        }
+    }
+}

@@ -1,0 +1,464 @@
+//! The queues of a group: a part of its table, on the same clock and with the same fences
+//! (ADR 0076). Only the tasks are stored, and all indexes follow from them.
+
+mod attempts;
+mod authors;
+mod batch;
+pub(crate) mod events;
+mod exclusion;
+mod inspection;
+mod journal;
+pub(crate) mod merge;
+mod merge_version_3;
+pub(crate) mod prefetch;
+mod queue;
+mod queue_mut;
+mod select;
+mod shares;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use events::EventSet;
+use exclusion::Exclusions;
+use journal::Journal;
+use queue::Detail;
+pub use queue::Queue;
+use queue_mut::QueueMut;
+use shares::Share;
+
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, TakeRequest};
+use crate::protocol::changes::WorkKind;
+use crate::protocol::tasks::{
+    Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
+    TaskRequest, TaskState,
+};
+use crate::protocol::{Name, NodeKey, Outcome, PAGE};
+
+/// How long a finished task is kept.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The capacity for finished tasks. Beyond it, the oldest ones are forgotten early.
+const FINISHED_BYTES: usize = 64 << 20;
+/// The same in version 3, where tasks also have a history.
+const FINISHED_BYTES_3: usize = 128 << 20;
+/// The capacity for unfinished tasks. One queue gets at most half of what the others leave. Like
+/// the next limit, it applies to the group in version 2, and to each node in version 3.
+const OPEN_BYTES: usize = 128 << 20;
+const MAX_QUEUES: usize = 16_384;
+/// The most tasks that are forgotten in one step, which has to be shorter than an election.
+pub const FORGOTTEN_AT_ONCE: usize = 4_096;
+
+/// The due time, the queue and the number of a task.
+type Timer = (Duration, Name, u64);
+/// All tasks, which a table shares with its snapshot while that is encoded.
+pub type Shared = Vec<(Name, Vec<Arc<Task>>)>;
+
+/// What a snapshot of version 3 has besides the tasks: the time at which the table's clock began,
+/// how many tasks each queue has forgotten, the excluded nodes, and the journal.
+pub(crate) type Version3 = (u64, Vec<(Name, u64)>, Exclusions, Journal);
+
+/// The queues of a table.
+#[derive(Clone, Default, Debug)]
+pub struct Tasks {
+    queues: BTreeMap<Name, Queue>,
+    totals: Totals,
+    pub(crate) exclusions: Exclusions,
+    pub(crate) journal: Journal,
+}
+
+/// The timers, byte counts and reference counts of all queues together.
+#[derive(Clone, Default, Debug)]
+struct Totals {
+    /// The ends of leases, backoffs and delays.
+    timers: BTreeSet<Timer>,
+    /// When tasks are forgotten: those that are done, and those that failed or were cancelled.
+    finished: [BTreeSet<Timer>; 2],
+    open_bytes: usize,
+    finished_bytes: [usize; 2],
+    /// By author.
+    shares: BTreeMap<Option<NodeKey>, Share>,
+    /// The time at which the table's clock began, in milliseconds since 1970. A table follows the
+    /// rules of version 3 once it has one.
+    origin_ms: Option<u64>,
+    /// How many references there are to each stored content, by region.
+    in_use: BTreeMap<(Fingerprint, String), usize>,
+    /// The sum of the first eight bytes of these contents.
+    in_use_digest: u64,
+    events: EventSet,
+}
+
+impl Totals {
+    fn unix_ms(&self, clock: Duration) -> Option<u64> {
+        Some(self.origin_ms?.saturating_add(millis(clock)))
+    }
+
+    fn count_reference(&mut self, region: &str, content: Fingerprint, is_added: bool) {
+        let key = (content, region.into());
+        let before = self.in_use.remove(&key).unwrap_or(0);
+        let after = if is_added { before + 1 } else { before - 1 };
+        self.in_use.extend((after > 0).then_some((key, after)));
+        let start = u64::from_le_bytes(std::array::from_fn(|at| content[at]));
+        self.in_use_digest = match (before, after) {
+            (0, _) => self.in_use_digest.wrapping_add(start),
+            (_, 0) => self.in_use_digest.wrapping_sub(start),
+            _ => self.in_use_digest,
+        };
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Tasks {
+    /// The size of all tasks, as it counts against the capacities.
+    pub fn bytes(&self) -> usize {
+        self.totals.open_bytes + self.totals.finished_bytes.iter().sum::<usize>()
+    }
+
+    /// Runs `work` on a queue, which exists only while it has tasks.
+    fn at<R>(
+        &mut self,
+        name: &Name,
+        clock: Duration,
+        work: impl FnOnce(&mut QueueMut<'_>) -> R,
+    ) -> R {
+        let queue = match self.queues.get_mut(name) {
+            Some(queue) => queue,
+            None => self.queues.entry(name.clone()).or_default(),
+        };
+        let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
+        if queue.tasks.is_empty() {
+            self.queues.remove(name);
+        }
+        result
+    }
+
+    /// Applies a request to its queue. `fence` is the last one that the table has issued.
+    pub(crate) fn execute(
+        &mut self,
+        request: TaskRequest,
+        clock: Duration,
+        fence: &mut u64,
+    ) -> Outcome {
+        let TaskRequest { name, holder, op } = request;
+        if op.version() >= 3 {
+            self.totals.origin_ms.get_or_insert(0);
+        }
+        if op.adds_tasks() && !self.admits_to_queue(&name, holder.node) {
+            return Outcome::Full;
+        }
+        self.exclusions.is_stale |= matches!(op, TaskOp::Merge(_));
+        let managed = self.managed_by(&name, &op);
+        let outcome = self.at(&name, clock, |edit| match op {
+            TaskOp::Add(specs) => {
+                let tasks = specs.into_iter().map(|spec| (spec, Schedule::default()));
+                edit.add(&holder, tasks.collect(), 2)
+            }
+            TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
+            TaskOp::Take(ttl) => edit.take(
+                holder.clone(),
+                &TakeRequest { ttl, ..TakeRequest::default() },
+                Detail::Version2,
+                fence,
+            ),
+            TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
+            TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
+            TaskOp::Merge(tasks) => edit.merge_backup(tasks),
+            TaskOp::GiveBack => edit.give_back(&holder),
+            TaskOp::Act(id, action) => edit.act(id, &holder, action),
+            TaskOp::Finish(id, fence, result, signature) => {
+                edit.finish_signed(id, &holder, (fence, result), signature)
+            }
+            TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
+            TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
+            TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, &holder, (fence, ttl)),
+            TaskOp::Clear => edit.clear(None),
+            TaskOp::ClearOwn => edit.clear(Some(holder.node)),
+            // The table executes these.
+            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
+            TaskOp::Revoke(..) | TaskOp::MergeCopy(_) => Outcome::Applied,
+        });
+        let what = match outcome {
+            Outcome::Applied => managed,
+            Outcome::Task(TaskOutcome::Removed(count @ 1..)) => {
+                Some((WorkKind::Cleared, String::new(), count))
+            }
+            _ => None,
+        };
+        if let Some((what, at_ms)) = what.zip(self.unix_ms(clock)) {
+            self.journal.note((at_ms, &name, &holder), what, None);
+        }
+        self.evict(clock);
+        outcome
+    }
+
+    /// The entry for the journal, if `op` merges tasks, or really cancels or retries one.
+    fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<(WorkKind, String, u64)> {
+        if let TaskOp::Merge(tasks) = op {
+            return Some((WorkKind::Merged, String::new(), tasks.len() as u64));
+        }
+        let TaskOp::Act(id, action @ (TaskAction::Cancel | TaskAction::Retry)) = op else {
+            return None;
+        };
+        let kind = match (action, self.queues.get(name)?.find(id)?.state) {
+            (TaskAction::Cancel, TaskState::Waiting | TaskState::Held) => WorkKind::Cancelled,
+            (TaskAction::Retry, TaskState::Failed | TaskState::Cancelled) => WorkKind::Retried,
+            _ => return None,
+        };
+        Some((kind, id.clone(), 0))
+    }
+
+    /// Forgets finished tasks while they exceed their capacity.
+    pub(crate) fn evict(&mut self, clock: Duration) {
+        let capacity = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
+        // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
+        while let [done, failed] = self.totals.finished_bytes
+            && done + failed > capacity
+            && let Some(oldest) = self.next_to_evict(usize::from(failed > capacity / 2))
+        {
+            self.forget(oldest, clock);
+        }
+    }
+
+    fn forget(&mut self, (_, name, number): Timer, clock: Duration) {
+        self.at(&name, clock, |edit| {
+            let is_shown = edit.queue.tasks.get(&number).is_some_and(|task| !task.is_hidden());
+            edit.remove(number);
+            let counts = u64::from(is_shown && edit.totals.origin_ms.is_some());
+            edit.queue.forgotten = edit.queue.forgotten.saturating_add(counts);
+        });
+    }
+
+    pub(crate) const fn is_version_3(&self) -> bool {
+        self.totals.origin_ms.is_some()
+    }
+
+    pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
+        self.totals.origin_ms = Some(unix_ms.saturating_sub(millis(clock)));
+    }
+
+    pub(crate) fn unix_ms(&self, clock: Duration) -> Option<u64> {
+        self.totals.unix_ms(clock)
+    }
+
+    /// When the newest task was added, in milliseconds since 1970.
+    pub fn last_added_ms(&self) -> u64 {
+        let all = self.queues.values().flat_map(|queue| queue.tasks.values());
+        all.map(|task| task.details.added_ms).max().unwrap_or(0)
+    }
+
+    pub(crate) fn version_3(&self) -> Option<Version3> {
+        let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
+        let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
+        let origin_ms = self.totals.origin_ms?;
+        Some((origin_ms, forgotten.collect(), self.exclusions.clone(), self.journal.clone()))
+    }
+
+    pub(crate) fn restore(&mut self, (origin_ms, forgotten, exclusions, journal): Version3) {
+        (self.totals.origin_ms, self.exclusions, self.journal) =
+            (Some(origin_ms), exclusions, journal);
+        for (name, count) in forgotten {
+            self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
+        }
+    }
+
+    /// `None` if the queue has no tasks.
+    pub fn queue(&self, name: &Name) -> Option<&Queue> {
+        self.queues.get(name)
+    }
+
+    /// Fires the timers that are due at `clock`.
+    pub(crate) fn advance(&mut self, clock: Duration) {
+        self.sweep(clock);
+        let is_due =
+            |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
+        while is_due(&self.totals.timers)
+            && let Some((_, name, number)) = self.totals.timers.pop_first()
+        {
+            self.at(&name, clock, |edit| edit.on_timer(number));
+        }
+        for _ in 0..FORGOTTEN_AT_ONCE {
+            let due = self.totals.finished.iter_mut().find(|timers| is_due(timers));
+            let Some(oldest) = due.and_then(BTreeSet::pop_first) else { break };
+            self.forget(oldest, clock);
+        }
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        let Totals { timers, finished, .. } = &self.totals;
+        finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.0).min()
+    }
+
+    /// The counts of the queue, if the request is for a task and would get none.
+    pub fn counts_if_no_task_for(&self, request: &TaskRequest) -> Option<Counts> {
+        let take = match &request.op {
+            TaskOp::Take(_) => &TakeRequest::default(),
+            TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take,
+            _ => return None,
+        };
+        let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };
+        (!queue.holders.contains_key(&request.holder)
+            && queue.select(&request.holder, take).is_none())
+        .then(|| queue.counts_for(take))
+    }
+
+    /// How many tasks of the queue `name` are in each state.
+    pub fn counts(&self, name: &Name) -> Counts {
+        self.queues.get(name).map(Queue::counts).unwrap_or_default()
+    }
+
+    /// The name and the counts of each queue.
+    pub(crate) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
+        let all = self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()));
+        all.filter(|(_, counts)| counts.total() > 0)
+    }
+
+    pub(crate) fn task_query(
+        &self,
+        name: &Name,
+        task_query: &TaskQuery,
+        clock: Duration,
+    ) -> TaskReply {
+        let queue = self.queues.get(name);
+        let page =
+            |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
+        let one = |id, detail: Detail| Some(vec![detail.of(queue?.find_shown(id)?, clock)]);
+        let tasks = match task_query {
+            TaskQuery::Counts | TaskQuery::Wait { .. } => {
+                return TaskReply::Counts(self.counts(name));
+            }
+            TaskQuery::Queues => {
+                let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
+                let later = later.take_while(|(other, _)| other.region == name.region);
+                let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
+                return TaskReply::Queues(
+                    page.map(|(queue_name, of)| (queue_name.text.clone(), of.counts())).collect(),
+                );
+            }
+            TaskQuery::AllCounts => {
+                // The voter fills in the epoch.
+                let forgotten = queue.map_or(0, |queue| queue.forgotten);
+                return TaskReply::AllCounts(self.counts(name), forgotten, 0);
+            }
+            TaskQuery::Compare(tasks) => {
+                let novelty = |(id, body): &(String, Fingerprint)| {
+                    queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
+                };
+                return TaskReply::Compared(tasks.iter().map(novelty).collect());
+            }
+            TaskQuery::InUse(contents) => {
+                let are_used = contents.iter().map(|content| self.uses(&name.region, *content));
+                return TaskReply::InUse(are_used.collect(), self.totals.in_use_digest);
+            }
+            // The leader knows the workers, and the table does not.
+            TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
+            // The table answers, because it also has the claims.
+            TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents(_) => None,
+            TaskQuery::TaskEvents(after) => {
+                return TaskReply::Events(self.event_rows(name, *after));
+            }
+            TaskQuery::Search(search, limit) => {
+                let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
+                let (found, next) = step.unwrap_or_default();
+                return TaskReply::Found(found, next);
+            }
+            TaskQuery::Failures => {
+                return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
+            }
+            TaskQuery::LastHour => {
+                let now_ms = self.unix_ms(clock).unwrap_or(0);
+                let hour = queue.unwrap_or(&Queue::default()).last_hour(now_ms);
+                return TaskReply::LastHour(Box::new(hour));
+            }
+            TaskQuery::Tasks(state, after) => page(*state, *after, Detail::Version2),
+            TaskQuery::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
+            TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
+            TaskQuery::Task(id) => one(id, Detail::Version2),
+            TaskQuery::TaskInFull(id) => one(id, Detail::All),
+            TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
+            TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
+        };
+        TaskReply::Tasks(tasks.unwrap_or_default())
+    }
+
+    /// Whether a task of `region` refers to this stored content.
+    pub fn uses(&self, region: &str, content: Fingerprint) -> bool {
+        self.totals.in_use.contains_key(&(content, region.into()))
+    }
+
+    /// Changes with the set of stored contents that tasks refer to; `None` if it is empty.
+    pub fn contents_digest(&self) -> Option<u64> {
+        (!self.totals.in_use.is_empty()).then_some(self.totals.in_use_digest)
+    }
+
+    /// Clones only the `Arc`s of the tasks, so it is quick.
+    pub fn share(&self) -> Shared {
+        let tasks = |queue: &Queue| queue.tasks.values().cloned().collect();
+        self.queues.iter().map(|(name, queue)| (name.clone(), tasks(queue))).collect()
+    }
+
+    /// Adds tasks whose times count from `clock`, except those that are here already.
+    pub(crate) fn import(&mut self, (name, tasks): Part, clock: Duration) {
+        if tasks.iter().any(|task| task.details.needs_version_3()) {
+            self.totals.origin_ms.get_or_insert(0);
+        }
+        self.exclusions.is_stale |= tasks.iter().any(|task| task.details.marks.is_some());
+        self.at(&name, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
+    }
+
+    /// The tasks of the regions that are wanted, in parts that fit into a message.
+    pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool, clock: Duration) -> Vec<Part> {
+        let mut parts: Vec<Part> = Vec::new();
+        for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {
+            let mut bytes = PART_BYTES;
+            for task in queue.tasks.values() {
+                if bytes >= PART_BYTES {
+                    parts.push((name.clone(), Vec::new()));
+                    bytes = 0;
+                }
+                bytes += task.weight();
+                parts.last_mut().into_iter().for_each(|part| part.1.push(task.seen_at(clock)));
+            }
+        }
+        parts
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
+        self.queues.keys()
+    }
+
+    /// The queues of `region`, sorted.
+    pub fn names_in(&self, region: &str) -> impl Iterator<Item = &Name> {
+        let first = Name { region: region.into(), text: String::new() };
+        self.queues
+            .range(first..)
+            .map(|(name, _)| name)
+            .take_while(move |name| name.region == region)
+    }
+
+    /// Whether `region` has a queue here.
+    pub fn has_region(&self, region: &str) -> bool {
+        self.names_in(region).next().is_some()
+    }
+
+    /// Whether any queue belongs to a region. Their names sort last.
+    pub fn has_regional(&self) -> bool {
+        self.queues.keys().next_back().is_some_and(|name| !name.region.is_empty())
+    }
+
+    pub(crate) fn forget_region(&mut self, region: &str) {
+        self.journal.forget_region(region);
+        for name in self.names_in(region).cloned().collect::<Vec<_>>() {
+            self.at(&name, Duration::ZERO, |edit| {
+                while let Some(number) = edit.queue.tasks.keys().next_back().copied() {
+                    edit.remove(number);
+                }
+            });
+        }
+    }
+}

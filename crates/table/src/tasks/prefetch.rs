@@ -1,0 +1,169 @@
+//! Prefetched tasks in the table (ADR 0110). Such a task is held for a worker that has not asked
+//! for it yet. Its attempt counts only once the worker's node has confirmed it, or has acted on it.
+//!
+//! ```text
+//!   waiting ──prefetch──► held, prefetched ──confirm, renew, finish, fail──► as any attempt
+//!      ▲                      │     │
+//!      ├── no trace ◄─ give back    │
+//!      └── released ◄─────── expiry ┘
+//! ```
+
+use std::time::Duration;
+
+use super::Tasks;
+use super::queue::{Detail, Queue};
+use super::queue_mut::QueueMut;
+use crate::protocol::attempts::{FinishAndTake, TakeRequest};
+use crate::protocol::tasks::TaskState::{Held, Waiting};
+use crate::protocol::tasks::{Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
+use crate::protocol::{Holder, Name, Outcome};
+
+/// A take that waits for less does not outlast the prefetches of others by itself.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// A queue, and the fence of its last prefetched task at some moment.
+pub type Pending = (Name, u64);
+
+pub(super) fn is_prefetched(task: &Task) -> bool {
+    task.state == Held && task.details.history.last().is_some_and(|last| last.is_prefetched)
+}
+
+pub(super) fn set_prefetched(task: &mut Task, is_prefetched: bool) {
+    task.details.history.last_mut().into_iter().for_each(|it| it.is_prefetched = is_prefetched);
+}
+
+impl QueueMut<'_> {
+    /// Returns the outcome of the take, unless the result is refused.
+    pub(super) fn finish_and_take(
+        &mut self,
+        holder: Holder,
+        request: FinishAndTake,
+        last_fence: &mut u64,
+    ) -> Outcome {
+        let FinishAndTake { id, fence, result, signature, take, is_prefetch } = request;
+        match self.finish_signed(id, &holder, (fence, result), signature) {
+            Outcome::Applied if is_prefetch => self.prefetch(holder, &take, last_fence),
+            Outcome::Applied => self.take(holder, &take, Detail::NoHistory, last_fence),
+            refusal => refusal,
+        }
+    }
+
+    /// Only a first attempt is prefetched. So a task that takes its node down before the
+    /// confirmation has a counted attempt next, and giving a task back has nothing to restore.
+    pub(super) fn prefetch(
+        &mut self,
+        holder: Holder,
+        take: &TakeRequest,
+        last_fence: &mut u64,
+    ) -> Outcome {
+        if !self.queue.is_holder(&holder) {
+            let next = self.queue.select(&holder, take).and_then(|it| self.queue.tasks.get(&it));
+            let is_new = |task: &Task| task.fence == 0 && task.details.marks.is_none();
+            let Some(number) = next.filter(|task| is_new(task)).map(|task| task.number) else {
+                return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
+            };
+            *last_fence = last_fence.saturating_add(1);
+            self.begin(number, holder, take, (*last_fence, true));
+            return self.taken(number, Detail::NoHistory);
+        }
+        self.take(holder, take, Detail::NoHistory, last_fence)
+    }
+
+    /// Makes a prefetched task an ordinary attempt, under the nonce of its worker.
+    pub(super) fn confirm(
+        &mut self,
+        id: String,
+        holder: &Holder,
+        (fence, ttl): (u64, Duration),
+    ) -> Outcome {
+        let number = self.queue.find(&id).map(|task| task.number);
+        let outcome = self.act(id, holder, TaskAction::Renew(fence, ttl));
+        let is_free = outcome == Outcome::Applied && !self.queue.is_holder(holder);
+        if let Some(number) = number.filter(|_| is_free) {
+            self.change(number, |task| {
+                task.holder.iter_mut().for_each(|held_by| held_by.nonce = holder.nonce);
+            });
+        }
+        outcome
+    }
+
+    /// No worker has seen the task, so it is as it was before.
+    pub(super) fn undo_prefetch(&mut self, number: u64) {
+        self.change(number, |task| {
+            (task.state, task.attempts, task.holder, task.fence) = (Waiting, 0, None, 0);
+            (task.due, task.ends, task.details.history) = (None, Duration::ZERO, Vec::new());
+        });
+        self.fail_if_blocked(number);
+    }
+
+    /// A worker may have begun although its node could not confirm that. It can still resume.
+    pub(super) fn expire_prefetch(&mut self, number: u64) {
+        self.release(number);
+        self.change(number, |task| set_prefetched(task, true));
+    }
+}
+
+impl Queue {
+    fn is_prefetched(&self, id: &str) -> bool {
+        self.find(id).is_some_and(is_prefetched)
+    }
+
+    fn lowest_prefetched_priority(&self) -> Option<i32> {
+        let tasks = self.prefetched.iter().filter_map(|(_, number)| self.tasks.get(number));
+        tasks.map(|task| task.details.priority).min()
+    }
+}
+
+impl Tasks {
+    fn pending_in(&self, name: &Name) -> Option<Pending> {
+        let (fence, _) = self.queues.get(name)?.prefetched.last()?;
+        Some((name.clone(), *fence))
+    }
+
+    /// Whether all that was prefetched up to then has been confirmed or given back.
+    pub fn is_settled(&self, (name, until): &Pending) -> bool {
+        let first = self.queues.get(name).and_then(|queue| queue.prefetched.first());
+        first.is_none_or(|(fence, _)| fence > until)
+    }
+
+    /// The prefetches on which the outcome of `request` may depend. Workers that prefetch
+    /// themselves run side by side, so they need no order among each other.
+    pub fn pending_for_request(
+        &self,
+        TaskRequest { name, holder, op }: &TaskRequest,
+        prefetches: impl FnOnce(&TakeRequest) -> bool,
+    ) -> Option<Pending> {
+        let queue = self.queues.get(name).filter(|queue| !queue.prefetched.is_empty())?;
+        let depends = match op {
+            TaskOp::Act(id, TaskAction::Cancel) => queue.is_prefetched(id),
+            TaskOp::Submit(tasks) => {
+                let highest = tasks.iter().map(|(_, schedule)| schedule.priority).max();
+                highest > queue.lowest_prefetched_priority()
+            }
+            TaskOp::Take(_) => true,
+            TaskOp::TakeAs(take) => {
+                !prefetches(take)
+                    || (take.wait < SHORT_WAIT && queue.select(holder, take).is_none())
+            }
+            _ => false,
+        };
+        self.pending_in(name).filter(|_| depends)
+    }
+
+    /// The prefetches that the reply to `query` would show. A list waits only at its first page.
+    pub fn pending_for_query(&self, name: &Name, query: &TaskQuery) -> Vec<Pending> {
+        use TaskQuery::{AllCounts, Counts, Queues, Sample, SampleInFull, TasksInFull, Workers};
+        let shows = match query {
+            Queues | Workers if name.text.is_empty() => {
+                return self.names_in(&name.region).filter_map(|it| self.pending_in(it)).collect();
+            }
+            TaskQuery::Task(id) | TaskQuery::TaskInFull(id) => {
+                self.queues.get(name).is_some_and(|queue| queue.is_prefetched(id))
+            }
+            TaskQuery::Tasks(_, after) | TasksInFull(_, after, _) => *after == 0,
+            Counts | AllCounts | Workers | Sample | SampleInFull => true,
+            _ => false,
+        };
+        Vec::from_iter(self.pending_in(name).filter(|_| shows))
+    }
+}
