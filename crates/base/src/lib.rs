@@ -13,3 +13,4 @@ pub mod error;
 pub mod future;
 pub mod host;
 pub mod permits;
+pub mod refusals;

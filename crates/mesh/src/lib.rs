@@ -108,6 +108,8 @@ pub use health::Problem;
 pub use host::{Host, NotAHost};
 pub use knhk_mesh_base::clock::duration::{NotADuration, parse_duration};
 pub use knhk_mesh_base::protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
+#[doc(hidden)]
+pub use knhk_mesh_base::refusals;
 pub use knhk_mesh_core::admission::{InvalidRight, MissingRight, Right, Rights, Verb};
 pub use knhk_mesh_core::crdt::{Entry, Key, Value, ValueKind};
 pub use knhk_mesh_core::error::WriteError;

@@ -42,7 +42,10 @@ const CORE: Crate = Crate {
 
 const BASE: Crate = Crate {
     root: "crates/base/src/lib.rs",
-    layers: &[&["error", "dropped", "clock", "host", "future", "permits"], &["fs", "protocol"]],
+    layers: &[
+        &["error", "dropped", "refusals", "clock", "host", "future", "permits"],
+        &["fs", "protocol"],
+    ],
     beside: &[],
 };
 
