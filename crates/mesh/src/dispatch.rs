@@ -1,10 +1,11 @@
 //! Answers the requests of peers, and those that a node sends to itself. Each request gets a task,
-//! in which the feature that it concerns makes the answer.
+//! in which the feature that it concerns makes the answer. Each refusal is logged with its cause.
 //!
 //! ```text
 //!   link ─► node task ─► queue ─► permit of the peer? ─► leaders, agents, survey, life ─► answer
 //! ```
 
+use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 
 use knhk_mesh_base::future::boxed;
@@ -12,16 +13,20 @@ use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 
 use crate::agents::Agents;
-use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::leaders::Leaders;
+use crate::leaders::group::bootstrap::knows_no_group;
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::server::describe_query;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
-use crate::protocol::{Answer, PAGE, Query, Request};
+use crate::protocol::{Answer, PAGE, Query, Request, Rpc};
+use crate::refusals::RefusalLog;
 use crate::task_storage::live::LiveLogs;
 use crate::{discovery, life, survey};
 
@@ -86,21 +91,21 @@ impl Dispatcher {
         let mut permits: Permits<(NodeId, Class)> = Permits::default();
         while let Some((from, Call { id, body, .. })) = requests.recv().await {
             while answering.try_join_next().is_some() {}
-            // A later version may have added the request.
-            let request = postcard::from_bytes(&body).or_debug("the request of a peer is unknown");
-            let admitted = request.and_then(|request| {
-                let semaphore = permits.of((from.node, Class::of(&request)), PAGE);
-                let permit = semaphore.try_acquire_many_owned(permits_for(&request));
-                Some((request, permit.or_debug("a peer has too many open requests")?))
-            });
-            let Some((request, permit)) = admitted else {
-                // Without an answer, its sender would wait.
-                self.handle.answer(from.node, id, &Answer::No).await;
-                continue;
+            let (request, permit) = match self.admit(&mut permits, &from, &body) {
+                Ok(admitted) => admitted,
+                Err(cause) => {
+                    // Without an answer, its sender would wait.
+                    self.handle.answer(from.node, id, &cause.answer()).await;
+                    continue;
+                }
             };
             let this = self.clone();
             answering.spawn(boxed(async move {
-                let answer = this.answer(&from, request).await.unwrap_or(Answer::No);
+                let description = RefusalLog::is_enabled().then(|| describe(&request));
+                let answer = this.answer(&from, request).await.unwrap_or_else(|cause| {
+                    this.refusals().record(from.node, description.unwrap_or_default(), &cause);
+                    cause.answer()
+                });
                 this.handle.answer(from.node, id, &answer).await;
                 drop(permit);
             }));
@@ -108,55 +113,133 @@ impl Dispatcher {
         answering.shutdown().await;
     }
 
-    async fn answer(&self, from: &Caller, request: Request) -> Option<Answer> {
+    fn refusals(&self) -> &RefusalLog {
+        &self.leaders.context.refusals
+    }
+
+    /// Decodes a request and takes its permits, or logs why that fails.
+    fn admit(
+        &self,
+        permits: &mut Permits<(NodeId, Class)>,
+        from: &Caller,
+        body: &[u8],
+    ) -> Result<(Request, OwnedSemaphorePermit), RefusalCause> {
+        let request = postcard::from_bytes(body)
+            .map_err(RefusalCause::Malformed)
+            .inspect_err(|cause| self.refusals().record(from.node, "unknown", cause))?;
+        let semaphore = permits.of((from.node, Class::of(&request)), PAGE);
+        match semaphore.try_acquire_many_owned(permits_for(&request)) {
+            Ok(permit) => Ok((request, permit)),
+            Err(_) => {
+                let cause = RefusalCause::TooManyRequests;
+                if RefusalLog::is_enabled() {
+                    self.refusals().record(from.node, describe(&request), &cause);
+                }
+                Err(cause)
+            }
+        }
+    }
+
+    async fn answer(&self, from: &Caller, request: Request) -> Result<Answer, RefusalCause> {
+        use RefusalCause::NotHere;
         let Dispatcher { handle, leaders, agents, live_logs, monitor } = self;
+        let Leaders { voters, recoveries, .. } = &**leaders;
         let asker = from.node;
         match request {
             Request::Agents(filter, after) => {
-                Some(Answer::Agents(agents.page(&filter, &after).await))
+                Ok(Answer::Agents(agents.page(&filter, &after).await))
             }
             Request::Totals => {
-                let totals = handle.totals().await??;
-                Some(Answer::Totals(totals.encode()))
+                let totals = handle.totals().await.ok_or(Stopped)?.ok_or(NotHere("totals"))?;
+                Ok(Answer::Totals(totals.encode()))
             }
-            Request::Survey(path) => survey::ask_along(handle, &path).await.map(Answer::Survey),
+            Request::Survey(path) => {
+                let report = survey::ask_along(handle, &path).await;
+                report.map(Answer::Survey).ok_or(NotHere("a report from that path"))
+            }
             Request::Holdings => {
-                handle.read(move |view| life::holdings(view, &asker)).await?.map(Answer::Holdings)
+                let holdings = handle.read(move |view| life::holdings(view, &asker)).await;
+                holdings.ok_or(Stopped)?.map(Answer::Holdings).ok_or(NotHere("those records"))
             }
-            Request::SeenAt => handle
-                .read_now(move |view| discovery::seen::of_peer(view, &asker))
-                .await?
-                .map(Answer::SeenAt),
+            Request::SeenAt => {
+                let seen =
+                    handle.read_now(move |view| discovery::seen::of_peer(view, &asker)).await;
+                seen.ok_or(Stopped)?.map(Answer::SeenAt).ok_or(NotHere("a direct link"))
+            }
             Request::Leader(region, query) => {
-                let answer = leaders.on_query(from, &region, query).await?;
-                Some(leaders.context.verifier.tampered(answer))
+                let answer = voters.on_query(from, &region, query).await?;
+                Ok(leaders.context.verifier.tampered(answer))
             }
-            Request::Seat(region, id) => Some(Answer::Seat(leaders.seat(&region, id).into())),
-            Request::HasLeader(region) => {
-                leaders.context.has_leader(&region).await.then_some(Answer::Yes)
+            Request::Seat(region, id) => {
+                Ok(Answer::Seat(leaders.diagnostics.seat(&region, id).into()))
             }
-            Request::KnowsNoGroup => leaders.knows_no_group().await?.then_some(Answer::Yes),
+            Request::HasLeader(region) => match leaders.client.has_leader(&region).await {
+                true => Ok(Answer::Yes),
+                false => Err(RefusalCause::NoLeader),
+            },
+            Request::KnowsNoGroup => match knows_no_group(voters).await {
+                Some(true) => Ok(Answer::Yes),
+                Some(false) | None => Err(RefusalCause::MayKnowGroup),
+            },
             Request::LiveLog(queue, fence, offsets) => {
                 if !queue.region.is_empty() && queue.region != from.region {
-                    return None;
+                    return Err(RefusalCause::CallerOutsideRegion);
                 }
-                Some(Answer::LiveLog(live_logs.read(&(queue, fence), offsets)?.into()))
+                let logs = live_logs.read(&(queue, fence), offsets);
+                Ok(Answer::LiveLog(logs.ok_or(NotHere("that running attempt"))?.into()))
             }
-            Request::Usage => monitor.upgrade()?.usage(handle).await.map(Answer::Usage),
+            Request::Usage => {
+                let usage = monitor.upgrade().ok_or(Stopped)?.usage(handle).await;
+                Ok(Answer::Usage(usage.ok_or(Stopped)?))
+            }
             // The node task answers these itself.
-            Request::Inbox(_) => None,
+            Request::Inbox(_) => Err(NotHere("that inbox")),
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
-            _ if !from.may_lead => None,
-            Request::Recover(region) => leaders.on_recover(asker.0, &region).await,
+            _ if !from.may_lead => Err(RefusalCause::MayNotLead),
+            Request::Recover(region) => recoveries.on_recover(asker.0, &region).await,
             Request::CopyPart(region, copy, offset) => {
-                leaders.on_copy_part(asker.0, &region, (copy, offset)).await
+                recoveries.on_copy_part(asker.0, &region, copy, offset).await
             }
-            Request::CompareLog(group, end) => leaders.on_compare_log(&group, end).await,
-            Request::DiscardLog(group, id) => leaders.on_discard_log(asker.0, &group, id).await,
-            Request::HasContents(id, applied) => leaders.on_has_contents(id, applied).await,
-            Request::Join(group) => leaders.on_join(asker.0, group).await,
-            Request::Voter(id, rpc) => leaders.on_rpc(asker.0, id, *rpc).await,
-            Request::Stop { region, for_good } => leaders.on_stop(asker.0, &region, for_good).await,
+            Request::CompareLog(group, end) => voters.on_compare_log(&group, end).await,
+            Request::DiscardLog(group, id) => voters.on_discard_log(asker.0, &group, id).await,
+            Request::HasContents(id, applied) => voters.on_has_contents(id, applied).await,
+            Request::Join(group) => voters.on_join(asker.0, group).await,
+            Request::Voter(id, rpc) => voters.on_rpc(asker.0, id, *rpc).await,
+            Request::Stop { region, for_good } => voters.on_stop(asker.0, &region, for_good).await,
         }
     }
+}
+
+/// What a request is about, for the log. It has no body or result.
+fn describe(request: &Request) -> Cow<'static, str> {
+    Cow::Borrowed(match request {
+        Request::Leader(_, query) => return describe_query(query).into(),
+        Request::Voter(_, rpc) => match **rpc {
+            Rpc::Heartbeat { .. } => "Raft heartbeat",
+            Rpc::PreVote { .. } => "Raft pre-vote",
+            Rpc::Vote { .. } => "Raft vote",
+            Rpc::Append { .. } => "Raft append",
+            Rpc::Snapshot { .. } => "Raft snapshot",
+            Rpc::Campaign { .. } => "Raft leadership transfer",
+            Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } => "start a group",
+        },
+        Request::Join { .. } => "join a group",
+        Request::Stop { .. } => "remove a stopping voter",
+        Request::Seat { .. } => "read the state of a voter",
+        Request::HasLeader { .. } => "ask for a leader",
+        Request::KnowsNoGroup => "confirm that no group exists",
+        Request::Recover { .. } => "offer a copy for a recovery",
+        Request::CopyPart { .. } => "send a copy for a recovery",
+        Request::CompareLog { .. } => "compare logs",
+        Request::DiscardLog { .. } => "discard a diverged log",
+        Request::HasContents { .. } => "confirm long bodies and results",
+        Request::Agents { .. } => "list agents",
+        Request::Totals => "read totals",
+        Request::Survey { .. } => "read a report",
+        Request::Holdings => "confirm records",
+        Request::SeenAt => "tell the observed address",
+        Request::LiveLog { .. } => "read the output of an attempt",
+        Request::Usage => "read quotas",
+        Request::Inbox { .. } => "ask an agent",
+    })
 }

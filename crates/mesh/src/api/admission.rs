@@ -140,7 +140,7 @@ impl Mesh {
         let for_many = grant.uses.is_none();
         let (mesh, inviter) = (self.mesh_id(), self.node_id());
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
-        let has_group_of_admin = self.inner.leaders.context.has_group_of_admin();
+        let has_group_of_admin = self.inner.leaders.context.announcements.has_group_of_admin();
         if !rights.is_all() {
             made.mark_limited();
         } else if needs_version_3

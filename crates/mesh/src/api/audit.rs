@@ -11,7 +11,7 @@ use knhk_mesh_core::time::WallMs;
 use super::Mesh;
 use super::freezing::ValueChange;
 use crate::error::Stopped;
-use crate::leaders::task_client::check_id;
+use crate::leaders::validation::check_id;
 use crate::protocol::changes::{CHANGES_PER_PAGE, ChangesQuery, WorkChange, WorkKind};
 use crate::protocol::{ClaimError, Name, typed};
 
@@ -149,8 +149,12 @@ impl Mesh {
         let context = &self.inner.leaders.context;
         let name = Name { region: context.region_of(scope).into(), text: String::new() };
         for _ in 0..=limit / CHANGES_PER_PAGE {
-            let (page, has_gap) =
-                context.task_query(&name, typed::changes_by(query.clone())).await?;
+            let (page, has_gap) = self
+                .inner
+                .leaders
+                .client
+                .task_query(&name, typed::changes_by(query.clone()))
+                .await?;
             all.is_truncated |= has_gap;
             query.before = page.last().filter(|_| page.len() >= CHANGES_PER_PAGE).cloned();
             all.changes.extend(page.into_iter().map(|change| NodeChange::of_work(scope, change)));

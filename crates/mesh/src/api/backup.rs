@@ -14,6 +14,7 @@ use super::backup_files::needed_contents;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
+use crate::leaders::recovery::backup::save_claims;
 use crate::storage::backup::{BackupError, Contents, Keys, Summary, own_records};
 use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
@@ -63,7 +64,7 @@ impl Mesh {
             let pause = self.inner.blobs.store.as_ref().map(|store| store.pause_removal());
             // The claims come first, so that the backup has every write that preceded a claim's
             // completion.
-            let claims = self.inner.leaders.save_claims().await;
+            let claims = save_claims(&self.inner.leaders.voters, &self.inner.leaders.client).await;
             let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,

@@ -8,7 +8,7 @@ use knhk_mesh_core::config::is_name;
 use unicode_normalization::UnicodeNormalization;
 
 use super::Mesh;
-use crate::leaders::task_client::MAX_PATHS;
+use crate::leaders::validation::MAX_PATHS;
 use crate::leaders::{Claim, ClaimChanges};
 #[cfg(doc)]
 use crate::lease::Deadline;
@@ -38,9 +38,9 @@ impl Mesh {
     /// # Errors
     /// [`ClaimError::Taken`] says who has it. After any error, the caller does not hold the claim.
     pub async fn claim(&self, name: &str, ttl: Duration) -> Result<Claim, ClaimError> {
-        let context = Arc::clone(&self.inner.leaders.context);
-        let holder = self.holder(context.random());
-        Claim::take(context, self.name_of_claim(name), holder, ttl).await
+        let client = Arc::clone(&self.inner.leaders.client);
+        let holder = self.holder(client.context.random());
+        Claim::take(client, self.name_of_claim(name), holder, ttl).await
     }
 
     /// Acts on a claim for a holder in another process, which keeps its own [`Deadline`]. The
@@ -57,8 +57,7 @@ impl Mesh {
         nonce: u64,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
-        let context = &self.inner.leaders.context;
-        context.act(&self.name_of_claim(name), &self.holder(nonce), action).await
+        self.inner.leaders.client.act(&self.name_of_claim(name), &self.holder(nonce), action).await
     }
 
     /// Marks the claim of the holder with this `nonce` as done for `time`, which is between one
@@ -73,7 +72,7 @@ impl Mesh {
         time: Duration,
     ) -> Result<(), ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(nonce));
-        self.inner.leaders.context.act_v2(name, holder, TaskOp::DoneFor(time)).await.map(drop)
+        self.inner.leaders.client.act_v2(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
     /// Frees a claim that is done, whoever did it. Returns false if it was free.
@@ -82,7 +81,7 @@ impl Mesh {
     /// [`ClaimError::Taken`] if somebody holds it.
     pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
         let (name, holder) = (self.name_of_claim(name), self.holder(0));
-        match self.inner.leaders.context.act_v2(name, holder, TaskOp::Reopen).await {
+        match self.inner.leaders.client.act_v2(name, holder, TaskOp::Reopen).await {
             Err(ClaimError::Lost) => Ok(false),
             result => result.map(|_| true),
         }
@@ -96,9 +95,10 @@ impl Mesh {
     /// [`ClaimError::NotRevocable`] if this node is no admin and lacks the operator's key, or if
     /// the holder is neither frozen nor denied. [`ClaimError::Taken`] if it has another fence.
     pub async fn revoke_claim(&self, name: &str, fence: u64) -> Result<(), ClaimError> {
-        let (context, claim) = (&self.inner.leaders.context, self.name_of_claim(name));
-        let op = context.revoke_op(&claim, fence).await?;
-        match context.act_v2(claim, self.holder(0), op).await {
+        let client = &self.inner.leaders.client;
+        let claim = self.name_of_claim(name);
+        let op = client.revoke_op(&claim, fence).await?;
+        match client.act_v2(claim, self.holder(0), op).await {
             // It is free already.
             Ok(_) | Err(ClaimError::Lost) => {}
             Err(error) => return Err(error),
@@ -137,7 +137,7 @@ impl Mesh {
         let op = TaskOp::Paths(Mesh::claims_of_paths(project, paths)?, action);
         let root = format!("path:{}", project.to_lowercase());
         let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
-        self.inner.leaders.context.act_v2(name, holder, op).await
+        self.inner.leaders.client.act_v2(name, holder, op).await
     }
 
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to
@@ -171,8 +171,8 @@ impl Mesh {
     /// # Errors
     /// Fails if no leader with a majority answers in time. [`Mesh::claims_obstacle`] then says why.
     pub async fn claims(&self, prefix: &str) -> Result<Vec<ClaimInfo>, ClaimError> {
-        let context = &self.inner.leaders.context;
-        let all = context.leases(context.region_of(self.scope), prefix).await?.into_iter();
+        let client = &self.inner.leaders.client;
+        let all = client.leases(client.context.region_of(self.scope), prefix).await?.into_iter();
         Ok(all.filter(|lease| !lease.left.is_zero()).map(ClaimInfo::from).collect())
     }
 
@@ -181,7 +181,13 @@ impl Mesh {
     /// # Errors
     /// Fails if no leader with a majority answers in time. [`Mesh::claims_obstacle`] then says why.
     pub async fn watch_claims(&self, prefix: &str) -> Result<ClaimChanges, ClaimError> {
-        ClaimChanges::watch(Arc::clone(&self.inner.leaders), self.name_of_claim(prefix)).await
+        let leaders = &self.inner.leaders;
+        ClaimChanges::watch(
+            Arc::clone(&leaders.voters),
+            Arc::clone(&leaders.client),
+            self.name_of_claim(prefix),
+        )
+        .await
     }
 
     pub(super) fn name_of_claim(&self, text: &str) -> Name {

@@ -1,5 +1,7 @@
 //! The groups of leaders: listing them, checking them, and starting new ones.
 
+use std::sync::Arc;
+
 use knhk_mesh_core::identity::{Keypair, NodeId};
 use knhk_mesh_core::membership::Presence as Said;
 use tokio::task::JoinSet;
@@ -7,6 +9,7 @@ use tokio::task::JoinSet;
 use super::Mesh;
 use crate::error::Stopped;
 use crate::health::obstacle::Obstacle;
+use crate::leaders::recovery::founding::init;
 use crate::leaders::{ClaimsCheck, Copies, FoundError};
 use crate::protocol::Group;
 
@@ -18,7 +21,7 @@ impl Mesh {
     /// The groups as their leaders announced them last, that of the mesh first.
     #[must_use]
     pub fn leaders(&self) -> Vec<Group> {
-        self.inner.leaders.groups()
+        self.inner.leaders.context.announcements.groups()
     }
 
     /// Where the claims and tasks of the mesh, and then of this node's region, are stored.
@@ -26,8 +29,8 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn copies(&self) -> Result<Vec<Copies>, Stopped> {
-        let leaders = std::sync::Arc::clone(&self.inner.leaders);
-        self.query(move |view| leaders.copies(view)).await
+        let leaders = Arc::clone(&self.inner.leaders);
+        self.query(move |view| leaders.diagnostics.copies(view)).await
     }
 
     /// Asks the leader of each group which voters are silent. The result is `None` for a group
@@ -35,9 +38,9 @@ impl Mesh {
     pub async fn check_leaders(&self) -> Vec<(Group, Option<Vec<NodeId>>)> {
         let mut asked = JoinSet::new();
         for group in self.leaders() {
-            let context = self.inner.leaders.context.clone();
+            let client = Arc::clone(&self.inner.leaders.client);
             asked.spawn(async move {
-                let silent = context.silent_voters(group.region.as_deref().unwrap_or("")).await;
+                let silent = client.silent_voters(group.region.as_deref().unwrap_or("")).await;
                 (group, silent)
             });
         }
@@ -54,7 +57,7 @@ impl Mesh {
     /// Fails if the mesh has leaders already, if this node may not lead or lacks the key, or if its
     /// disk fails.
     pub async fn init_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
-        self.inner.leaders.init(operator).await
+        init(&self.inner.leaders.voters, operator).await
     }
 
     /// Replaces the group of the handle's scope, whose majority is gone for good, by a new one that
@@ -70,7 +73,7 @@ impl Mesh {
     /// Fails while the group works for any member, if this node may not lead or lacks the key, if
     /// its disk fails, or if the transfer of the newest copy breaks off.
     pub async fn recover_leaders(&self, operator: Option<&Keypair>) -> Result<(), FoundError> {
-        self.inner.leaders.recover(self.scope, operator).await
+        self.inner.leaders.recoveries.recover(self.scope, operator).await
     }
 
     /// Asks the leader that decides about the claims of the handle's scope whether it has a
@@ -89,7 +92,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn check_claims(&self) -> Result<ClaimsCheck, Stopped> {
-        self.inner.leaders.check(self.scope).await.ok_or(Stopped)
+        self.inner.leaders.diagnostics.check(self.scope).await.ok_or(Stopped)
     }
 
     /// Explains the [`Unavailable`](crate::ClaimError::Unavailable) or
@@ -99,7 +102,7 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn claims_obstacle(&self) -> Result<Obstacle, Stopped> {
-        self.inner.leaders.explain(self.scope).await.ok_or(Stopped)
+        self.inner.leaders.diagnostics.explain(self.scope).await.ok_or(Stopped)
     }
 
     /// Whether so many voters of a group are gone for good that its claims need

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::Mesh;
 use crate::error::Stopped;
+use crate::leaders::group::hand_over::give_up_seats;
 use crate::life::{Handover, hand_over, return_unread};
 use crate::node_task::Farewell;
 
@@ -53,7 +54,7 @@ impl Mesh {
         let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
         handover.files_unconfirmed = files_unconfirmed;
         if force || handover.losses().is_empty() {
-            handover.kept_seats = self.inner.leaders.hand_over(true).await;
+            handover.kept_seats = give_up_seats(&self.inner.leaders.voters, true).await;
         }
         if !force && !handover.losses().is_empty() {
             return Err(LeaveError::WouldLose(Box::new(handover)));
@@ -75,7 +76,7 @@ impl Mesh {
 
     /// Tells the mesh that this node leaves for good, and has all members delete its records.
     pub async fn purge(&self) {
-        self.inner.leaders.hand_over(true).await;
+        give_up_seats(&self.inner.leaders.voters, true).await;
         self.stop(Farewell::Purge).await;
     }
 
@@ -88,7 +89,7 @@ impl Mesh {
     /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
         if self.is_ephemeral().await != Ok(true) || self.depart(false).await.is_err() {
-            self.inner.leaders.hand_over(false).await;
+            give_up_seats(&self.inner.leaders.voters, false).await;
         }
         self.stop(Farewell::Silent).await;
     }
@@ -129,6 +130,6 @@ impl Mesh {
             let _ = stopped.await;
         }
         self.inner.owner.stopped().await;
-        self.inner.leaders.stopped().await;
+        self.inner.leaders.voters.stopped().await;
     }
 }

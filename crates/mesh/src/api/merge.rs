@@ -13,8 +13,10 @@ use super::Mesh;
 use super::tasks::{NewTask, Payload, Purpose, TaskError};
 use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::leaders::task_client::{check_id, check_queue};
-use crate::leaders::unmerged::{self, Record};
+use crate::leaders::merge::sending::merge_records;
+use crate::leaders::merge::unmerged::{self, Record};
+use crate::leaders::recovery::signing::check_may_found;
+use crate::leaders::validation::{check_id, check_queue};
 use crate::leaders::{FoundError, MergeError, Merged};
 use crate::protocol::merge::MergeOutcome;
 use crate::protocol::{ClaimError, StoredName, content_of};
@@ -132,7 +134,7 @@ impl Mesh {
         operator: Option<&'a Keypair>,
     ) -> BoxFuture<'a, Result<Merged, MergeError>> {
         Box::pin(async move {
-            self.inner.leaders.context.check_may_found(operator).await.map_err(
+            check_may_found(&self.inner.leaders.context, operator).await.map_err(
                 |why| match why {
                     FoundError::Stopped(stopped) => stopped.into(),
                     FoundError::Version(version) => ClaimError::from(version).into(),
@@ -175,7 +177,7 @@ impl Mesh {
                 }
             }
             let (places, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
-            let outcomes = self.inner.leaders.context.merge_records(&records).await?;
+            let outcomes = merge_records(&self.inner.leaders.client, &records).await?;
             for (place, outcome) in places.iter().zip(outcomes) {
                 merged.count(place, outcome);
             }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::agents::read_index;
-use crate::leaders::log::{Meta, Owner};
+use crate::leaders::raft::log::{Meta, Owner};
 use crate::protocol::streams::Header;
 use crate::protocol::{Agent, Announcement, Answer, Batch, Name, Request, Types, VoterId, encode};
 

@@ -15,7 +15,7 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Stored
 
 use super::decode;
 use crate::agents::index_of;
-use crate::leaders::log::{Meta, Owner};
+use crate::leaders::raft::log::{Meta, Owner};
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
 use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};

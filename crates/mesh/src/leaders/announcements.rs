@@ -10,22 +10,26 @@
 //! otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use knhk_mesh_core::config::Settings;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::summary::Roles;
+use openraft::RaftMetrics;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
-use super::members::{is_gone, reaches};
-use super::voter::Voter;
-use super::{Context, lock};
+use super::members::{is_gone, reaches, reads_version_2};
 use crate::dropped::Dropped;
-use crate::protocol::{Announcement, GroupId, NodeKey, SeatState, VoterId};
+use crate::node_task::{NodeHandle, NodeView};
+use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, VoterId};
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
 
 /// The newest announcement of a group that this node trusts.
-pub(super) struct Anchor {
+pub(crate) struct Anchor {
     last: Announcement,
     sender: NodeKey,
     /// False if the chain begins with an announcement that was merely the first to arrive.
@@ -34,7 +38,7 @@ pub(super) struct Anchor {
 
 impl Announcement {
     /// Whether `node` votes or leads. A leader that hands over has no seat any more.
-    pub(super) fn names(&self, node: NodeKey) -> bool {
+    pub(crate) fn names(&self, node: NodeKey) -> bool {
         self.leader == node || self.voters.iter().any(|(_, voter)| *voter == node)
     }
 }
@@ -80,13 +84,139 @@ fn log_voters(of: &Announcement) {
     tracing::info!(target: "knhk_mesh", %region, epoch, %voters, %leader, "voters changed");
 }
 
-impl Context {
-    pub(super) fn announced(&self, region: &str) -> Option<Announcement> {
+/// The log of one of this node's voters, whose members it trusts.
+pub(crate) struct OwnLog {
+    pub(crate) group: GroupId,
+    pub(crate) id: VoterId,
+    pub(crate) metrics: watch::Receiver<RaftMetrics<VoterId, NodeKey>>,
+}
+
+impl OwnLog {
+    /// The voters; both the old and the new ones while they change.
+    pub(crate) fn seats(&self) -> BTreeMap<VoterId, NodeKey> {
+        let members = Arc::clone(&self.metrics.borrow().membership_config);
+        let with_node = |id| Some((id, *members.membership().get_node(&id)?));
+        members.voter_ids().filter_map(with_node).collect()
+    }
+}
+
+/// What this node knows of all groups.
+pub(crate) struct Announcements {
+    me: NodeKey,
+    node: Arc<Settings>,
+    handle: NodeHandle,
+    /// The announcement of each group that this node follows, by its region.
+    groups: watch::Sender<BTreeMap<String, Announcement>>,
+    anchors: Mutex<BTreeMap<String, Anchor>>,
+    /// By scope.
+    own_logs: Mutex<[Weak<OwnLog>; 2]>,
+    /// What the voters answered when they were last asked.
+    pub(crate) seats: Mutex<BTreeMap<VoterId, SeatState>>,
+}
+
+impl Announcements {
+    pub(crate) fn new(node: &Node, handle: NodeHandle) -> Self {
+        Announcements {
+            me: node.id().0,
+            node: Arc::clone(node.settings()),
+            handle,
+            groups: watch::Sender::default(),
+            anchors: Mutex::default(),
+            own_logs: Mutex::default(),
+            seats: Mutex::default(),
+        }
+    }
+
+    /// The announcements that this node follows, by region.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, Announcement>> {
+        self.groups.subscribe()
+    }
+
+    /// The group that decides about the claims of `region`.
+    pub(crate) fn deciding(&self, region: &str) -> Option<Announcement> {
+        self.announced(region).or_else(|| self.announced(""))
+    }
+
+    /// The epoch of the group that decides about the claims of `region`.
+    pub(crate) fn epoch(&self, region: &str) -> u16 {
+        self.deciding(region).map_or(0, |known| known.group.epoch)
+    }
+
+    /// What the voter `id` on another node has answered; `None` if it has not.
+    pub(crate) fn state_of(
+        &self,
+        view: &NodeView<'_>,
+        id: VoterId,
+        node: NodeKey,
+    ) -> Option<SeatState> {
+        match self.seats.lock().get(&id) {
+            Some(state) => Some(*state),
+            None if is_gone(view.node, node) => Some(SeatState::Lost),
+            // An older release cannot be asked.
+            None => (!reads_version_2(view.node, node) && reaches(view, node) == Some(true))
+                .then_some(SeatState::Votes),
+        }
+    }
+
+    /// The region of the group that decides for `region`, and its leader.
+    pub(crate) fn leader_for(&self, region: &str) -> Option<(String, NodeKey)> {
+        let groups = self.groups.borrow();
+        let known = groups.get(region).or_else(|| groups.get(""))?;
+        Some((known.group.region.clone(), known.leader))
+    }
+
+    /// The voters of all groups.
+    pub(crate) fn roles(&self) -> Roles {
+        let groups = self.groups.borrow();
+        let voters = |group: &Announcement| group.voters.iter().map(|v| NodeId(v.1)).collect();
+        let mut aggregators: BTreeMap<_, _> =
+            groups.iter().map(|(region, group)| (region.clone(), voters(group))).collect();
+        Roles { coordinators: aggregators.remove("").unwrap_or_default(), aggregators }
+    }
+
+    pub(crate) fn groups(&self) -> Vec<Group> {
+        let describe = |announced: &Announcement| Group {
+            region: Some(announced.group.region.clone()).filter(|region| !region.is_empty()),
+            epoch: announced.group.epoch,
+            term: announced.term.0,
+            leader: NodeId(announced.leader),
+            voters: announced.voters.iter().map(|(_, node)| NodeId(*node)).collect(),
+        };
+        self.groups.borrow().values().map(describe).collect()
+    }
+
+    /// The greatest epoch among all groups.
+    pub(crate) fn last_epoch(&self) -> Option<u16> {
+        self.groups.borrow().values().map(|known| known.group.epoch).max()
+    }
+
+    /// Whether an admin has started one of the groups.
+    pub(crate) fn has_group_of_admin(&self) -> bool {
+        self.groups.borrow().values().any(|announced| announced.group.is_by_admin())
+    }
+
+    /// Whether the announcement of `group` names `node`; `None` if there is none.
+    pub(crate) fn is_announced_in(&self, group: &GroupId, node: NodeKey) -> Option<bool> {
+        let groups = self.groups.borrow();
+        groups.get(&group.region).filter(|known| known.group == *group).map(|it| it.names(node))
+    }
+
+    /// Trusts the voters in `log` for as long as that exists.
+    pub(crate) fn trust(&self, log: &Arc<OwnLog>) {
+        self.own_logs.lock()[log.group.scope() as usize] = Arc::downgrade(log);
+    }
+
+    fn own_log(&self, group: &GroupId) -> Option<Arc<OwnLog>> {
+        let log = self.own_logs.lock()[group.scope() as usize].upgrade();
+        log.filter(|log| log.group == *group)
+    }
+
+    pub(crate) fn announced(&self, region: &str) -> Option<Announcement> {
         self.groups.borrow().get(region).cloned()
     }
 
     /// Whether the operator allowed `group`, and no other one has replaced it.
-    pub(super) fn accepts(&self, group: &GroupId) -> bool {
+    pub(crate) fn accepts(&self, group: &GroupId) -> bool {
         match self.announced(&group.region) {
             Some(known) if known.group >= *group => known.group == *group,
             _ => self
@@ -98,12 +228,12 @@ impl Context {
     }
 
     /// Follows an announcement of this node.
-    pub(super) fn learn(&self, new: Announcement) {
+    pub(crate) fn learn(&self, new: Announcement) {
         self.anchor_at(new, self.me);
     }
 
     /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
-    pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
+    pub(crate) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
         let known = self.announced(&new.group.region).filter(|known| known.group == new.group);
         let leader = NodeId(new.leader);
         let is_void =
@@ -116,7 +246,7 @@ impl Context {
     }
 
     fn anchor_at(&self, last: Announcement, sender: NodeKey) {
-        let mut anchors = lock(&self.anchors);
+        let mut anchors = self.anchors.lock();
         let region = last.group.region.clone();
         let is_news = anchors.get(&region).map_or(anchors.len() < MAX_GROUPS, |it| it.last < last);
         if is_news && self.accepts(&last.group) {
@@ -135,15 +265,10 @@ impl Context {
         });
     }
 
-    fn own_voter(&self, group: &GroupId) -> Option<Arc<Voter>> {
-        let voter = lock(&self.own_voters)[group.scope() as usize].upgrade();
-        voter.filter(|voter| voter.log.owner.group == *group)
-    }
-
     /// Follows the announcements in the records. Returns whether one is newer than its anchor.
-    pub(super) async fn read_announcements(&self) -> bool {
+    pub(crate) async fn read(&self) -> bool {
         let mut sources: Vec<NodeKey> =
-            lock(&self.anchors).values().flat_map(|it| [it.sender, it.last.leader]).collect();
+            self.anchors.lock().values().flat_map(|it| [it.sender, it.last.leader]).collect();
         let read = self.handle.read(move |view| {
             sources.retain(|source| view.node.is_excluded(&NodeId(*source)));
             let all = records(view.node);
@@ -178,7 +303,7 @@ impl Context {
                     self.anchor_at(newest.clone(), newest.leader);
                 }
             }
-            if let Some(anchor) = lock(&self.anchors).get(region) {
+            if let Some(anchor) = self.anchors.lock().get(region) {
                 self.publish(unvouched.map_or(&anchor.last, |it| it.max(&anchor.last)));
             }
         }
@@ -194,8 +319,8 @@ impl Context {
         let first = Anchor::first(records)?;
         let group = first.last.group.clone();
         let in_own_log: Vec<NodeKey> =
-            self.own_voter(&group).iter().flat_map(|voter| voter.seats().into_values()).collect();
-        let mut anchors = lock(&self.anchors);
+            self.own_log(&group).iter().flat_map(|log| log.seats().into_values()).collect();
+        let mut anchors = self.anchors.lock();
         if anchors.len() >= MAX_GROUPS && !anchors.contains_key(&group.region) {
             return None;
         }
@@ -216,9 +341,9 @@ impl Context {
     }
 
     /// The voters of `known` that have said that their logs do not vote any more.
-    pub(super) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
-        let own = self.own_voter(&known.group).map(|voter| voter.log.owner.id);
-        let seats = lock(&self.seats);
+    pub(crate) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
+        let own = self.own_log(&known.group).map(|log| log.id);
+        let seats = self.seats.lock();
         let is_lost = |(id, node): &&(VoterId, NodeKey)| match *node == self.me {
             true => own != Some(*id),
             false => matches!(seats.get(id), Some(SeatState::Lost | SeatState::Copy)),

@@ -9,16 +9,16 @@ use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::NodeKey;
 
 /// Whether a node is this one, or has a link with it.
-pub(super) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
+pub(crate) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
     key == view.node.id().0 || view.has_link(&NodeId(key))
 }
 
-pub(super) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
+pub(crate) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
     handle.wait_until(move |view| !is_linked(view, key)).await;
 }
 
 /// Whether a node answers; `None` if there is no link with it, and it is not known to be absent.
-pub(super) fn reaches(view: &NodeView<'_>, key: NodeKey) -> Option<bool> {
+pub(crate) fn reaches(view: &NodeView<'_>, key: NodeKey) -> Option<bool> {
     let node = view.node;
     if key == node.id().0 {
         return Some(true);
@@ -31,13 +31,13 @@ pub(super) fn reaches(view: &NodeView<'_>, key: NodeKey) -> Option<bool> {
 }
 
 /// Whether a node has said that it stops.
-pub(super) fn has_stopped(node: &Node, key: NodeKey) -> bool {
+pub(crate) fn has_stopped(node: &Node, key: NodeKey) -> bool {
     node.presence(&NodeId(key)) == Some(Presence::Stopped)
 }
 
 /// Whether a node has left, was retired, forgotten, frozen or denied, or may not lead any more. A
 /// node of which nothing is known is not gone, because its record may still arrive.
-pub(super) fn is_gone(node: &Node, key: NodeKey) -> bool {
+pub(crate) fn is_gone(node: &Node, key: NodeKey) -> bool {
     let id = NodeId(key);
     let listed = node.peer(&id).and_then(|peer| node.registry().get(peer));
     let is_forgotten =
@@ -49,17 +49,17 @@ pub(super) fn is_gone(node: &Node, key: NodeKey) -> bool {
 }
 
 /// Whether a node reads the requests of protocol version 2.
-pub(super) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
+pub(crate) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
     reads_version(node, key, 2)
 }
 
-pub(super) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
+pub(crate) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
     key == node.id().0
         || node.announced_by(&NodeId(key)).is_some_and(|announced| announced.protocol >= version)
 }
 
 /// What to call a node: see [`Mesh::names`](crate::Mesh::names).
-pub(super) fn label(node: &Node, key: NodeKey) -> String {
+pub(crate) fn label(node: &Node, key: NodeKey) -> String {
     let id = NodeId(key);
     let own = (id == node.id()).then(|| node.settings().name.clone());
     let Some(name) = own.or_else(|| Some(node.member(&id)?.name)) else { return id.short() };
@@ -70,7 +70,15 @@ pub(super) fn label(node: &Node, key: NodeKey) -> String {
 }
 
 /// Whether a node is known not to read the protocol version `version`.
-pub(super) fn is_outdated(node: &Node, key: NodeKey, version: u8) -> bool {
+pub(crate) fn is_outdated(node: &Node, key: NodeKey, version: u8) -> bool {
     key != node.id().0
         && node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol < version)
+}
+
+/// Whether `key` is known to be in another region than `region`.
+pub(crate) fn is_outside(node: &Node, key: NodeKey, region: &str) -> bool {
+    match key == node.id().0 {
+        true => node.settings().region != region,
+        false => node.member(&NodeId(key)).is_some_and(|member| member.region != region),
+    }
 }

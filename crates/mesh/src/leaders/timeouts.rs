@@ -1,26 +1,32 @@
 //! Timeouts that follow the round-trip time and the progress of a link (ADR 0092).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::lock;
 use crate::node_task::NodeHandle;
 use crate::protocol::NodeKey;
+
+/// How long a leader holds the long poll of an idle worker.
+pub(crate) const LONG_POLL: Duration = Duration::from_secs(10);
+/// A worker that waits asks again after this time, which shows that it is still there.
+pub(crate) const REFRESH: Duration = Duration::from_secs(10);
+/// How often a leader checks its group and the members.
+pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// How often a transfer checks whether its link was replaced.
 const CHECK_LINK_EVERY: Duration = Duration::from_millis(100);
 
 /// The timeout of a request on a link with this round-trip time. On a fast link it is `least`.
-pub(super) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
+pub(crate) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
     // A commit takes up to three round trips, and a lost packet two more.
     least.max(least / 3 + 5 * rtt)
 }
 
 /// Returns when there is a new link with `node`, as after its restart. What was sent over the old
 /// one is lost.
-pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
+pub(crate) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
     let began = Instant::now();
     loop {
         sleep(CHECK_LINK_EVERY).await;
@@ -34,7 +40,7 @@ pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
 /// acknowledged no packet for `silence`, or after `longest`. On a slow link, both are longer.
 ///
 /// A link that works delivers the request, so a retry would only lengthen the queue.
-pub(super) async fn until_overdue(
+pub(crate) async fn until_overdue(
     handle: &NodeHandle,
     node: NodeKey,
     silence: Duration,
@@ -63,27 +69,27 @@ pub(super) async fn until_overdue(
 }
 
 /// When a transfer has last advanced.
-pub(super) struct Progress(Mutex<Instant>);
+pub(crate) struct Progress(Mutex<Instant>);
 
 impl Progress {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Progress(Mutex::new(Instant::now()))
     }
 
-    pub(super) fn advance(&self) {
-        *lock(&self.0) = Instant::now();
+    pub(crate) fn advance(&self) {
+        *self.0.lock() = Instant::now();
     }
 
-    pub(super) fn idle_for(&self) -> Duration {
-        lock(&self.0).elapsed()
+    pub(crate) fn idle_for(&self) -> Duration {
+        self.0.lock().elapsed()
     }
 
     /// Returns when `limit` has passed both since this call and since the last progress.
-    pub(super) async fn until_idle_for(&self, limit: Duration) {
+    pub(crate) async fn until_idle_for(&self, limit: Duration) {
         let mut end = Instant::now() + limit;
         while Instant::now() < end {
             sleep_until(end).await;
-            end = *lock(&self.0) + limit;
+            end = *self.0.lock() + limit;
         }
     }
 }

@@ -2,15 +2,14 @@
 //! Nothing here depends on what a leader says.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use knhk_mesh_core::hash::Hash;
 use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
 use knhk_mesh_core::node::Node;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::lock;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::Task;
 use crate::protocol::{Answer, Name, encode};
@@ -28,13 +27,13 @@ pub(crate) type Tamper = Box<dyn FnMut(&mut Answer) + Send>;
 
 /// A cache with two generations. An entry that is used moves to the newer one.
 #[derive(Default)]
-pub(super) struct Cache<V, K = Hash> {
+pub(crate) struct Cache<V, K = Hash> {
     new: HashMap<K, V>,
     old: HashMap<K, V>,
 }
 
 impl<V: Copy, K: Copy + Eq + std::hash::Hash> Cache<V, K> {
-    pub(super) fn get(&mut self, key: &K) -> Option<V> {
+    pub(crate) fn get(&mut self, key: &K) -> Option<V> {
         if let Some(value) = self.new.get(key) {
             return Some(*value);
         }
@@ -43,7 +42,7 @@ impl<V: Copy, K: Copy + Eq + std::hash::Hash> Cache<V, K> {
         Some(value)
     }
 
-    pub(super) fn insert(&mut self, key: K, value: V) {
+    pub(crate) fn insert(&mut self, key: K, value: V) {
         if self.new.len() >= CACHED {
             self.old = std::mem::take(&mut self.new);
         }
@@ -86,7 +85,7 @@ impl Verifier {
         signature: &Signature,
     ) -> bool {
         let Some(root) = signature.root(leaf) else { return false };
-        if lock(&self.roots).get(&root_key(signer, &root)).is_some() {
+        if self.roots.lock().get(&root_key(signer, &root)).is_some() {
             return true;
         }
         let is_valid = signature.is_by(signer, mesh, &root);
@@ -97,7 +96,7 @@ impl Verifier {
     }
 
     /// Verifies the signature of a prefetched task, so that its worker does not wait for that.
-    pub(super) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
+    pub(crate) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
         let details = &task.details;
         if let (Some((node, agent)), Some(signature)) = (&details.author, &details.signature) {
             let leaf = signature.leaf_of_task(queue, &task.spec, (agent, details.priority));
@@ -105,14 +104,14 @@ impl Verifier {
         }
     }
 
-    pub(super) fn note_signed(&self, signer: &NodeId, root: &Hash) {
-        lock(&self.roots).insert(root_key(signer, root), ());
+    pub(crate) fn note_signed(&self, signer: &NodeId, root: &Hash) {
+        self.roots.lock().insert(root_key(signer, root), ());
     }
 
     /// Remembers what a worker was given, because its result is signed for exactly that. Returns
     /// false if the leader has given another task the same id and fence.
     pub(crate) fn begin_attempt(&self, queue: &Name, (id, fence): (&str, u64), of: Hash) -> bool {
-        let (key, attempts) = (attempt_key(queue, id, fence), &mut lock(&self.attempts));
+        let (key, attempts) = (attempt_key(queue, id, fence), &mut self.attempts.lock());
         let known = attempts.get(&key).unwrap_or(of);
         attempts.insert(key, known);
         known == of
@@ -120,31 +119,31 @@ impl Verifier {
 
     /// The hash of an attempt, unless the node has restarted since it began.
     pub(crate) fn attempt(&self, queue: &Name, id: &str, fence: u64) -> Option<Hash> {
-        lock(&self.attempts).get(&attempt_key(queue, id, fence))
+        self.attempts.lock().get(&attempt_key(queue, id, fence))
     }
 
     pub(crate) fn expect_file(&self, region: &str, name: &str, hash: Option<Hash>) {
-        lock(&self.files).insert(file_key(region, name), hash);
+        self.files.lock().insert(file_key(region, name), hash);
     }
 
     pub(crate) fn expected_file(&self, region: &str, name: &str) -> Option<Hash> {
-        lock(&self.files).get(&file_key(region, name))?
+        self.files.lock().get(&file_key(region, name))?
     }
 
     /// Until when a check that has failed now waits for gossip.
     pub(crate) fn gossip_deadline(&self, is_for_worker: bool) -> Instant {
-        let (now, waited_at) = (Instant::now(), &mut lock(&self.waited_at));
+        let (now, waited_at) = (Instant::now(), &mut self.waited_at.lock());
         let began = waited_at.filter(|at| !is_for_worker && now < *at + WAIT_EVERY).unwrap_or(now);
         **waited_at = Some(began);
         began + GOSSIP_TIMEOUT
     }
 
     pub(crate) fn set_tamper(&self, tamper: Option<Tamper>) {
-        *lock(&self.tamper) = tamper;
+        *self.tamper.lock() = tamper;
     }
 
     pub(crate) fn tampered(&self, mut answer: Answer) -> Answer {
-        lock(&self.tamper).iter_mut().for_each(|tamper| tamper(&mut answer));
+        self.tamper.lock().iter_mut().for_each(|tamper| tamper(&mut answer));
         answer
     }
 }

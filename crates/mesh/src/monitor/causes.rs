@@ -97,14 +97,15 @@ fn replace_symptoms(
             Doubt::Certificate => Problem::PeerNotAdmitted { who, has_pass: false },
         }
     }));
-    if leaders.is_restored() && problems.iter().any(follows_restore) {
+    if leaders.voters.is_restored() && problems.iter().any(follows_restore) {
         let writes_wait = status.phase == Phase::Recovering;
         problems.retain(|problem| match problem {
             Problem::Partitioned { read_only, .. } => *read_only,
             Problem::Recovering { .. } => false,
             other => !follows_restore(other),
         });
-        let is_of_region = leaders.led_scopes().count() > 1 && !leaders.known(Scope::Mesh).fails();
+        let is_of_region =
+            leaders.context.led_scopes().count() > 1 && !leaders.client.known(Scope::Mesh).fails();
         problems.insert(0, Problem::Restored { writes_wait, is_of_region });
     }
 }

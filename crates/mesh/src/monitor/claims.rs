@@ -8,7 +8,7 @@ use super::{Names, name_of};
 use crate::health::obstacle::ObstacleKind;
 use crate::health::{Claims, Problem};
 use crate::leaders::Leaders;
-use crate::leaders::probe::Verdict;
+use crate::leaders::client::probe::Verdict;
 use crate::node_task::NodeView;
 
 /// Missing leaders are a problem only for this long after somebody has asked for a claim.
@@ -17,14 +17,14 @@ const WANTED_FOR: Duration = Duration::from_secs(600);
 const RECENT: Duration = Duration::from_secs(2);
 
 pub(super) fn have_just_failed(leaders: &Leaders) -> bool {
-    let mut all = leaders.led_scopes().map(|(scope, _)| leaders.known(scope));
+    let mut all = leaders.context.led_scopes().map(|(scope, _)| leaders.client.known(scope));
     all.any(|known| known.fails() && known.last.is_some_and(|(_, at)| at.elapsed() < RECENT))
 }
 
 /// Whether half of the voters that decide for this node seem to be asleep.
 pub(super) fn lacks_majority(view: &NodeView<'_>, leaders: &Leaders) -> bool {
     let own = &view.node.settings().region;
-    let mut groups = leaders.groups();
+    let mut groups = leaders.context.announcements.groups();
     groups.retain(|group| group.region.as_ref().is_none_or(|region| region == own));
     groups.iter().any(|group| group.lacks_majority(view.node, view.now))
 }
@@ -36,14 +36,14 @@ pub(super) fn assess(
     names: &Names<'_>,
 ) -> (Claims, Vec<Problem>) {
     let explained = |scope| {
-        let obstacle = leaders.obstacle(view, scope);
+        let obstacle = leaders.diagnostics.obstacle(view, scope);
         let is_plain =
             matches!(obstacle.kind, ObstacleKind::VotersAbsent | ObstacleKind::NoLeaders);
         (!is_plain).then_some(Problem::Voters(obstacle))
     };
-    if leaders.led_scopes().next().is_none() {
+    if leaders.context.led_scopes().next().is_none() {
         let mut wanted =
-            Scope::ALL.into_iter().filter_map(|scope| leaders.known(scope).wanted_leaders);
+            Scope::ALL.into_iter().filter_map(|scope| leaders.client.known(scope).wanted_leaders);
         // A mesh with passes has had leaders since it was founded, so this node has not met them.
         return if let Some(problem) = explained(Scope::Mesh) {
             (Claims::Fail, vec![problem])
@@ -55,8 +55,8 @@ pub(super) fn assess(
             (Claims::Off, Vec::new())
         };
     }
-    let failure = leaders.led_scopes().find_map(|(scope, leader)| {
-        match leaders.known(scope).last.map(|(verdict, _)| verdict) {
+    let failure = leaders.context.led_scopes().find_map(|(scope, leader)| {
+        match leaders.client.known(scope).last.map(|(verdict, _)| verdict) {
             Some(Verdict::Works) => None,
             Some(Verdict::NotStored) => Some(Problem::ClaimsNotStored(name_of(names, &leader))),
             Some(Verdict::Silent) => Some(explained(scope).unwrap_or(Problem::NoMajority)),
@@ -66,8 +66,8 @@ pub(super) fn assess(
     });
     let claims = if failure.is_some() { Claims::Fail } else { Claims::Work };
     // The others may vote without this node, but the next failure would stop them.
-    let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.own_disk(scope));
+    let own_disk = || Scope::ALL.into_iter().find_map(|scope| leaders.diagnostics.own_disk(scope));
     let problem = failure.or_else(|| own_disk().map(Problem::Voters));
-    let problem = problem.or_else(|| leaders.one_copy(view.node));
+    let problem = problem.or_else(|| leaders.diagnostics.one_copy(view.node));
     (claims, problem.into_iter().collect())
 }

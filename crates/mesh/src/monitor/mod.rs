@@ -92,7 +92,7 @@ impl Services for Monitor {
     }
 
     fn groups(&self) -> Vec<Group> {
-        self.leaders.groups()
+        self.leaders.context.announcements.groups()
     }
 }
 
@@ -141,9 +141,9 @@ impl Monitor {
         self.measure_disk(FRESH);
         let has_failed = claims::have_just_failed(&self.leaders);
         let limit = if has_failed { PROBE_TIMEOUT_AFTER_FAILURE } else { PROBE_TIMEOUT };
-        self.leaders.probe(FRESH, |_| true);
+        self.leaders.client.probe(FRESH, |_| true);
         // Without an answer in time, the last one counts.
-        let _ = tokio::join!(timeout(limit, self.leaders.probed()), self.disk.measured());
+        let _ = tokio::join!(timeout(limit, self.leaders.client.probed()), self.disk.measured());
     }
 
     /// Reports the health and the work to the observer, until the node stops.
@@ -188,7 +188,7 @@ impl Monitor {
         let fresh = if is_in_doubt { PROBE_EVERY } else { PROBE_EVERY_PER_MEMBER * members };
         // A leader cannot keep a link with each node of a large mesh.
         let may_dial = is_in_doubt || members as usize <= WATCH_ALL_UP_TO;
-        self.leaders.probe(fresh.max(PROBE_EVERY), |leader| {
+        self.leaders.client.probe(fresh.max(PROBE_EVERY), |leader| {
             may_dial || *leader == view.node.id() || view.has_link(leader)
         });
     }
@@ -198,7 +198,7 @@ impl Monitor {
         let (claims, of_claims) = claims::assess(view, &self.leaders, &names);
         let mut problems = writes::problems(view, status, claims, &names);
         problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
-        problems.extend(self.leaders.unmerged());
+        problems.extend(self.leaders.voters.superseded.unmerged.problem());
         let (undelivered, of_mail) = mail::assess(view, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
         let quotas = quotas::all(view, slots, self, &undelivered, &names);

@@ -28,8 +28,8 @@ pub(super) fn all(
         all.push(Quota::new(QuotaKind::LargeValues(scope), large.used, large.slots));
     }
     all.extend([outbox(view, undelivered), inbox(view)]);
-    for (scope, _) in monitor.leaders.led_scopes() {
-        let known = monitor.leaders.known(scope);
+    for (scope, _) in monitor.leaders.context.led_scopes() {
+        let known = monitor.leaders.client.known(scope);
         // A leader of protocol version 1 only reports when its table is full.
         let room = known.room.or(known.is_full.then_some((0, 0)));
         let quota =

@@ -21,7 +21,7 @@ impl Monitor {
         let (secure_files, lone_files) = self.blobs.replication_counts();
         Work {
             deeds: Deed::ALL.iter().map(count).collect(),
-            queues: self.leaders.led_queues(),
+            queues: self.leaders.diagnostics.led_queues(),
             file_bytes: self.blobs.store.as_ref().map_or(0, |store| store.used()),
             secure_files,
             lone_files,

@@ -20,7 +20,7 @@ use crate::admission::{AdmissionError, Invitations, Membership, OPERATOR_FILE};
 use crate::fs::key_file::{self, KeyFileError};
 use crate::fs::text_file::{self, Condition};
 use crate::fs::{StoreError, advice};
-use crate::leaders::inspect_log;
+use crate::leaders::raft::log::inspect as inspect_log;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state, inspect_others};
 use crate::transport::BindError;

@@ -42,7 +42,10 @@ use crate::blobs::Blobs;
 use crate::clock::Clock;
 use crate::dispatch::{Dispatcher, MAX_REQUESTS};
 use crate::fs::blocking;
-use crate::leaders::{Context, FoundError, Leaders};
+use crate::leaders::context::Context;
+use crate::leaders::group::bootstrap::start_first;
+use crate::leaders::recovery::founding::init;
+use crate::leaders::{FoundError, Leaders};
 use crate::life::forwarder;
 use crate::monitor::Monitor;
 use crate::multiplexer::Streams;
@@ -124,7 +127,7 @@ pub(crate) fn node(
         let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
         let has_pass = matches!(options.credentials, Credentials::Membership(_));
         let mut running = launch(options, start, joined.operator, open_store).await?;
-        running.leaders.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
+        running.leaders.voters.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
         if has_pass {
             running
                 .tasks
@@ -133,10 +136,14 @@ pub(crate) fn node(
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
         {
-            running.tasks.spawn(boxed(Arc::clone(&running.leaders).start_first(first, until)));
+            running.tasks.spawn(boxed(start_first(
+                Arc::clone(&running.leaders.voters),
+                first,
+                until,
+            )));
         }
         if joined.has_founded {
-            match running.leaders.init(None).await {
+            match init(&running.leaders.voters, None).await {
                 Ok(()) | Err(FoundError::Exists) => {}
                 Err(why) => return Err(why.into()),
             }
@@ -309,9 +316,10 @@ fn spawn_background(
         let context = Arc::clone(&leaders.context);
         tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
     }
-    let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
+    let agents = Arc::clone(agents);
+    let client = Arc::clone(&leaders.client);
     tasks.spawn(boxed(async move {
-        context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
+        client.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
     }));
     tasks
 }

@@ -14,7 +14,8 @@ use knhk_mesh_core::identity::Scope;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::blobs::Blobs;
-use crate::leaders::{Context, Leaders, Missing};
+use crate::leaders::Leaders;
+use crate::leaders::context::{Context, Missing};
 use crate::protocol::files::Content;
 use crate::protocol::tasks::fingerprint;
 use crate::protocol::{Name, typed};
@@ -101,19 +102,19 @@ async fn collect(blobs: &Blobs, leaders: &Leaders, scope: Scope) -> Option<()> {
     let ask = async |contents: &[Content]| {
         let question =
             typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
-        let reply = leaders.context.task_query(&region, question).await.ok();
+        let reply = leaders.client.task_query(&region, question).await.ok();
         reply.filter(|(answers, _)| answers.len() == contents.len())
     };
-    let merges = leaders.merged_copies();
+    let merges = leaders.voters.superseded.merged_copies();
     let (_, digest) = ask(&[]).await?;
     let (mut candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
     for page in candidates.contents.chunks(PAGE) {
         let (are_in_use, digest) = ask(page).await?;
         answers.extend(are_in_use.into_iter().map(|is_in_use| (is_in_use, digest)));
     }
-    candidates.protect_unused(&answers, |content| leaders.needs_content(content));
+    candidates.protect_unused(&answers, |content| leaders.voters.needs_content(content));
     // The answers may be from before the merge of a copy that is gone now.
-    (merges == leaders.merged_copies()).then_some(())?;
+    (merges == leaders.voters.superseded.merged_copies()).then_some(())?;
     blobs.remove_unused(candidates, answers).await;
     Some(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Added, NewTask, Purpose, Queue, TaskError};
-use crate::leaders::task_client::{check_delay, check_queue, check_spec};
+use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule};
 use crate::protocol::tasks::{MAX_INLINE, PART_BYTES, Payload, TaskOp, TaskOutcome, TaskSpec};

@@ -9,8 +9,8 @@ use super::{
     BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stream, TaskAction,
     TaskError, TaskInfo,
 };
-use crate::leaders::prefetcher::{Asking, TaskLease};
-use crate::leaders::workers::REFRESH;
+use crate::leaders::client::prefetcher::{Asking, TaskLease};
+use crate::leaders::timeouts::REFRESH;
 use crate::protocol::attempts::worker_key;
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
@@ -104,14 +104,14 @@ impl Queue {
     /// node. It is then not listed until it asks for a task or renews one.
     #[doc(hidden)]
     pub async fn report_disconnected(&self, worker: u64) {
-        let (context, holder) = (&self.mesh.inner.leaders.context, self.mesh.holder(0));
-        Box::pin(context.report_disconnected(self.name.clone(), holder, worker)).await;
+        let client = &self.mesh.inner.leaders.client;
+        Box::pin(client.report_disconnected(self.name.clone(), self.mesh.holder(0), worker)).await;
     }
 
     async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
-        let context = &self.mesh.inner.leaders.context;
-        let nonce = context.random();
-        let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, context.worker_id()) };
+        let client = &self.mesh.inner.leaders.client;
+        let nonce = client.context.random();
+        let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
         let mut guard = ReleaseGuard { queue: self.clone(), nonce: None };
         let mut backoff = BACKOFF;
         loop {
@@ -218,7 +218,7 @@ impl Queue {
 
     fn begin_asking(&self, options: TakeOptions) -> Result<Option<Asking>, ClaimError> {
         let request = self.request_for(options.nonce, TaskOp::TakeAs(self.take_request(options)));
-        self.mesh.inner.leaders.context.begin_asking(request)
+        self.mesh.inner.leaders.prefetcher.begin_asking(request)
     }
 
     async fn take_from_leader(
@@ -231,7 +231,7 @@ impl Queue {
             asking.until_given_back().await;
         }
         let until_empty = options.until_empty;
-        let until_work = || self.mesh.inner.leaders.context.until_work(&self.name, until_empty);
+        let until_work = || self.mesh.inner.leaders.client.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
         let (mut work, mut was_woken) = (Box::pin(until_work()), false);
@@ -310,17 +310,17 @@ impl Queue {
     }
 
     fn lease(&self, nonce: u64) -> TaskLease {
-        self.mesh.inner.leaders.context.task_lease(&self.name, self.mesh.holder(nonce))
+        self.mesh.inner.leaders.prefetcher.task_lease(&self.name, self.mesh.holder(nonce))
     }
 
     pub(super) fn note_seen_task(&self, worker: u64) {
         let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
-        self.mesh.inner.leaders.context.seen_queues.note_task(key, self.epoch());
+        self.mesh.inner.leaders.client.seen_queues.note_task(key, self.epoch());
     }
 
     /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
     async fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
-        let (seen, epoch) = (&self.mesh.inner.leaders.context.seen_queues, self.epoch());
+        let (seen, epoch) = (&self.mesh.inner.leaders.client.seen_queues, self.epoch());
         let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
@@ -342,8 +342,12 @@ impl Queue {
     /// # Errors
     /// After an error, the task is free when its lease ends.
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
-        let context = &self.mesh.inner.leaders.context;
-        context.bypass_prefetch(&self.name, &self.mesh.holder(nonce)).await?;
+        self.mesh
+            .inner
+            .leaders
+            .prefetcher
+            .bypass_prefetch(&self.name, &self.mesh.holder(nonce))
+            .await?;
         if let Outcome::Granted(fence) = self.request(nonce, TaskOp::GiveBack).await? {
             self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
         }
@@ -447,8 +451,8 @@ impl Attempt {
         result: impl Into<Payload>,
     ) -> Result<Option<Attempt>, TaskError> {
         let (queue, until_empty) = (self.guard.queue.clone(), self.until_empty);
-        let context = &queue.mesh.inner.leaders.context;
-        let next = TakeOptions::new(context.random(), context.worker_id());
+        let client = &queue.mesh.inner.leaders.client;
+        let next = TakeOptions::new(client.context.random(), client.worker_id());
         // An answer that was lost may have had a task.
         let mut guard = ReleaseGuard { queue, nonce: Some(next.nonce) };
         let next = TakeOptions { until_empty, ..next };

@@ -6,7 +6,7 @@ use knhk_mesh_core::time::WallMs;
 
 use super::verify::Source;
 use super::{AttemptInfo, FailureGroup, Queue, Search, TaskError, TaskInfo, TaskState};
-use crate::leaders::task_client::check_id;
+use crate::leaders::validation::check_id;
 use crate::protocol::attempts::AttemptRecord;
 use crate::protocol::inspection::{
     INTERVAL_MS, INTERVALS, LastHour, MAX_GROUPS, MAX_SPANS, Span, group_failures,
@@ -108,9 +108,10 @@ impl Queue {
         state: Option<TaskState>,
         mut after: u64,
     ) -> Result<(Vec<Task>, Option<u64>), ClaimError> {
-        let (context, mut all) = (&self.mesh.inner.leaders.context, Vec::new());
+        let client = &self.mesh.inner.leaders.client;
+        let mut all = Vec::new();
         for _ in 0..MAX_OLD_PAGES {
-            let page = context.page(&self.name, (state, after), false).await?;
+            let page = client.page(&self.name, (state, after), false).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else {
                 return Ok((all, None));
             };

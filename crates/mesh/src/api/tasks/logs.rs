@@ -14,7 +14,7 @@ use crate::api::Mesh;
 use crate::api::files::Target;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::leaders::task_client::{check_id, check_queue};
+use crate::leaders::validation::{check_id, check_queue};
 use crate::protocol::attempts::{Logs, MAX_INLINE_LOG, MAX_LOG, Tail};
 use crate::protocol::tasks::{PayloadRef, TaskOp};
 use crate::protocol::{ClaimError, Name, RequestError, typed};

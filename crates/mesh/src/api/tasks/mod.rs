@@ -41,6 +41,7 @@ use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_table::FORGOTTEN_AT_ONCE;
 
 pub use attempt::{Attempt, Next, TakeOptions};
 pub use inspection::{Activity, Matches};
@@ -51,8 +52,8 @@ use verify::Source;
 pub use verify::{Rejection, RejectionCause};
 
 use super::Mesh;
-use crate::leaders::FORGOTTEN_AT_ONCE;
-use crate::leaders::task_client::{MAX_ERROR, check_id, check_queue};
+use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
+use crate::leaders::waiting::until_finished;
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
@@ -81,7 +82,7 @@ impl Mesh {
         let mut all: Vec<(String, Counts)> = Vec::new();
         loop {
             let after = self.name_of_claim(all.last().map_or("", |last| &last.0));
-            let mut page = self.inner.leaders.context.task_query(&after, typed::queues()).await?;
+            let mut page = self.inner.leaders.client.task_query(&after, typed::queues()).await?;
             page.retain(|(name, _)| is_name(name) && *name > after.text);
             let is_last = page.len() < PAGE;
             all.extend(page);
@@ -100,7 +101,7 @@ impl Mesh {
     }
 
     async fn workers_of(&self, queue: &Name) -> Result<Vec<WorkerInfo>, TaskError> {
-        let rows = self.inner.leaders.context.task_query(queue, typed::workers()).await?;
+        let rows = self.inner.leaders.client.task_query(queue, typed::workers()).await?;
         Ok(rows.into_iter().map(WorkerInfo::from).collect())
     }
 }
@@ -179,7 +180,7 @@ impl Queue {
                 live_logs.remove(attempt);
             }
             if let Some((name, fence)) = ending.filter(|_| result.is_ok()) {
-                self.mesh.inner.leaders.context.needs_no_confirmation(name, fence);
+                self.mesh.inner.leaders.prefetcher.needs_no_confirmation(name, fence);
             }
             effect.into_iter().for_each(|effect| self.note_action(effect, &result));
             result
@@ -215,7 +216,7 @@ impl Queue {
     }
 
     fn epoch(&self) -> u16 {
-        self.mesh.inner.leaders.context.epoch(&self.name.region)
+        self.mesh.inner.leaders.context.announcements.epoch(&self.name.region)
     }
 
     /// The workers that wait for a task of the queue or hold one.
@@ -240,7 +241,7 @@ impl Queue {
         check_id(id)?;
         // The leader would wait for that confirmation.
         let is_of_task = |it: &TaskRequest| matches!(&it.op, TaskOp::Confirm(of, ..) if of == id);
-        self.mesh.inner.leaders.context.confirm_now(&self.name, is_of_task).await?;
+        self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, is_of_task).await?;
         let query = typed::tasks(TaskQuery::TaskInFull(id.into()));
         let found = self.task_query_or(query, TaskQuery::Task(id.into())).await?.pop();
         found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
@@ -258,7 +259,7 @@ impl Queue {
                 Ok(_) | Err(TaskError::Leaders(ClaimError::Unavailable)) => {}
                 Err(error) => return Err(error),
             }
-            if !leaders.until_finished(&self.name, id).await {
+            if !until_finished(&leaders.voters, &self.name, id).await {
                 self.pause_before_retry(&mut backoff).await;
             }
         }
@@ -277,7 +278,7 @@ impl Queue {
         check_queue(&self.name.text)?;
         let mut all = Vec::new();
         while all.len() < limit {
-            let page = self.mesh.inner.leaders.context.page(&self.name, (state, after), false);
+            let page = self.mesh.inner.leaders.client.page(&self.name, (state, after), false);
             let mut page = page.await?;
             page.truncate(limit - all.len());
             let page = self.verified(page, Source::List).await?;
@@ -299,7 +300,7 @@ impl Queue {
     }
 
     async fn pause_before_retry(&self, backoff: &mut Backoff) {
-        self.mesh.inner.leaders.context.pause_before_retry(backoff.next_delay()).await;
+        self.mesh.inner.leaders.client.pause_before_retry(backoff.next_delay()).await;
     }
 
     async fn task_query_or<R>(
@@ -308,12 +309,12 @@ impl Queue {
         old: TaskQuery,
     ) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
-        self.mesh.inner.leaders.context.task_query_or(&self.name, new, old).await
+        self.mesh.inner.leaders.client.task_query_or(&self.name, new, old).await
     }
 
     async fn task_query<R>(&self, task_query: Typed<R, TaskQuery>) -> Result<R, ClaimError> {
         check_queue(&self.name.text)?;
-        self.mesh.inner.leaders.context.task_query(&self.name, task_query).await
+        self.mesh.inner.leaders.client.task_query(&self.name, task_query).await
     }
 
     fn request_for(&self, nonce: u64, op: TaskOp) -> TaskRequest {
@@ -321,9 +322,7 @@ impl Queue {
     }
 
     async fn request(&self, nonce: u64, op: TaskOp) -> Result<Outcome, TaskError> {
-        refusal_as_error(
-            self.mesh.inner.leaders.context.request(self.request_for(nonce, op)).await?,
-        )
+        refusal_as_error(self.mesh.inner.leaders.client.request(self.request_for(nonce, op)).await?)
     }
 }
 

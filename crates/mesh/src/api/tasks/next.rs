@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Next, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo};
-use crate::leaders::prefetcher::Asking;
+use crate::leaders::client::prefetcher::Asking;
 use crate::protocol::Outcome;
 use crate::protocol::attempts::{FinishAndTake, TakeRequest};
 use crate::protocol::tasks::{TaskOp, TaskOutcome};
@@ -62,14 +62,14 @@ impl Queue {
         finish: TaskOp,
         next: Option<TakeOptions>,
     ) -> Result<Outcome, TaskError> {
-        let context = &self.mesh.inner.leaders.context;
+        let prefetcher = &self.mesh.inner.leaders.prefetcher;
         let Some(next) = next else {
-            return super::refusal_as_error(context.finish(self.request_for(0, finish)).await?);
+            return super::refusal_as_error(prefetcher.finish(self.request_for(0, finish)).await?);
         };
         let holder = self.mesh.holder(next.nonce);
-        context.bypass_prefetch(&self.name, &holder).await?;
+        prefetcher.bypass_prefetch(&self.name, &holder).await?;
         let take = self.take_request(TakeOptions { wait: Duration::ZERO, ..next });
-        let lease = context.task_lease(&self.name, holder);
+        let lease = prefetcher.task_lease(&self.name, holder);
         let outcome = self.request(next.nonce, FinishAndTake::of(finish, take, false)).await;
         lease.keep();
         outcome
@@ -83,8 +83,9 @@ impl Queue {
     ) -> Result<Option<Next>, TaskError> {
         let Some((task, lease)) = asking.prefetched(options.wait).await else {
             // If the request is a repetition, the leader has to know its nonce.
-            let (context, holder) = (&self.mesh.inner.leaders.context, asking.holder());
-            context.confirm_now(&self.name, |request| request.holder == *holder).await?;
+            let prefetcher = &self.mesh.inner.leaders.prefetcher;
+            let holder = asking.holder();
+            prefetcher.confirm_now(&self.name, |request| request.holder == *holder).await?;
             return Ok(None);
         };
         if options.until_empty {

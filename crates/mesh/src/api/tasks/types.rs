@@ -7,7 +7,7 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 
 use super::Rejection;
-use crate::leaders::task_client::check_id;
+use crate::leaders::validation::check_id;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
 use crate::protocol::tasks::{Payload, Task, TaskState};
 use crate::protocol::{ClaimError, TraceContext};

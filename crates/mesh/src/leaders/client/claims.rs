@@ -1,0 +1,133 @@
+//! Requests and queries about claims.
+
+use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_core::admission::{MissingRight, Verb};
+use knhk_mesh_core::identity::{NodeId, Scope, Signer};
+use tokio::time::Instant;
+
+use super::Client;
+use crate::error::Stopped;
+use crate::leaders::rights::revocation;
+use crate::leaders::validation::check_claim;
+use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::{
+    Action, ClaimError, GroupId, Holder, Lease, Name, Outcome, PAGE, Position, typed,
+};
+
+impl Client {
+    /// Has the leader carry out `action`. Returns the fence if `holder` has the claim afterwards.
+    pub(crate) fn act<'a>(
+        &'a self,
+        name: &'a Name,
+        holder: &'a Holder,
+        action: Action,
+    ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
+        Box::pin(async move {
+            let begun = Instant::now();
+            let result = self.ask_to_act(name, holder, action).await;
+            self.note_result(&name.region, &result);
+            if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
+                let ttl = action.ttl().filter(|_| result.is_ok());
+                self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
+            }
+            self.context.handle.observe_claim(result.clone(), begun.elapsed());
+            result
+        })
+    }
+
+    async fn ask_to_act(
+        &self,
+        name: &Name,
+        holder: &Holder,
+        action: Action,
+    ) -> Result<Option<u64>, ClaimError> {
+        check_claim(name, holder, action)?;
+        match self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await? {
+            Outcome::Refused(_) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
+            outcome => fence_in(outcome),
+        }
+    }
+
+    /// Like [`Client::act`], for the claim operations that need protocol version 2.
+    pub(crate) async fn act_v2(
+        &self,
+        name: Name,
+        holder: Holder,
+        op: TaskOp,
+    ) -> Result<Option<u64>, ClaimError> {
+        fence_in(self.request(TaskRequest { name, holder, op }).await?)
+    }
+
+    /// The request to revoke a claim, signed with the operator's key if this node has it.
+    pub(crate) async fn revoke_op(&self, name: &Name, fence: u64) -> Result<TaskOp, Stopped> {
+        let key =
+            self.context.handle.read(|view| view.trust().operator.clone()).await.ok_or(Stopped)?;
+        let signature =
+            key.map(|key| key.sign(&revocation(&self.context.node.mesh, name, fence)).to_vec());
+        Ok(TaskOp::Revoke(fence, signature.unwrap_or_default()))
+    }
+
+    /// The claims of `region` under `prefix`, read page by page. Some may have just expired.
+    pub(crate) async fn leases(
+        &self,
+        region: &str,
+        prefix: &str,
+    ) -> Result<Vec<Lease>, ClaimError> {
+        let prefix = Name { region: region.into(), text: prefix.into() };
+        let mut all: Vec<Lease> = Vec::new();
+        loop {
+            let query = typed::leases(prefix.clone(), all.last().map(|last| last.name.clone()));
+            let page = self.ask(region, query).await?;
+            let is_last = page.len() < PAGE;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Whether a leader with a majority decides about the claims of `scope`.
+    pub(crate) async fn claims_work(&self, scope: Scope) -> bool {
+        self.answering_group(self.context.region_of(scope)).await.is_some()
+    }
+
+    /// The group whose leader answers for `region`. It may be newer than the one that is announced.
+    pub(crate) async fn answering_group(&self, region: &str) -> Option<GroupId> {
+        let all = Name { region: region.into(), text: String::new() };
+        self.changes(&all, None).await.ok().map(|(_, (group, _))| group)
+    }
+
+    /// The changes after `since`, which are `None` if some were missed, and the next position.
+    pub(crate) async fn changes(
+        &self,
+        prefix: &Name,
+        since: Option<Position>,
+    ) -> Result<typed::Changes, ClaimError> {
+        self.ask(&prefix.region, typed::changes(prefix.clone(), since)).await
+    }
+
+    /// Whether this node reaches a leader with a majority in the group of `region`.
+    pub(crate) async fn has_leader(&self, region: &str) -> bool {
+        self.context.announced(region).is_some()
+            && self.ask(region, typed::silent_voters()).await.is_ok()
+    }
+
+    pub(crate) async fn silent_voters(&self, region: &str) -> Option<Vec<NodeId>> {
+        let leader = self.context.announced(region)?.leader;
+        let request = typed::silent_voters().for_group(region.into());
+        let silent =
+            self.context.handle.ask(leader, request, self.context.settings.failover).await.ok()?;
+        Some(silent.into_iter().map(NodeId).collect())
+    }
+}
+
+fn fence_in(outcome: Outcome) -> Result<Option<u64>, ClaimError> {
+    match outcome {
+        Outcome::Granted(fence) => Ok(Some(fence)),
+        Outcome::Applied => Ok(None),
+        Outcome::Taken(by) => Err(ClaimError::Taken(Box::new((*by).into()))),
+        Outcome::Lost => Err(ClaimError::Lost),
+        Outcome::Full => Err(ClaimError::Full),
+        _ => Err(ClaimError::Unavailable),
+    }
+}

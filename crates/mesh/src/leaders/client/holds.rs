@@ -1,0 +1,54 @@
+//! Which agents of this node hold a claim, a path or a task. All their requests pass through the
+//! node, whichever client they use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Changes within this time are reported together.
+const COALESCE: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(crate) struct Holds {
+    /// When each lease ends, by its agent, its name, and its nonce or fence.
+    ends: Mutex<BTreeMap<(String, String, u64), Instant>>,
+    changed: Notify,
+}
+
+impl Holds {
+    /// Records that `agent` has a lease for `ttl` from now; `None` means that the lease has ended.
+    pub(crate) fn note(&self, agent: &str, name: &str, number: u64, ttl: Option<Duration>) {
+        if agent.is_empty() {
+            return;
+        }
+        let (key, mut ends) = ((agent.into(), name.into(), number), self.ends.lock());
+        let before = match ttl {
+            Some(ttl) => ends.insert(key, Instant::now() + ttl),
+            None => ends.remove(&key),
+        };
+        if before.is_some() != ttl.is_some() {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Calls `tell` with the agents that hold something, whenever these may have changed.
+    pub(crate) async fn follow(&self, tell: impl Fn(BTreeSet<String>)) -> Option<()> {
+        let mut next_end = None;
+        loop {
+            match next_end {
+                Some(end) => timeout_at(end, self.changed.notified()).await.unwrap_or(()),
+                None => self.changed.notified().await,
+            }
+            sleep(COALESCE).await;
+            let (now, mut ends) = (Instant::now(), self.ends.lock());
+            ends.retain(|_, end| *end > now);
+            next_end = ends.values().min().copied();
+            let agents = ends.keys().map(|(agent, ..)| agent.clone()).collect();
+            drop(ends);
+            tell(agents);
+        }
+    }
+}

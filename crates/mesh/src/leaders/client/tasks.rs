@@ -1,0 +1,340 @@
+//! Requests and queries about tasks, in the newest protocol version that the leader understands.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_core::identity::NodeId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Client;
+use crate::dropped::Dropped;
+use crate::error::{Stopped, VersionError};
+use crate::leaders::members::label;
+use crate::leaders::rights::error_of;
+use crate::leaders::timeouts::LONG_POLL;
+use crate::leaders::validation::check_request;
+use crate::leaders::verifier::accepts_unsigned;
+use crate::members::{labels, members};
+use crate::node_task::budget::Class;
+use crate::protocol::attempts::TakeRequest;
+use crate::protocol::tasks::{
+    Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskState,
+};
+use crate::protocol::{Answer, ClaimError, Holder, Name, Outcome, Query, Typed, typed};
+
+/// The protocol version from which a leader can be told that a worker has disconnected.
+const DISCONNECT_VERSION: u8 = 4;
+/// For how long a refusal of version 3 is cached.
+const RECHECK: Duration = Duration::from_secs(1);
+/// The pause after the long poll of an idle worker has failed.
+const RETRY: Duration = Duration::from_millis(200);
+
+type PollLock = tokio::sync::Mutex<()>;
+
+/// The client state of a node's task requests.
+#[derive(Default)]
+pub(crate) struct TaskRequests {
+    /// By scope: the highest version in which the leaders have lately understood a request.
+    understood: [AtomicU8; 2],
+    /// By scope: why version 3 was last refused, and until when this is not checked again.
+    refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
+    /// The id of the workers in this process, once one has asked.
+    worker_id: OnceLock<u64>,
+    /// Workers that wait for the same condition share a lock, so that only one long poll is open.
+    poll_locks: Mutex<BTreeMap<(Name, bool), Weak<PollLock>>>,
+}
+
+impl Client {
+    pub(crate) fn worker_id(&self) -> u64 {
+        *self.tasks.worker_id.get_or_init(|| self.context.random().max(1))
+    }
+
+    /// Fails if a voter for `region` lacks protocol version `needed`. With `check_all_members`, it
+    /// also fails if another member keeps the mesh below that version.
+    async fn require_version(
+        &self,
+        region: &str,
+        needed: u8,
+        check_all_members: bool,
+    ) -> Result<(), ClaimError> {
+        let voters = self
+            .context
+            .announcements
+            .deciding(region)
+            .map(|known| known.voters)
+            .unwrap_or_default();
+        let outdated = self.context.handle.read(move |view| {
+            let node = view.node;
+            let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
+            let counts = |id: &NodeId| {
+                (check_all_members && node.mesh_version() < needed)
+                    || voters.iter().any(|voter| voter.1 == id.0)
+            };
+            let outdated: Vec<_> = all.map(|(id, _)| id).filter(counts).collect();
+            let mut names =
+                if outdated.is_empty() { BTreeMap::new() } else { labels(&members(node)) };
+            let name = |id: &NodeId| names.remove(id).unwrap_or_else(|| label(node, id.0));
+            outdated.iter().map(name).collect::<Vec<_>>()
+        });
+        let mut machines = outdated.await.ok_or(Stopped)?;
+        machines.sort_unstable();
+        match machines.is_empty() {
+            true => Ok(()),
+            false => Err(VersionError::Outdated { needed, machines }.into()),
+        }
+    }
+
+    /// Asks the leader something that needs `version`. `bytes` is the length of the request.
+    async fn ask_in_version(
+        &self,
+        (region, version): (&str, u8),
+        query: Query,
+        bytes: usize,
+    ) -> Result<Answer, ClaimError> {
+        let scope = usize::from(!region.is_empty());
+        // During an upgrade, each request tries version 3 before it falls back.
+        if version == 3
+            && let Some((why, until)) = &self.tasks.refused.lock()[scope]
+            && Instant::now() < *until
+        {
+            return Err(why.clone().into());
+        }
+        let understood = &self.tasks.understood[scope];
+        let answer = async {
+            if understood.load(Ordering::Relaxed) < version {
+                // Version 2 replies lack details, so try 3 unless a voter is outdated.
+                self.require_version(region, version, version != 3).await?;
+            }
+            match self.ask_paced(region, query, bytes).await? {
+                Answer::Outcome(Outcome::Outdated) => {
+                    self.require_version(region, version, true).await?;
+                    // A leader must not talk a node into dropping signatures.
+                    let may_fall_back =
+                        self.context.handle.read_now(|view| accepts_unsigned(view.node));
+                    if version == 3 && !may_fall_back.await.ok_or(Stopped)? {
+                        return Err(ClaimError::Unavailable);
+                    }
+                    Err(VersionError::MeshNotSeen { needed: version }.into())
+                }
+                answer => Ok(answer),
+            }
+        };
+        let answer = answer.await;
+        match &answer {
+            Ok(_) => drop(understood.fetch_max(version, Ordering::Relaxed)),
+            Err(ClaimError::Version(_)) if version > 3 => {}
+            Err(ClaimError::Version(why)) if version == 3 => {
+                understood.fetch_min(version - 1, Ordering::Relaxed);
+                self.tasks.refused.lock()[scope] = Some((why.clone(), Instant::now() + RECHECK));
+            }
+            Err(_) => understood.store(0, Ordering::Relaxed),
+        }
+        answer
+    }
+
+    async fn ask_paced(
+        &self,
+        region: &str,
+        query: Query,
+        bytes: usize,
+    ) -> Result<Answer, ClaimError> {
+        let leader = self.context.announcements.leader_for(region).map(|(_, leader)| leader);
+        let Some(leader) = leader.filter(|leader| *leader != self.context.me) else {
+            return self.ask_untyped(region, query).await;
+        };
+        let admit = |bytes: usize| self.context.handle.admit(leader, Class::Tasks, bytes);
+        admit(bytes).await;
+        let answer = self.ask_untyped(region, query).await?;
+        match &answer {
+            Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
+                admit(tasks.iter().map(Task::weight).sum()).await;
+            }
+            Answer::TaskReply(TaskReply::Events(rows)) => {
+                admit(rows.iter().map(|row| 40 + row.id.len()).sum()).await;
+            }
+            Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
+                admit(task.spec.weight()).await;
+            }
+            _ => {}
+        }
+        Ok(answer)
+    }
+
+    /// Has the leader apply a request.
+    pub(crate) fn request(
+        &self,
+        request: TaskRequest,
+    ) -> BoxFuture<'_, Result<Outcome, ClaimError>> {
+        Box::pin(async move {
+            check_request(&request)?;
+            let TaskRequest { name, holder, op } = &request;
+            let Typed { body: query, read_reply } = typed::task_request(request.clone());
+            let answer =
+                self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
+            self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
+            let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
+            if let Outcome::Refused(refusal) = outcome {
+                return Err(error_of(&request, refusal));
+            }
+            let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
+            match (op, &outcome) {
+                (
+                    TaskOp::Take(ttl) | TaskOp::TakeAs(TakeRequest { ttl, .. }),
+                    Outcome::Task(TaskOutcome::Taken(task)),
+                ) => {
+                    note(&name.text, task.fence, Some(*ttl));
+                }
+                (TaskOp::FinishAndTake(both), _) => {
+                    note(&name.text, both.fence, None);
+                    if let (Outcome::Task(TaskOutcome::Taken(task)), false) =
+                        (&outcome, both.is_prefetch)
+                    {
+                        note(&name.text, task.fence, Some(both.take.ttl));
+                    }
+                }
+                (
+                    TaskOp::Act(_, TaskAction::Renew(fence, ttl)) | TaskOp::Confirm(_, fence, ttl),
+                    _,
+                ) => {
+                    note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
+                }
+                (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
+                | (TaskOp::Act(_, TaskAction::Release(fence)), _)
+                | (TaskOp::Finish(_, fence, ..), _)
+                | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
+                (TaskOp::Paths(paths, action), _) => {
+                    let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));
+                    let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
+                    paths
+                        .iter()
+                        .filter(|_| is_known)
+                        .for_each(|path| note(path, holder.nonce, ttl));
+                }
+                (TaskOp::DoneFor(_), _) => note(&name.text, holder.nonce, None),
+                _ => {}
+            }
+            Ok(outcome)
+        })
+    }
+
+    /// Reads from the queue `name` at the leader.
+    pub(crate) async fn task_query<R>(
+        &self,
+        name: &Name,
+        task_query: Typed<R, TaskQuery>,
+    ) -> Result<R, ClaimError> {
+        let answer = self.task_query_untyped(name, task_query.body, None).await?;
+        (task_query.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    /// Asks `old` instead of `new` while the leaders lack version 3.
+    pub(crate) async fn task_query_or<R>(
+        &self,
+        name: &Name,
+        new: Typed<R, TaskQuery>,
+        old: TaskQuery,
+    ) -> Result<R, ClaimError> {
+        let answer = self.task_query_untyped(name, new.body, Some(old)).await?;
+        (new.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    fn task_query_untyped<'a>(
+        &'a self,
+        name: &'a Name,
+        mut task_query: TaskQuery,
+        mut fallback: Option<TaskQuery>,
+    ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
+        Box::pin(async move {
+            loop {
+                let (version, bytes) = (task_query.version(), task_query.weight());
+                let query = Query::ReadQueue(name.clone(), task_query);
+                let answer = self.ask_in_version((&name.region, version), query, bytes).await;
+                match (answer, fallback.take()) {
+                    (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
+                    (answer, _) => return answer,
+                }
+            }
+        })
+    }
+
+    /// A page of the tasks in a state that follow a number.
+    pub(crate) async fn page(
+        &self,
+        name: &Name,
+        (state, after): (Option<TaskState>, u64),
+        with_history: bool,
+    ) -> Result<Vec<Task>, ClaimError> {
+        let new = typed::tasks(TaskQuery::TasksInFull(state, after, with_history));
+        self.task_query_or(name, new, TaskQuery::Tasks(state, after)).await
+    }
+
+    /// Long-polls the leader, and returns when a task may be ready.
+    pub(crate) async fn until_work(&self, name: &Name, until_empty: bool) {
+        let poll_lock = {
+            let mut poll_locks = self.tasks.poll_locks.lock();
+            poll_locks.retain(|_, poll_lock| poll_lock.strong_count() > 0);
+            let kept = poll_locks.entry((name.clone(), until_empty)).or_default();
+            let poll_lock = kept.upgrade().unwrap_or_default();
+            *kept = Arc::downgrade(&poll_lock);
+            poll_lock
+        };
+        let _polling = poll_lock.lock().await;
+        let mut groups = self.context.announcements.subscribe();
+        let leader = || self.context.announcements.leader_for(&name.region);
+        while let Some((region, node)) = leader() {
+            let before = Some((region.clone(), node));
+            let query = typed::counts(TaskQuery::Wait { until_empty });
+            let request = query.for_queue(name.clone()).for_group(region);
+            let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
+            let limit = LONG_POLL + self.context.settings.failover;
+            let answer = tokio::select! {
+                biased;
+                answer = self.context.handle.ask(node, request, limit) => answer,
+                () = replaced => return,
+            };
+            let Ok(counts) = answer else { break };
+            if counts.ready > 0 || (until_empty && counts.is_empty()) {
+                return;
+            }
+        }
+        self.pause_before_retry(RETRY).await;
+    }
+
+    pub(crate) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+        let (mut all, mut name) =
+            (BTreeSet::new(), Name { region: region.into(), text: "".into() });
+        loop {
+            let before = all.len();
+            for (queue, _) in self.task_query(&name, typed::queues()).await? {
+                name.text = queue;
+                all.insert(name.clone());
+            }
+            if all.len() == before {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Tells the leader that the connection of a worker has ended. If that fails, the worker is
+    /// listed until its leases end.
+    pub(crate) async fn report_disconnected(
+        &self,
+        name: Name,
+        holder: Holder,
+        id: u64,
+    ) -> Option<()> {
+        let leader = NodeId(self.context.announcements.deciding(&name.region)?.leader);
+        self.context
+            .handle
+            .protocol_of(leader)
+            .await?
+            .filter(|version| *version >= DISCONNECT_VERSION)?;
+        let region = name.region.clone();
+        let answer = self.ask_untyped(&region, Query::WorkerDisconnected(name, holder, id)).await;
+        answer.or_debug("the leader is not told that a worker has disconnected").map(drop)
+    }
+}

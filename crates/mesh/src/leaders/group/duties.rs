@@ -1,0 +1,138 @@
+//! The background work of a leader: it announces its group, advances the table's clock so that
+//! claims expire, and tells the table who is excluded.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::config::Level;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+use tokio::time::sleep;
+
+use super::exclusion::{apply_exclusions, excluded_nodes, exclusion_changes};
+use crate::leaders::raft::learners::trailer;
+use crate::leaders::raft::rollback::campaign_above;
+use crate::leaders::raft::voter::Voter;
+use crate::leaders::timeouts::CHECK_EVERY;
+use crate::protocol::{Announcement, Command, NodeKey, VoterId};
+
+/// While there are claims, the clock is written at least this often, because a restart loses the
+/// time since the last batch.
+const TICK_EVERY: Duration = Duration::from_secs(30);
+
+/// Waits until `voter` leads a majority; `None` if it has stopped.
+pub(crate) async fn until_leading(voter: &Voter) -> Option<()> {
+    while !voter.has_quorum() {
+        if voter.raft.metrics().borrow().state.is_leader() && voter.runs() {
+            sleep(voter.context.settings.heartbeat).await;
+        } else {
+            // Unlike `metrics()`, this does not wake the task for each log entry.
+            voter.raft.server_metrics().wait_for(|now| now.state.is_leader()).await.ok()?;
+            voter.raft.is_initialized().await.ok()?;
+        }
+    }
+    Some(())
+}
+
+/// Announces the group whenever it changes, and advances the clock of its table.
+pub(crate) async fn announce_and_tick(voter: Arc<Voter>) {
+    let mut announced = None;
+    // After a restart, only the last announcement has the origin of the group.
+    voter.context.announcements.read().await;
+    let Some(mut exclusions) = exclusion_changes(&voter.context).await else { return };
+    let mut excluded = None;
+    while until_leading(&voter).await.is_some() {
+        // A leader without followers sends no heartbeats, which would do this.
+        voter.hear_leader();
+        if !voter.is_current() || needs_tick(&voter) {
+            voter.propose_best_effort(Command::Tick).await;
+        }
+        let wants_version_2 = voter.log.state().table.wants_version_2();
+        if wants_version_2 && voter.may_use_version(2).await {
+            voter.propose_best_effort(Command::Upgrade).await;
+        }
+        overtake_lost_announcement(&voter).await;
+        if announcement(&voter).is_some_and(|new| announced != Some(new)) {
+            announced = announce(&voter).await;
+        }
+        if excluded.is_none() || exclusions.has_changed().unwrap_or(false) {
+            exclusions.mark_unchanged();
+            excluded = excluded_nodes(&voter.context).await;
+        }
+        if let Some(excluded) = &excluded {
+            apply_exclusions(&voter, excluded).await;
+        }
+        tokio::select! {
+            biased;
+            () = sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }) => {}
+            Ok(()) = exclusions.changed() => excluded = None,
+        }
+    }
+}
+
+/// Announces the group now. Returns `None` if the voter does not lead or its node cannot write.
+pub(crate) async fn announce(voter: &Voter) -> Option<Announcement> {
+    let new = announcement(voter)?;
+    let (is_written, told) = voter.context.handle.announce_group(new.clone(), order_voters).await?;
+    // Nodes that ask this one find the leader even while it cannot write.
+    voter.context.announcements.learn(told);
+    is_written.then_some(new)
+}
+
+/// Puts the members that are configured as coordinators first, and spreads them over the regions.
+fn order_voters(node: &Node, announcement: &mut Announcement) {
+    let member = |voter: &(VoterId, NodeKey)| node.member(&NodeId(voter.1)).unwrap_or_default();
+    announcement.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
+    spread(&mut announcement.voters, |voter| member(voter).region);
+}
+
+/// Puts one voter of each region first. The first three are the coordinators, and the loss of one
+/// region must leave two of them.
+fn spread<V: Copy, R: Ord>(voters: &mut Vec<V>, region_of: impl Fn(&V) -> R) {
+    let mut regions = BTreeSet::new();
+    let (first, rest): (Vec<V>, Vec<V>) = voters.iter().partition(|v| regions.insert(region_of(v)));
+    *voters = [first, rest].concat();
+}
+
+fn needs_tick(voter: &Voter) -> bool {
+    let state = voter.log.state();
+    let times = state.table.next_expiry().zip(state.last_batch);
+    times.is_some_and(|(expiry, last)| last.elapsed() >= expiry.min(TICK_EVERY))
+}
+
+pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
+    let vote = voter.leads().filter(|_| voter.log.state().table.is_open)?;
+    let members = voter.members();
+    let with_node = |id| Some((id, *members.membership().get_node(&id)?));
+    Some(Announcement {
+        group: voter.log.owner.group.clone(),
+        term: (vote.leader_id.term, voter.log.owner.id),
+        index: members.log_id().map_or(0, |id| id.index),
+        leader: voter.context.me,
+        voters: members.voter_ids().filter_map(with_node).collect(),
+        trailer: trailer(voter),
+    })
+}
+
+/// A log that was lost may have announced a later term, which members would follow for ever.
+async fn overtake_lost_announcement(voter: &Voter) -> Option<()> {
+    let own = announcement(voter)?;
+    let known = voter.context.announced(&own.group.region).filter(|it| it.group == own.group)?;
+    let is_lost = (known.leader == own.leader && own.voters.len() == 1)
+        || voter.context.announcements.lost_seats(&known).len() == known.voters.len();
+    (is_lost && (known.term, known.index) > (own.term, own.index)).then_some(())?;
+    campaign_above(voter, known.term.0).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_three_voters_are_in_three_regions() {
+        let mut voters = vec!["a1", "a2", "b1", "b2", "c1"];
+        spread(&mut voters, |voter| voter.chars().next());
+        assert_eq!(voters, ["a1", "b1", "c1", "a2", "b2"]);
+    }
+}

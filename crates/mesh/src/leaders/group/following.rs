@@ -1,0 +1,79 @@
+//! Follows the announcements of the groups, and deletes a voter that they have made unnecessary.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::summary::Roles;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::exclusion::exclusion_changes;
+use super::voters::Voters;
+use crate::dropped::Dropped;
+use crate::leaders::raft::learners::COPIES;
+use crate::leaders::raft::log;
+use crate::protocol::copies::Learners;
+
+/// The shortest time between two scans of the records for announcements.
+const READ_EVERY: Duration = Duration::from_millis(20);
+/// A node deletes its log if it is not a voter, and no leader has spoken to it for this long.
+const RETIRE_AFTER: Duration = Duration::from_secs(60);
+
+pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
+    let context = &voters.context;
+    let mut told = Roles::default();
+    let Some(mut exclusions) = exclusion_changes(context).await else { return };
+    loop {
+        let has_unvouched = context.announcements.read().await;
+        for scope in Scope::ALL {
+            retire(voters, scope).await;
+        }
+        let roles = context.announcements.roles();
+        if roles != told {
+            told.clone_from(&roles);
+            context.handle.set_roles(roles).await;
+        }
+        sleep(READ_EVERY).await;
+        // Retiring a voter also depends on time, so this wakes up without an announcement too.
+        let limit = if has_unvouched { context.settings.failover } else { RETIRE_AFTER };
+        tokio::select! {
+            biased;
+            _ = timeout(limit, announced.notified()) => {}
+            Ok(()) = exclusions.changed() => {}
+        }
+    }
+}
+
+/// Deletes the voter of `scope` if a newer group has replaced its group, or if its group has
+/// replaced this voter.
+async fn retire(voters: &Voters, scope: Scope) -> Option<()> {
+    let mut tasks = voters.tasks[scope as usize].lock().await;
+    let voter = voters.voter(scope)?;
+    let owner = &voter.log.owner;
+    let known = voters.context.announced(&owner.group.region)?;
+    // A learner may become a voter with an entry that it has not received.
+    let members = voter.members();
+    let may_be_needed = members.membership().get_node(&owner.id).is_some()
+        && members.log_id().is_some_and(|own| own.index >= known.index);
+    // The log of a learner that was asleep may be the only one that a recovery finds.
+    let Learners { in_sync, behind, .. } = &known.trailer.learners;
+    let is_needed_copy = !voter.is_voter()
+        && (known.voters.len() + in_sync.len() < COPIES
+            || in_sync.iter().chain(behind).any(|node| *node == voters.context.me));
+    let is_replaced = known.group == owner.group
+        && known.voters.iter().all(|(id, _)| *id != owner.id)
+        && !may_be_needed
+        && !is_needed_copy
+        && voter.silence_of_leader() >= RETIRE_AFTER;
+    if is_replaced || known.group > owner.group {
+        voters.stop_voter(scope, &mut tasks).await;
+        // A single voter may have lost entries that only this learner has.
+        let is_learner = members.voter_ids().count() == 1 && !voter.is_voter();
+        if !is_replaced || (is_learner && voter.log.state().end().head != 0) {
+            voters.set_aside(&voter.log).await.or_warn("a superseded log cannot be saved")?;
+        }
+        log::remove(voters.folder.as_ref()?, scope)
+            .or_warn("the log of a former voter cannot be deleted")?;
+    }
+    Some(())
+}

@@ -1,0 +1,14 @@
+//! The membership of the groups: this node's own voters with their lifecycle, and how a leader
+//! chooses, adds and replaces the voters and learners of its group.
+
+pub(crate) mod bootstrap;
+mod choice;
+pub(crate) mod duties;
+mod exclusion;
+pub(crate) mod following;
+pub(crate) mod hand_over;
+mod handlers;
+mod reconfigurer;
+mod regions;
+pub(crate) mod repair;
+pub(crate) mod voters;

@@ -1,0 +1,51 @@
+//! The transfer of the leadership, by a leader that stops or has no seat left.
+
+use tokio::time::timeout;
+
+use crate::leaders::members::reads_version_2;
+use crate::leaders::raft::remote::Remote;
+use crate::leaders::raft::voter::{Voter, has_entry};
+use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
+
+/// Stops leading, and waits until another voter leads, preferably not one of `absent`.
+///
+/// openraft cannot pass the lead on, and its followers refuse votes for a while after each
+/// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
+/// and the last one gets the votes of those before it.
+pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) -> Option<()> {
+    let context = &voter.context;
+    let (vote, failover) = (voter.leads()?, context.settings.failover);
+    let seats = voter.seats();
+    let majority = seats.len() / 2 + 1;
+    let is_successor =
+        |(id, _): &(VoterId, NodeKey)| *id != voter.log.owner.id && voter.answers(*id);
+    let mut successors: Vec<_> = seats.into_iter().filter(is_successor).collect();
+    let successors = context.handle.read(move |view| {
+        successors.retain(|(_, node)| reads_version_2(view.node, *node));
+        successors
+    });
+    let mut successors = successors.await?;
+    successors.sort_by_key(|(_, node)| absent.contains(node));
+    // Voters of an older release elect a leader when the heartbeats end, as after a crash.
+    successors.truncate(if successors.len() < majority { 0 } else { majority });
+    successors.sort_unstable();
+    context.begin_hand_over();
+    // After this entry, only the last of the successors can win.
+    voter.propose_best_effort(Command::Tick).await;
+    voter.pause_leading(vote);
+    let wait = voter.raft.wait(Some(failover / 2));
+    let last = || voter.log.state().last_log_id();
+    let have_all = wait.metrics(|now| successors.iter().all(|v| has_entry(now, v.0, last())), "");
+    // A successor that lags only makes the election slower.
+    let _ = have_all.await;
+    for (id, node) in successors {
+        let (successor, campaign) = (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));
+        // If it does not campaign, the election follows after the usual silence.
+        let _ = successor.ask(typed::yes_or_no(campaign), failover / 2).await;
+    }
+    let mut groups = context.announcements.subscribe();
+    let region = &voter.log.owner.group.region;
+    let succeeded =
+        groups.wait_for(|all| all.get(region).is_some_and(|new| new.term.0 > vote.leader_id.term));
+    timeout(2 * failover, succeeded).await.ok()?.ok().map(drop)
+}

@@ -1,0 +1,52 @@
+//! Before a member of another region gets the log of the mesh, the tasks of a region move to a
+//! group of their own, and a snapshot replaces the entries that had them (ADR 0098).
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::choice::Candidate;
+use crate::leaders::members::is_outside;
+use crate::leaders::raft::voter::Voter;
+use crate::protocol::Command;
+
+/// Removes the candidates of other regions from `all` while the log has tasks of this one.
+/// Returns those that it has removed.
+pub(crate) async fn defer_other_regions(
+    voter: &Voter,
+    all: &mut Vec<Candidate>,
+) -> Option<Vec<Candidate>> {
+    let own = voter.context.node.region.clone();
+    let is_foreign = |it: &Candidate| it.region != own;
+    // The region is empty if the member's record is missing.
+    let spans_regions = all.iter().any(|it| is_foreign(it) && !it.region.is_empty());
+    if !voter.log.owner.group.region.is_empty() {
+        return Some(Vec::new());
+    }
+    if spans_regions && !voter.spans_regions.swap(true, Relaxed) {
+        // Tasks that were admitted before are in the table after this.
+        voter.propose_best_effort(Command::Tick).await;
+    }
+    let (has_own, has_any, until, saved) = {
+        let state = voter.log.state();
+        let Some(until) = state.regional_entries_until().filter(|_| spans_regions) else {
+            return Some(Vec::new());
+        };
+        let tasks = &state.table.tasks;
+        let saved = state.snapshot.0.last_log_id.map(|last| last.index);
+        (tasks.has_region(&own), tasks.has_regional(), until, saved)
+    };
+    let (members, region) = (voter.members(), own.clone());
+    let is_stored_outside = voter
+        .context
+        .handle
+        .read(move |view| members.nodes().any(|(_, key)| is_outside(view.node, *key, &region)));
+    // An older release has stored them elsewhere already, and they may never move.
+    if is_stored_outside.await? || (has_any && !has_own) {
+        return Some(Vec::new());
+    }
+    if !has_any && saved < Some(until) {
+        voter.raft.trigger().snapshot().await.ok()?;
+    } else if !has_any {
+        voter.raft.trigger().purge_log(until).await.ok()?;
+    }
+    Some(all.extract_if(.., |it| it.seat.is_none() && is_foreign(it)).collect())
+}

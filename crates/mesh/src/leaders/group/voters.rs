@@ -1,0 +1,297 @@
+//! The voters of this node, at most one in each scope: starts, replaces and stops them, and finds
+//! their logs.
+
+use std::io::{self};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures_util::FutureExt as _;
+use knhk_mesh_base::future::{BoxFuture, boxed};
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::duties;
+use super::reconfigurer::{self, Stop};
+use crate::leaders::context::{Context, Missing};
+use crate::leaders::merge::superseded::Superseded;
+use crate::leaders::raft::log::{self, Log, Owner};
+use crate::leaders::raft::log_copy::LogCopy;
+use crate::leaders::raft::voter::Voter;
+use crate::leaders::raft::{compaction, contents, learners, rollback};
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::server::Service;
+use crate::protocol::GroupId;
+use crate::protocol::attempts::Fingerprint;
+use crate::protocol::copies::LogPosition;
+use crate::protocol::files::Content;
+use crate::protocol::tasks::fingerprint;
+
+/// The capacity of the queue of voters that are about to stop.
+const MAX_STOPS: usize = 16;
+
+/// Why a log of this node does not vote.
+#[derive(Clone)]
+pub(crate) enum LogFault {
+    /// It is a copy, which may lack votes and entries.
+    Copy,
+    /// The log of this group could not be written or opened, for this reason.
+    Disk(GroupId, String),
+    /// After such an error, its file was gone. It may return with its disk.
+    Missing(GroupId),
+}
+
+impl LogFault {
+    /// The group of the log, if the fault may be transient.
+    pub(crate) fn transient(self) -> Option<GroupId> {
+        match self {
+            LogFault::Copy => None,
+            LogFault::Disk(group, _) | LogFault::Missing(group) => Some(group),
+        }
+    }
+}
+
+/// A voter, and the parts that answer requests for it.
+pub(crate) struct Running {
+    pub(crate) voter: Arc<Voter>,
+    pub(crate) service: Service,
+    /// The requests of voters that are about to stop, for the reconfigurer.
+    pub(crate) stops: mpsc::Sender<Stop>,
+}
+
+/// The encoded table that a recovery on another node is fetching.
+#[derive(Clone)]
+pub(crate) struct Outgoing {
+    pub(crate) position: LogPosition,
+    pub(crate) bytes: Arc<Vec<u8>>,
+}
+
+/// The voters of this node. The arrays are by scope.
+pub(crate) struct Voters {
+    pub(crate) context: Arc<Context>,
+    pub(crate) folder: Option<PathBuf>,
+    running: Mutex<[Option<Arc<Running>>; 2]>,
+    log_faults: Mutex<[Option<LogFault>; 2]>,
+    /// The tasks of each voter. The lock is held while a voter starts or stops.
+    pub(crate) tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
+    pub(crate) superseded: Superseded,
+    pub(crate) outgoing: Mutex<[Option<Outgoing>; 2]>,
+    pub(crate) is_stopping: AtomicBool,
+    has_stopped: watch::Sender<bool>,
+    pub(crate) is_restored: AtomicBool,
+    /// Whether the node was started from a secret. It then returns as itself after a lost disk.
+    pub(crate) is_of_fleet: AtomicBool,
+}
+
+impl Voters {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        folder: Option<PathBuf>,
+        superseded: Superseded,
+        is_restored: bool,
+    ) -> Self {
+        Voters {
+            context,
+            folder,
+            running: Mutex::default(),
+            log_faults: Mutex::default(),
+            tasks: Default::default(),
+            superseded,
+            outgoing: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            has_stopped: watch::Sender::new(false),
+            is_restored: AtomicBool::new(is_restored),
+            is_of_fleet: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn voter(&self, scope: Scope) -> Option<Arc<Voter>> {
+        self.running.lock()[scope as usize].as_ref().map(|running| Arc::clone(&running.voter))
+    }
+
+    pub(crate) fn find(
+        &self,
+        is_wanted: impl Fn(&Owner) -> bool,
+    ) -> Result<Arc<Running>, RefusalCause> {
+        let all = self.running.lock();
+        let found = all.iter().flatten().find(|running| is_wanted(&running.voter.log.owner));
+        found.cloned().ok_or(RefusalCause::NoVoter)
+    }
+
+    /// Stops all voters for good.
+    pub(crate) async fn stop(&self) {
+        self.is_stopping.store(true, Relaxed);
+        for scope in Scope::ALL {
+            self.stop_voter(scope, &mut *self.tasks[scope as usize].lock().await).await;
+        }
+        self.has_stopped.send_replace(true);
+    }
+
+    /// Saves the table of `log`, whose voter has stopped, so that its file can be replaced.
+    pub(crate) async fn set_aside(&self, log: &Log) -> io::Result<()> {
+        self.outgoing.lock()[log.owner.group.scope() as usize] = None;
+        self.superseded.save(&self.context, log).await
+    }
+
+    /// Waits until the node has stopped and the log files are closed.
+    pub(crate) async fn stopped(&self) {
+        // The sender is a part of `self`.
+        let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
+    }
+
+    pub(crate) fn log_fault(&self, scope: Scope) -> Option<LogFault> {
+        self.log_faults.lock()[scope as usize].clone()
+    }
+
+    pub(crate) fn set_log_fault(&self, scope: Scope, log_fault: Option<LogFault>) {
+        self.log_faults.lock()[scope as usize] = log_fault;
+    }
+
+    /// Whether the folder was restored, and no leader has answered since.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_restored.load(Relaxed)
+    }
+
+    /// Starts the voter of a log that was found in the folder.
+    pub(crate) async fn resume(&self, log: Log, is_original: bool, tasks: &mut JoinSet<()>) {
+        let group = log.owner.group.clone();
+        let scope = group.scope();
+        if group.region != self.context.region_of(scope) {
+            self.set_log_fault(scope, None);
+        } else if !is_original {
+            self.set_log_fault(scope, Some(LogFault::Copy));
+        } else if let Err(why) = self.start_voter(log, tasks).await {
+            self.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string())));
+        }
+    }
+
+    fn start_voter<'a>(
+        &'a self,
+        log: Log,
+        tasks: &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, io::Result<Arc<Voter>>> {
+        Box::pin(async move {
+            let scope = log.owner.group.scope();
+            let (stops, received_stops) = mpsc::channel(MAX_STOPS);
+            let (voter, proposed) = Voter::new(Arc::clone(&self.context), log).await?;
+            tasks.spawn(boxed(Arc::clone(&voter).run_timers()));
+            tasks.spawn(boxed(Arc::clone(&voter).write_batches(proposed)));
+            tasks.spawn(boxed(duties::announce_and_tick(Arc::clone(&voter))));
+            tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), received_stops)));
+            tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
+            tasks.spawn(boxed(compaction::take_when_due(Arc::clone(&voter))));
+            tasks.spawn(boxed(compaction::reclaim(Arc::clone(&voter))));
+            tasks.spawn(boxed(rollback::at_start(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
+            let service = Service::new(Arc::clone(&voter));
+            let running = Running { voter: Arc::clone(&voter), service, stops };
+            self.running.lock()[scope as usize] = Some(Arc::new(running));
+            Ok(voter)
+        })
+    }
+
+    pub(crate) async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {
+        let Some(voter) = self.voter(scope) else { return };
+        tasks.shutdown().await;
+        voter.comparison.end_start();
+        self.context.missing[scope as usize].send_replace(Missing::default());
+        // It may have stopped by itself.
+        let _ = voter.raft.shutdown().await;
+        voter.log.close().await;
+        self.running.lock()[scope as usize] = None;
+    }
+
+    /// Returns this node's voter in `group`, and creates it if necessary. That replaces a voter of
+    /// another group in the same scope.
+    pub(crate) async fn join(&self, group: GroupId, inherited: Table) -> io::Result<Arc<Voter>> {
+        let scope = group.scope();
+        let mut tasks = self.tasks[scope as usize].lock().await;
+        let own = self.voter(scope).filter(|voter| voter.log.owner.group == group);
+        if let Some(voter) = own.clone().filter(|voter| voter.runs() && !voter.is_stalled()) {
+            // A log that a leader asks for must not be deleted as unused.
+            voter.hear_leader();
+            return Ok(voter);
+        }
+        if own.is_some()
+            || matches!(self.log_fault(scope), Some(LogFault::Disk(of, _)) if of == group)
+        {
+            // The group may need this log for its majority.
+            return Err(io::Error::other("the log waits for its disk"));
+        }
+        let replaced = self.own_log(scope).await?;
+        self.stop_voter(scope, &mut tasks).await;
+        if let Some(log) = replaced {
+            log.close().await;
+            if log.owner.group != group {
+                self.set_aside(&log).await?;
+            }
+        }
+        let log =
+            Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
+        self.set_log_fault(scope, None);
+        self.start_voter(log, &mut tasks).await
+    }
+
+    /// The caller holds the lock of the scope's tasks.
+    pub(crate) async fn own_log(&self, scope: Scope) -> io::Result<Option<Log>> {
+        let log = match (self.voter(scope), &self.folder) {
+            (Some(voter), _) => Some(voter.log.clone()),
+            (None, Some(folder)) => {
+                Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
+            }
+            (None, None) => None,
+        };
+        Ok(log.filter(|log| log.owner.group.region == self.context.region_of(scope)))
+    }
+
+    /// The claims and tasks of `scope` that this node has, also in a log that does not vote.
+    pub(crate) async fn own_copy(&self, scope: Scope) -> io::Result<Option<LogCopy>> {
+        // Only one task at a time can open the file.
+        let _tasks = self.tasks[scope as usize].lock().await;
+        let of_log = self.own_log(scope).await?.as_ref().and_then(LogCopy::of);
+        Ok(of_log.or_else(|| self.superseded.latest(scope).map(Arc::unwrap_or_clone)))
+    }
+
+    /// What this node knows of the claims of `scope`; a table that is not open if nothing.
+    pub(crate) async fn last_table(&self, scope: Scope) -> io::Result<Table> {
+        Ok(self.own_copy(scope).await?.map(|copy| copy.table).unwrap_or_default())
+    }
+
+    /// Stops the voter of `log`, sets the log aside for a merge, and deletes its file.
+    pub(crate) async fn discard(&self, log: &Log, tasks: &mut JoinSet<()>) -> io::Result<()> {
+        let scope = log.owner.group.scope();
+        self.stop_voter(scope, tasks).await;
+        log.close().await;
+        self.set_aside(log).await?;
+        self.set_log_fault(scope, None);
+        self.folder.as_ref().map_or(Ok(()), |folder| log::remove(folder, scope))
+    }
+
+    /// Whether a copy of the tasks on this node may need `content`. The leader does not know it if
+    /// that copy is not merged yet.
+    pub(crate) fn needs_content(&self, content: &Content) -> bool {
+        let (region, hash): (_, Fingerprint) =
+            (self.context.region_of(content.scope), fingerprint(&content.hash));
+        Scope::ALL.into_iter().any(|scope| {
+            // A log that is being replaced or does not run cannot be asked.
+            let Ok(_tasks) = self.tasks[scope as usize].try_lock() else { return true };
+            let in_log = |voter: Arc<Voter>| voter.log.state().table.tasks.uses(region, hash);
+            self.log_fault(scope).is_some()
+                || self.voter(scope).is_some_and(in_log)
+                || self.superseded.copies(scope).iter().any(|it| it.table.tasks.uses(region, hash))
+        })
+    }
+}
+
+/// Reports when the voter has stopped by itself.
+async fn report_failure(voter: Arc<Voter>) {
+    // A closed channel also means that it has stopped.
+    let _ = voter.raft.metrics().wait_for(|now| now.running_state.is_err()).await.map(drop);
+    voter.context.voter_failed.notify_one();
+}

@@ -1,0 +1,276 @@
+//! Sends a diverged copy to the leader, which merges it (ADR 0114). The copy is a superseded log, a
+//! backup, or the lines of `unmerged.jsonl`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_table::Table;
+
+use super::unmerged::{Items, Record};
+use crate::error::Stopped;
+use crate::leaders::client::Client;
+use crate::protocol::copies::Origin;
+use crate::protocol::merge::{EventRow, Events, Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
+use crate::protocol::{ClaimError, ClaimState, Holder, Name, Outcome, PAGE, typed};
+
+/// How often one request is sent while the leaders do not answer, and the pause between.
+const TRIES: u32 = 5;
+const RETRY: Duration = Duration::from_millis(500);
+
+/// What [`Mesh::merge_unmerged`](crate::Mesh::merge_unmerged) has done with the lines of a file.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Merged {
+    /// The number of those that were merged.
+    pub merged: u64,
+    /// The number of those that the mesh had already, or has cleared or reopened since.
+    pub known: u64,
+    /// The number of those that only the file has.
+    pub left: u64,
+    /// How many of these are results in whose place the mesh keeps something else.
+    pub other_results: u64,
+    /// The numbers of up to 100 lines that are left, each with its task and the reason.
+    pub reasons: Vec<(u64, String)>,
+}
+
+/// Why a file was not merged.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum MergeError {
+    /// This node is no admin and lacks the operator's key, or its pass does not allow it to lead.
+    #[error("only an admin or the operator's key merges a file, on a member that may vote")]
+    NotAllowed,
+    /// The file, or a long content beside it, cannot be read.
+    #[error("cannot read {}: {source}", path.display())]
+    #[non_exhaustive]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A line is not valid.
+    #[error("line {number} cannot be merged: {why}")]
+    #[non_exhaustive]
+    Line {
+        /// Its number, from 1.
+        number: u64,
+        /// What is wrong with it.
+        why: &'static str,
+    },
+    /// The node that wrote the file is frozen or denied.
+    #[error("the file comes from {}, which is frozen or denied", .0.short())]
+    Excluded(NodeId),
+    /// A long body or result could not be stored.
+    #[error("{0}")]
+    Contents(String),
+    /// The leaders did not answer, or lack protocol version 4.
+    #[error(transparent)]
+    Leaders(#[from] ClaimError),
+    /// The node stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// Stands for the queue in a request that has only claims.
+pub(crate) fn of_claims(region: &str) -> Name {
+    Name { region: region.into(), text: "claims".into() }
+}
+
+/// Has the leader merge `items`, and returns the outcome of each.
+pub(crate) async fn merge_items(
+    client: &Client,
+    name: &Name,
+    items: &[MergeItem],
+    terms: MergeTerms,
+) -> Result<Vec<MergeOutcome>, ClaimError> {
+    let mut outcomes = Vec::new();
+    while outcomes.len() < items.len() {
+        let (rest, mut bytes) = (&items[outcomes.len()..], 0);
+        let fits = |item: &&MergeItem| {
+            let before = bytes;
+            bytes += item.weight();
+            before < PART_BYTES
+        };
+        let items = Vec::from_iter(rest.iter().take_while(fits).cloned());
+        outcomes.extend(merge_part(client, name, Merge { items, terms }).await?);
+    }
+    Ok(outcomes)
+}
+
+async fn merge_part(
+    client: &Client,
+    name: &Name,
+    merge: Merge,
+) -> Result<Vec<MergeOutcome>, ClaimError> {
+    let holder = Holder { node: client.context.me, agent: String::new(), nonce: 0 };
+    check_may_lead(client).await?;
+    let (count, op) = (merge.items.len(), TaskOp::MergeCopy(merge.into()));
+    let request = TaskRequest { name: name.clone(), holder, op };
+    for _ in 0..TRIES {
+        match client.request(request.clone()).await {
+            Ok(Outcome::Task(TaskOutcome::Merged(all))) if all.len() == count => {
+                return Ok(all);
+            }
+            Err(error) if !error.is_transient() => return Err(error),
+            _ => client.pause_before_retry(RETRY).await,
+        }
+    }
+    Err(ClaimError::Unavailable)
+}
+
+/// Like [`merge_items`], and returns the items that only the copy has now.
+pub(crate) async fn merge_leaving(
+    client: &Client,
+    name: &Name,
+    items: Vec<MergeItem>,
+    terms: MergeTerms,
+) -> Result<Items, ClaimError> {
+    let outcomes = merge_items(client, name, &items, terms).await?;
+    let left = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
+    Ok(left.map(|(item, _)| (name.clone(), item)).collect())
+}
+
+/// Merges what `copy` has of `region`, and returns what is left; `None` if the copy has not
+/// diverged. Fences and claims come first, because the group goes on granting them.
+pub(crate) async fn merge_table(
+    client: &Client,
+    region: &str,
+    copy: &Table,
+    terms: MergeTerms,
+) -> Result<Option<Items>, ClaimError> {
+    let claims = of_claims(region);
+    let head = merge_items(client, &claims, &[MergeItem::Head(copy.head())], terms).await?;
+    if head == [MergeOutcome::Known] {
+        return Ok(None);
+    }
+    let mut items = copy.done_items(region);
+    for names in copy.reopened_claims(region).chunks(PAGE) {
+        let query = typed::events(TaskQuery::DoneEvents(names.into()));
+        items.extend(copy.reopened_items(region, client.task_query(&claims, query).await?));
+    }
+    let mut left = merge_leaving(client, &claims, items, terms).await?;
+    let mut queues = client.queue_names(region).await?;
+    queues.extend(copy.tasks.names_in(region).cloned());
+    for name in queues {
+        let theirs = task_events(client, &name).await?;
+        // An id that was cleared there is free for the task that has it now.
+        merge_items(client, &name, &copy.tasks.cleared_items(&name, &theirs), terms).await?;
+        left.extend(merge_leaving(client, &name, copy.task_items(&name, &theirs), terms).await?);
+    }
+    Ok(Some(left))
+}
+
+/// Merges the lines of a file, whose unfinished tasks a person wants.
+pub(crate) async fn merge_records(
+    client: &Client,
+    records: &[Record],
+) -> Result<Vec<MergeOutcome>, ClaimError> {
+    let mut all = Vec::new();
+    for some in records.chunk_by(|a, b| a.queue == b.queue && a.terms == b.terms) {
+        let Record { queue, terms, .. } = &some[0];
+        let items = Vec::from_iter(some.iter().map(|record| record.item.clone()));
+        let terms = MergeTerms { adds_unfinished: true, ..*terms };
+        all.extend(merge_items(client, queue, &items, terms).await?);
+    }
+    Ok(all)
+}
+
+async fn task_events(client: &Client, name: &Name) -> Result<Vec<EventRow>, ClaimError> {
+    let mut all: Vec<EventRow> = Vec::new();
+    loop {
+        let after = all.last().map_or(0, |last| last.number);
+        let page = client.task_query(name, typed::events(TaskQuery::TaskEvents(after))).await?;
+        if page.last().is_none_or(|last| last.number <= after) {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
+pub(crate) async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {
+    let may_lead = client.context.handle.read(|view| view.node.may_lead(&view.node.id()));
+    let why = "the pass of this node does not allow it to lead";
+    may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(ClaimError::Invalid(why))
+}
+
+/// The tasks of `region`, read page by page.
+pub(crate) async fn all_tasks(client: &Client, region: &str) -> Result<Vec<Part>, ClaimError> {
+    let names = match client.queue_names(region).await {
+        Err(ClaimError::Version(_)) => return Ok(Vec::new()),
+        names => names?,
+    };
+    let mut parts = Vec::new();
+    for name in names {
+        let mut after = 0;
+        loop {
+            let page = client.page(&name, (None, after), true).await?;
+            let Some(last) = page.last().filter(|last| last.number > after) else { break };
+            after = last.number;
+            parts.push((name.clone(), page));
+        }
+    }
+    Ok(parts)
+}
+
+/// What a group that lacks protocol version 4, and so cannot merge `copy`, is missing of it.
+pub(crate) async fn missing_items(
+    client: &Client,
+    region: &str,
+    copy: &Table,
+    origin: &Origin,
+) -> Result<Items, ClaimError> {
+    let (done, mut claims) = (done_claims(client, region).await?, copy.done_items(region));
+    claims.retain(|it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)));
+    let claims = claims.into_iter().map(|item| (of_claims(region), item));
+    let tasks = missing_tasks(client, region, copy.tasks_of(region), origin).await?;
+    let tasks = tasks.into_iter().flat_map(|(name, tasks)| {
+        tasks.into_iter().map(move |task| (name.clone(), item_without_events(task)))
+    });
+    Ok(claims.chain(tasks).collect())
+}
+
+/// The tasks in `own` that the leaders of `region` lack, or have in an earlier state.
+pub(crate) async fn missing_tasks(
+    client: &Client,
+    region: &str,
+    mut own: Vec<Part>,
+    origin: &Origin,
+) -> Result<Vec<Part>, ClaimError> {
+    if own.is_empty() {
+        return Ok(own);
+    }
+    let theirs = all_tasks(client, region).await?;
+    let known: BTreeMap<(&str, &str), &Task> = theirs
+        .iter()
+        .flat_map(|(queue, all)| all.iter().map(move |it| ((&*queue.text, &*it.spec.id), it)))
+        .collect();
+    for (queue, tasks) in &mut own {
+        tasks.retain(|task| {
+            // A task of version 2 has no time.
+            let added_ms = task.details.added_ms;
+            let is_later = added_ms == 0 || added_ms > origin.last_added_ms;
+            known.get(&(&*queue.text, &*task.spec.id)).map_or(is_later, |known| {
+                task.ends_unfinished(known) || (is_later && task.reuses_id_of(known))
+            })
+        });
+    }
+    own.retain(|(_, tasks)| !tasks.is_empty());
+    Ok(own)
+}
+
+pub(crate) async fn done_claims(
+    client: &Client,
+    region: &str,
+) -> Result<BTreeSet<Name>, ClaimError> {
+    let all = client.leases(region, "").await?.into_iter();
+    Ok(all.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect())
+}
+
+pub(crate) fn item_without_events(task: Task) -> MergeItem {
+    MergeItem::Task { task: task.into(), events: Events::default(), seen: 0 }
+}

@@ -1,0 +1,242 @@
+//! A log that has lost against another one: that of a group which a recovery has replaced, or one
+//! that has diverged from its leader's. It is set aside, merged into the group, and deleted only
+//! once the group has two copies.
+//!
+//! ```text
+//!   leaders.redb ─► leaders.superseded ─► sending.rs ─► what is left ─► unmerged.jsonl, a problem
+//! ```
+//!
+//! Unfinished tasks are left: users may have added them again, and they would then run twice.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
+use parking_lot::Mutex;
+
+use super::sending::of_claims;
+use super::unmerged::{Items, Unmerged};
+use crate::dropped::Dropped;
+use crate::fs::{blocking, new_file};
+use crate::leaders::context::Context;
+use crate::leaders::raft::log::Log;
+use crate::leaders::raft::log_copy::{LogCopy, MAX_TABLE};
+use crate::protocol::copies::Origin;
+use crate::protocol::merge::MergeTerms;
+use crate::protocol::{Name, encode};
+
+/// The most copies of one scope that wait for their merge. Beyond it, all that the oldest one has
+/// goes to `unmerged.jsonl`.
+pub(crate) const SLOTS: usize = 8;
+
+/// A file in the data folder: a BLAKE3 hash of the rest, the position, and the table.
+fn file_name(scope: Scope, slot: usize) -> String {
+    let stem = ["leaders", "leaders-region"][scope as usize];
+    if slot == 0 { format!("{stem}.superseded") } else { format!("{stem}-{slot}.superseded") }
+}
+
+#[derive(Clone)]
+pub(crate) struct Saved {
+    pub(crate) copy: Arc<LogCopy>,
+    pub(crate) is_merged: bool,
+}
+
+impl Saved {
+    /// Whether `new` can overwrite this copy without a loss.
+    fn is_replaceable_by(&self, new: &LogCopy) -> bool {
+        let own = &self.copy;
+        self.is_merged || (own.position == new.position && own.table.head() == new.table.head())
+    }
+}
+
+/// The slot for `new`. That of a copy which is not merged yet is taken only if all slots have one,
+/// and then the oldest.
+fn slot_for(slots: &[Option<Saved>; SLOTS], new: &LogCopy) -> usize {
+    let rank = |slot: &usize| match &slots[*slot] {
+        Some(old) if old.is_replaceable_by(new) => (0, None),
+        None => (1, None),
+        Some(old) => (2, Some(old.copy.position)),
+    };
+    (0..SLOTS).min_by_key(rank).unwrap_or(0)
+}
+
+#[derive(Default)]
+pub(crate) struct Superseded {
+    folder: Option<PathBuf>,
+    /// By scope.
+    slots: Mutex<[[Option<Saved>; SLOTS]; 2]>,
+    merges: AtomicU64,
+    /// What a merge has left, or what has found no slot.
+    pub(crate) unmerged: Unmerged,
+}
+
+impl Superseded {
+    /// Reads the files in `folder`. A damaged one is ignored, because a newer group exists.
+    pub(crate) fn read(folder: &Path) -> Self {
+        let read = |file: &str| {
+            let what = "a superseded log of claims cannot be read";
+            let bytes = new_file::read(&folder.join(file), MAX_TABLE).or_warn(what)??;
+            let copy = Arc::new(decode(&bytes).ok_or("it is damaged").or_warn(what)?);
+            Some(Saved { copy, is_merged: false })
+        };
+        let copies = Scope::ALL.map(|scope| std::array::from_fn(|at| read(&file_name(scope, at))));
+        Superseded {
+            folder: Some(folder.to_owned()),
+            slots: Mutex::new(copies),
+            merges: AtomicU64::new(0),
+            unmerged: Unmerged::read(folder),
+        }
+    }
+
+    /// The copy of the latest group.
+    pub(crate) fn latest(&self, scope: Scope) -> Option<Arc<LogCopy>> {
+        self.copies(scope).into_iter().max_by_key(|copy| copy.position)
+    }
+
+    /// How many copies were merged since the start.
+    pub(crate) fn merged_copies(&self) -> u64 {
+        self.merges.load(SeqCst)
+    }
+
+    /// Saves the table of `log`, whose voter has stopped, so that its file can be replaced.
+    pub(crate) async fn save(&self, context: &Context, log: &Log) -> io::Result<()> {
+        let scope = log.owner.group.scope();
+
+        let Some(copy) = LogCopy::of(log).map(Arc::new) else { return Ok(()) };
+        let slots = self.slots.lock()[scope as usize].clone();
+        let slot = slot_for(&slots, &copy);
+        if let Some(old) = slots[slot].as_ref().filter(|old| !old.is_replaceable_by(&copy)) {
+            self.unmerged
+                .add(context, all_items(context, scope, &old.copy), terms_of(&old.copy, None))
+                .await?;
+        }
+        if let Some(folder) = &self.folder {
+            let (path, copy) = (folder.join(file_name(scope, slot)), Arc::clone(&copy));
+            let write = move || {
+                let rest = [encode(&copy.position), copy.table.freeze().encode()].concat();
+                new_file::replace(&path, &[&blake3::hash(&rest).as_bytes()[..], &rest].concat())
+            };
+            blocking(write).await?;
+        }
+        self.slots.lock()[scope as usize][slot] = Some(Saved { copy, is_merged: false });
+        self.unmerged.changed.notify_one();
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.lock().iter().flatten().all(Option::is_none)
+    }
+
+    pub(crate) fn get(&self, scope: Scope, slot: usize) -> Option<Saved> {
+        self.slots.lock()[scope as usize][slot].clone()
+    }
+
+    pub(crate) fn count_merge(&self) {
+        self.merges.fetch_add(1, SeqCst);
+    }
+
+    /// Returns false if another copy has taken the slot.
+    pub(crate) fn mark_merged(&self, scope: Scope, slot: usize, copy: &Arc<LogCopy>) -> bool {
+        match &mut self.slots.lock()[scope as usize][slot] {
+            Some(saved) if Arc::ptr_eq(&saved.copy, copy) => {
+                saved.is_merged = true;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Frees a slot, and deletes its file.
+    pub(crate) async fn remove(&self, scope: Scope, slot: usize) -> io::Result<()> {
+        self.slots.lock()[scope as usize][slot] = None;
+        let Some(folder) = &self.folder else { return Ok(()) };
+        let path = folder.join(file_name(scope, slot));
+        blocking(move || std::fs::remove_file(path)).await
+    }
+
+    pub(crate) fn copies(&self, scope: Scope) -> Vec<Arc<LogCopy>> {
+        self.slots.lock()[scope as usize].iter().flatten().map(|it| Arc::clone(&it.copy)).collect()
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<LogCopy> {
+    let (hash, rest) = bytes.split_first_chunk::<32>()?;
+    let (position, table) = postcard::take_from_bytes(rest).ok()?;
+    let table = (blake3::hash(rest) == *hash).then(|| Table::decode(table).ok())??;
+    Some(LogCopy { position, table })
+}
+
+/// The terms for merging `copy` into a group with this `origin`.
+pub(crate) fn terms_of(copy: &LogCopy, origin: Option<Origin>) -> MergeTerms {
+    // A backup does not name its group.
+    let is_shared = |it: &Origin| it.source.is_none_or(|from| from.group == copy.position.group);
+    let shared_until_ms = origin.filter(is_shared).map_or(0, |origin| origin.last_added_ms);
+    MergeTerms { last_fence: copy.table.last_fence(), adds_unfinished: false, shared_until_ms }
+}
+
+pub(crate) fn items_in(table: &Table, region: &str) -> Items {
+    let claims = table.done_items(region).into_iter().map(|item| (of_claims(region), item));
+    let of_queue = |name: &Name| {
+        let items = table.task_items(name, &[]).into_iter();
+        Vec::from_iter(items.map(|item| (name.clone(), item)))
+    };
+    claims.chain(table.tasks.names_in(region).flat_map(of_queue)).collect()
+}
+
+/// The regions about which `copy` has decided, the scope of the mesh first.
+pub(crate) fn regions_in(context: &Context, scope: Scope, copy: &LogCopy) -> BTreeSet<String> {
+    let own = Scope::ALL.map(|scope| context.region_of(scope).to_owned());
+    let mut regions = BTreeSet::from([own[Scope::Region as usize].clone()]);
+    if scope == Scope::Mesh {
+        regions.extend(own.into_iter().chain(copy.table.regions()));
+    }
+    regions.retain(|region| copy.table.decides(region));
+    regions
+}
+
+pub(crate) fn all_items(context: &Context, scope: Scope, copy: &LogCopy) -> Items {
+    let regions = regions_in(context, scope, copy);
+    regions.iter().flat_map(|region| items_in(&copy.table, region)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::copies::LogPosition;
+
+    /// Saves a copy of the group with this epoch. Returns the epochs in all slots.
+    fn save(slots: &mut [Option<Saved>; SLOTS], epoch: u16, head: u64) -> Vec<u16> {
+        let (position, mut table) =
+            (LogPosition { group: (epoch, 0), last: None }, Table::default());
+        table.tasks.begin_events(head << 8);
+        let copy = Arc::new(LogCopy { position, table });
+        let slot = slot_for(slots, &copy);
+        slots[slot] = Some(Saved { copy, is_merged: false });
+        slots.iter().flatten().map(|saved| saved.copy.position.group.0).collect()
+    }
+
+    #[test]
+    fn a_second_recovery_or_rollback_keeps_the_first_copy_until_it_is_merged() {
+        let mut slots: [Option<Saved>; SLOTS] = Default::default();
+        save(&mut slots, 1, 0);
+        assert_eq!(save(&mut slots, 2, 0), [1, 2]);
+        assert_eq!(save(&mut slots, 2, 0), [1, 2], "it is the same copy");
+        slots[0].as_mut().unwrap().is_merged = true;
+        assert_eq!(save(&mut slots, 3, 0), [3, 2]);
+        assert_eq!(save(&mut slots, 3, 1), [3, 2, 3]);
+    }
+
+    #[test]
+    fn the_oldest_copy_gives_up_its_slot_when_all_are_in_use() {
+        let mut slots: [Option<Saved>; SLOTS] = Default::default();
+        for epoch in 1..=9 {
+            save(&mut slots, epoch, 0);
+        }
+        assert_eq!(save(&mut slots, 10, 0), [9, 10, 3, 4, 5, 6, 7, 8]);
+    }
+}

@@ -1,0 +1,154 @@
+//! A copy of a log is whole only with the long bodies and results of its tasks (ADR 0085). Each
+//! voter and learner lists those that it lacks, and the leader asks whether it has got them.
+//!
+//! ```text
+//!   own table ─► find_missing ─► task_storage fetches them
+//!                     └─► HasContents ─► confirm_copies ─► announcement ─► `status`
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_table::Shared;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::voter::Voter;
+use crate::fs::blocking;
+use crate::leaders::members::is_outdated;
+use crate::leaders::refusal::RefusalCause;
+use crate::protocol::files::Content;
+use crate::protocol::tasks::Payload;
+use crate::protocol::{NodeKey, VoterId, content_of, typed};
+use crate::storage::blob_store::BlobStore;
+
+/// The shortest time between two scans of the tasks. A scan gets at most a twentieth of the time.
+const SCAN_EVERY: Duration = Duration::from_millis(200);
+const PAUSE_PER_SCAN: u32 = 20;
+/// The shortest time between two questions to a copy.
+const CONFIRM_EVERY: Duration = Duration::from_secs(1);
+/// For how long a copy may fetch before it answers.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+fn missing_in(
+    tasks: &Shared,
+    (own_region, store): (&str, Option<&BlobStore>),
+) -> BTreeMap<Content, NodeId> {
+    let mut missing = BTreeMap::new();
+    for (name, tasks) in tasks {
+        let scope = match &name.region[..] {
+            "" => Scope::Mesh,
+            region if region == own_region => Scope::Region,
+            _ => continue,
+        };
+        for task in tasks {
+            let worker = task.holder.as_ref().map(|holder| holder.node);
+            for (payload, by) in
+                [(Some(&task.spec.body), task.author()), (task.result.as_ref(), worker)]
+            {
+                let Some(stored) = payload.and_then(Payload::stored) else { continue };
+                let content = content_of(&stored, scope);
+                if store.is_none_or(|store| !store.is_whole(&content)) {
+                    missing.insert(content, by.map_or(stored.node, NodeId));
+                }
+            }
+        }
+    }
+    missing
+}
+
+/// Keeps the list of the missing contents up to date, until the voter stops.
+pub(crate) async fn find_missing(voter: Arc<Voter>) -> Option<()> {
+    let context = &voter.context;
+    let list = &context.missing[voter.log.owner.group.scope() as usize];
+    let (mut metrics, mut scanned) = (voter.raft.metrics(), None);
+    loop {
+        let began = Instant::now();
+        metrics.mark_unchanged();
+        let (applied, tasks) = {
+            let state = voter.log.state();
+            let digest = state.table.tasks.contents_digest();
+            let has_changed = std::mem::replace(&mut scanned, digest) != digest;
+            (state.last_applied(), has_changed.then(|| state.table.tasks.share()))
+        };
+        let mut found = None;
+        if let Some(tasks) = tasks {
+            let (region, store) = (context.node.region.clone(), context.store());
+            found = Some(blocking(move || missing_in(&tasks, (&region, store.as_deref()))).await);
+        }
+        list.send_modify(|missing| {
+            missing.applied = applied.map_or(0, |last| last.index);
+            missing.contents = found.unwrap_or_else(|| std::mem::take(&mut missing.contents));
+        });
+        sleep(SCAN_EVERY.max(PAUSE_PER_SCAN * began.elapsed())).await;
+        metrics.changed().await.ok()?;
+    }
+}
+
+/// While this voter leads, finds out which other voters and learners have all contents.
+pub(crate) async fn confirm_copies(voter: Arc<Voter>) -> Option<()> {
+    let (mut metrics, mut in_sync) = (voter.raft.metrics(), voter.learners.in_sync.subscribe());
+    let mut confirmed = None;
+    loop {
+        let (leads, members) = (metrics.borrow_and_update().state.is_leader(), voter.members());
+        let mut others = voter.seats();
+        let learners = in_sync.borrow_and_update().clone().into_iter();
+        others.extend(learners.filter_map(|id| Some((id, *members.membership().get_node(&id)?))));
+        others.retain(|id, _| leads && *id != voter.log.owner.id);
+        let digest = voter.log.state().table.tasks.contents_digest();
+        let wanted = Some((digest, others.clone()));
+        if confirmed != wanted {
+            let asked = others.into_iter().map(|(id, node)| {
+                let voter = Arc::clone(&voter);
+                async move { (id, digest.is_none() || has_contents(&voter, id, node).await) }
+            });
+            let answers = JoinSet::from_iter(asked).join_all().await;
+            confirmed = wanted.filter(|_| answers.iter().all(|(_, is_whole)| *is_whole));
+            *voter.learners.has_contents.lock() = answers.into_iter().collect();
+        }
+        // A learner that leaves the set is asked again when it returns.
+        tokio::select! {
+            biased;
+            Ok(()) = in_sync.changed() => confirmed = None,
+            () = async {
+                sleep(CONFIRM_EVERY).await;
+                if confirmed.is_some() && metrics.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            } => {}
+        }
+    }
+}
+
+/// Whether the copy `id` confirms that it has all contents.
+async fn has_contents(voter: &Voter, id: VoterId, node: NodeKey) -> bool {
+    let context = &voter.context;
+    // An older release cannot be asked. It gets the contents when they are stored.
+    if context.handle.read(move |view| is_outdated(view.node, node, 4)).await == Some(true) {
+        return true;
+    }
+    let applied = voter.log.state().last_applied().map_or(0, |last| last.index);
+    let limit = ANSWER_WITHIN + 3 * context.settings.failover;
+    context.handle.ask(node, typed::has_contents(id, applied), limit).await.is_ok()
+}
+
+/// Waits a moment for the contents that the log of `voter` needs up to the entry `applied`.
+pub(crate) async fn until_fetched(voter: &Voter, applied: u64) -> Result<(), RefusalCause> {
+    let mut list = voter.context.missing[voter.log.owner.group.scope() as usize].subscribe();
+    let fetched = async {
+        let scanned = list.wait_for(|missing| missing.applied >= applied).await;
+        let mut wanted = scanned.map(|missing| Vec::from_iter(missing.contents.keys().copied()))?;
+        let has_all = list.wait_for(|missing| {
+            wanted.retain(|content| missing.contents.contains_key(content));
+            wanted.is_empty()
+        });
+        has_all.await.map(drop)
+    };
+    match timeout(ANSWER_WITHIN, fetched).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(_)) => Err(RefusalCause::Stopped),
+        Err(_) => Err(RefusalCause::ContentsMissing),
+    }
+}

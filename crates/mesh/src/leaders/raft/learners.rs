@@ -1,0 +1,238 @@
+//! The second copy of a group with one voter (ADR 0090). Learners get the log and do not vote. The
+//! leader commits alone, but delays each answer until the learners that are *in sync* have it.
+//!
+//! ```text
+//!   commit ─► until_copied ─► answer        in sync: here, and at most two failovers behind
+//!                  ▲
+//!   track ─► the learners in sync ─► announcement ─► `status` at every member
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::voter::{Voter, has_entry};
+use crate::leaders::members::{has_stopped, is_gone, reaches};
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::timeouts::CHECK_EVERY;
+use crate::protocol::copies::{Learners, Trailer};
+use crate::protocol::{NodeKey, VoterId};
+
+/// Voters and learners together, unless there are more voters.
+pub(crate) const COPIES: usize = 3;
+/// How often the learners are checked while one of them lacks an entry.
+const CHECK_BEHIND_EVERY: Duration = Duration::from_millis(100);
+/// A learner that keeps advancing stays in sync up to this multiple of the usual lag.
+const LAG_WHILE_ADVANCING: u32 = 4;
+
+/// Delays an answer until the learners in sync have all that was applied. A recovery may reach
+/// only one of them, so it waits for both, but not long for the slower one. Fails if the
+/// voter has stopped.
+pub(crate) async fn until_copied(voter: &Voter) -> Result<(), RefusalCause> {
+    if voter.learners.in_sync.borrow().is_empty() {
+        return Ok(());
+    }
+    let (mut in_sync, mut metrics) = (voter.learners.in_sync.subscribe(), voter.raft.metrics());
+    let (entry, failover) = (voter.log.state().last_applied(), voter.context.settings.failover);
+    let began = Instant::now();
+    let mut next = began + failover / 4;
+    loop {
+        let (copies, wanted) = {
+            let (now, ids) = (metrics.borrow_and_update(), in_sync.borrow_and_update());
+            (ids.iter().filter(|id| has_entry(&now, **id, entry)).count(), ids.len())
+        };
+        if copies == wanted || (copies > 0 && began.elapsed() >= failover / 2) {
+            return Ok(());
+        }
+        tokio::select! {
+            changed = metrics.changed() => changed.map_err(|_| RefusalCause::VoterStopped)?,
+            changed = in_sync.changed() => changed.map_err(|_| RefusalCause::VoterStopped)?,
+            () = sleep_until(next) => {
+                // The answer will come, so clients of any release have to keep waiting.
+                voter.context.begin_hand_over();
+                next = Instant::now() + failover / 4;
+            }
+        }
+    }
+}
+
+/// The learners that are current, and the voters and learners that are not.
+fn copies(voter: &Voter) -> Learners {
+    let (members, in_sync) = (voter.members(), voter.learners.in_sync.borrow().clone());
+    let (seats, has_contents) = (voter.seats(), voter.learners.has_contents.lock().clone());
+    let mut copies = Learners { overdue: *voter.learners.overdue.lock(), ..Learners::default() };
+    for (id, node) in members.nodes().filter(|(id, _)| **id != voter.log.owner.id) {
+        if seats.contains_key(id) {
+            let is_silent = !voter.answers(*id) && voter.silence_of(*id) >= max_lag(voter);
+            copies
+                .behind
+                .extend((is_silent || has_contents.get(id) == Some(&false)).then_some(node));
+        } else if in_sync.contains(id) && has_contents.get(id) == Some(&true) {
+            copies.in_sync.push(*node);
+        } else if seats.len() == 1 && seats.contains_key(&voter.log.owner.id) {
+            copies.behind.push(*node);
+        }
+    }
+    // The former log of a node stays a member for a while.
+    copies.behind.retain(|node| *node != voter.context.me && !copies.in_sync.contains(node));
+    let missing = voter.context.missing[voter.log.owner.group.scope() as usize].borrow();
+    copies.behind.extend(missing.is_stuck().then_some(voter.context.me));
+    copies
+}
+
+fn max_lag(voter: &Voter) -> Duration {
+    2 * voter.context.settings.failover
+}
+
+/// The end of the announcement. Each leader passes on the origin that it has heard.
+pub(crate) fn trailer(voter: &Voter) -> Trailer {
+    let group = &voter.log.owner.group;
+    let known = voter.context.announced(&group.region).filter(|known| known.group == *group);
+    let Trailer { learners: before, origin } = known.map(|it| it.trailer).unwrap_or_default();
+    let mut learners = Learners { revision: before.revision, ..copies(voter) };
+    learners.revision = before.revision.saturating_add((learners != before).into());
+    Trailer { learners, origin: voter.learners.origin.get().copied().or(origin) }
+}
+
+/// Keeps the set of learners in sync up to date, until the voter stops.
+pub(crate) async fn track(voter: Arc<Voter>) {
+    let (mut server, mut metrics) = (voter.raft.server_metrics(), voter.raft.metrics());
+    let mut tracker = Tracker::default();
+    loop {
+        let learners: BTreeMap<VoterId, NodeKey> = {
+            let now = server.borrow_and_update();
+            let members = now.membership_config.membership();
+            let decides_alone = now.state.is_leader() && members.voter_ids().eq([now.id]);
+            let others = members.nodes().filter(|(id, _)| decides_alone && **id != now.id);
+            others.map(|(id, node)| (*id, *node)).collect()
+        };
+        if learners.is_empty() {
+            tracker = Tracker::default();
+            publish(&voter, BTreeSet::new()).await;
+            if server.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        let Some(here) = present(&voter, learners.clone()).await else { return };
+        let (applied, reports) = {
+            let now = metrics.borrow_and_update();
+            let report = |id: &VoterId| Report {
+                id: *id,
+                matched: now.replication.as_ref().and_then(|all| Some((*all.get(id)?)?.index)),
+                is_here: here.contains(id),
+            };
+            (now.last_applied.map(|last| last.index), Vec::from_iter(learners.keys().map(report)))
+        };
+        publish(&voter, tracker.update(Instant::now(), applied, &reports, max_lag(&voter))).await;
+        let is_behind = reports.iter().any(|report| report.matched < applied);
+        if is_behind || timeout(CHECK_EVERY, metrics.changed()).await.is_ok() {
+            sleep(CHECK_BEHIND_EVERY).await;
+        }
+    }
+}
+
+/// The learners that answer, according to the failure detector.
+async fn present(voter: &Voter, mut all: BTreeMap<VoterId, NodeKey>) -> Option<BTreeSet<VoterId>> {
+    let here = voter.context.handle.read(move |view| {
+        all.retain(|_, node| {
+            reaches(view, *node) == Some(true)
+                && !has_stopped(view.node, *node)
+                && !is_gone(view.node, *node)
+        });
+        all.into_keys().collect()
+    });
+    here.await
+}
+
+async fn publish(voter: &Voter, in_sync: BTreeSet<VoterId>) {
+    let has_new = !in_sync.is_subset(&voter.learners.in_sync.borrow());
+    voter.learners.in_sync.send_if_modified(|old| std::mem::replace(old, in_sync) != *old);
+    if has_new {
+        // Only an append shows that a learner has come back with less than it had.
+        let _ = voter.raft.trigger().heartbeat().await;
+    }
+}
+
+/// The state of a learner at one moment.
+struct Report {
+    id: VoterId,
+    /// The index of the last entry that it has stored.
+    matched: Option<u64>,
+    is_here: bool,
+}
+
+/// Decides which learners are in sync, from the age of the oldest entry that each one lacks.
+#[derive(Default)]
+struct Tracker {
+    /// The last applied index at some moments. The first one has no time, and counts as old.
+    applied: VecDeque<(Option<u64>, Option<Instant>)>,
+    /// The index of each learner in sync, and when it last rose.
+    in_sync: BTreeMap<VoterId, (Option<u64>, Instant)>,
+}
+
+impl Tracker {
+    fn update(
+        &mut self,
+        now: Instant,
+        applied: Option<u64>,
+        reports: &[Report],
+        max_lag: Duration,
+    ) -> BTreeSet<VoterId> {
+        let age = |time: Option<Instant>| time.map_or(Duration::MAX, |time| now - time);
+        let longest = LAG_WHILE_ADVANCING * max_lag;
+        if self.applied.back().is_none_or(|last| last.0 < applied) {
+            self.applied.push_back((applied, self.applied.back().map(|_| now)));
+        }
+        while self.applied.get(1).is_some_and(|second| age(second.1) > longest) {
+            self.applied.pop_front();
+        }
+        let before = std::mem::take(&mut self.in_sync);
+        for &Report { id, matched, is_here } in reports {
+            let lacking = self.applied.iter().find(|(index, _)| *index > matched);
+            let lag = lacking.map_or(Duration::ZERO, |(_, time)| age(*time));
+            let advanced = before.get(&id).map(|&(old, at)| if matched > old { now } else { at });
+            let is_advancing = advanced.is_some_and(|at| now - at < max_lag);
+            if is_here && (lag < max_lag || (is_advancing && lag < longest)) {
+                self.in_sync.insert(id, (matched, advanced.unwrap_or(now)));
+            }
+        }
+        self.in_sync.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step is a second, with the leader's index and the learner's. The result has a `+` for
+    /// each one in which the learner is in sync.
+    fn in_sync(steps: impl IntoIterator<Item = (u64, u64)>) -> String {
+        let (mut tracker, began) = (Tracker::default(), Instant::now());
+        let step = |((applied, matched), second)| {
+            let report = Report { id: 1, matched: Some(matched), is_here: true };
+            let now = began + Duration::from_secs(second);
+            let ids = tracker.update(now, Some(applied), &[report], Duration::from_secs(2));
+            if ids.is_empty() { '-' } else { '+' }
+        };
+        steps.into_iter().zip(0..).map(step).collect()
+    }
+
+    #[test]
+    fn a_new_learner_delays_nothing_until_it_has_nearly_caught_up() {
+        assert_eq!(in_sync([(90, 0), (91, 40), (92, 80), (93, 92)]), "---+");
+    }
+
+    #[test]
+    fn a_learner_that_stalls_leaves_the_set_and_returns_when_it_has_caught_up() {
+        assert_eq!(in_sync([(5, 5), (6, 5), (6, 5), (7, 5), (8, 5), (9, 6), (9, 9)]), "+++---+");
+    }
+
+    #[test]
+    fn a_slow_learner_is_waited_for_while_it_advances_but_not_for_ever() {
+        let slow = (0..11).map(|second| (100 * second, second));
+        assert_eq!(in_sync(slow), "+++++++++--");
+    }
+}

@@ -1,0 +1,71 @@
+//! What a log says about its own past, for the comparison with another copy (ADR 0114).
+
+use std::borrow::Cow;
+use std::io;
+use std::path::Path;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
+use openraft::{EntryPayload, StoredMembership};
+
+use super::{FILES, Log, OWNER, State};
+use crate::protocol::copies::LogEnd;
+use crate::protocol::{NodeKey, VoterId, encode};
+
+impl State {
+    /// The newest members, also if their entry is not applied yet.
+    pub(crate) fn members(&self) -> StoredMembership<VoterId, NodeKey> {
+        let newest = self.unapplied().rev().find_map(|entry| match &entry.payload {
+            EntryPayload::Membership(it) => {
+                Some(StoredMembership::new(Some(entry.log_id), it.clone()))
+            }
+            _ => None,
+        });
+        newest.unwrap_or_else(|| self.applied.last_membership.clone())
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.vote.unwrap_or_default().leader_id.term
+    }
+
+    /// Keeps a leader that starts from this log from resuming its term.
+    pub(crate) fn end_term(&mut self) {
+        self.vote.iter_mut().for_each(|vote| vote.committed = false);
+    }
+
+    fn table_after_all_entries(&self) -> Cow<'_, Table> {
+        match self.unapplied().any(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
+            true => Cow::Owned(self.with_unapplied()),
+            false => Cow::Borrowed(&self.table),
+        }
+    }
+
+    pub(crate) fn end(&self) -> LogEnd {
+        LogEnd { last: self.last_log_id(), head: self.table_after_all_entries().head() }
+    }
+
+    /// Whether the log that ends at `other` is a part of this one.
+    pub(crate) fn contains(&self, LogEnd { last, head }: LogEnd) -> bool {
+        let Some(last) = last else { return true };
+        let has_entry = match (self.entries.get(&last.index), self.purged) {
+            (Some(entry), _) => entry.log_id == last,
+            (None, Some(purged)) => purged == last || (last.index < purged.index && last < purged),
+            (None, None) => false,
+        };
+        has_entry
+            && (head == 0 || self.table.knows(head) || self.table_after_all_entries().knows(head))
+    }
+}
+
+impl Log {
+    /// Opens a copied log, and marks its file as the original.
+    pub(crate) async fn open_as_original(folder: &Path, scope: Scope) -> io::Result<Option<Log>> {
+        let Some((mut log, _)) = Log::open(folder, scope).await.map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        log.owner.created = folder.join(FILES[scope as usize]).metadata()?.created().ok();
+        let row = vec![(OWNER, encode(&log.owner))];
+        log.store(move |file| file.write(0..0, row)).await?;
+        Ok(Some(log))
+    }
+}

@@ -1,0 +1,12 @@
+//! One replica of a group's log: openraft with its storage, network and timers, and the copies that
+//! learners keep.
+
+pub(crate) mod compaction;
+pub(crate) mod comparison;
+pub(crate) mod contents;
+pub(crate) mod learners;
+pub(crate) mod log;
+pub(crate) mod log_copy;
+pub(crate) mod remote;
+pub(crate) mod rollback;
+pub(crate) mod voter;

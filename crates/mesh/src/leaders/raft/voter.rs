@@ -1,0 +1,320 @@
+//! One member of a group. openraft replicates the log and counts votes. The timers are here,
+//! because those of openraft lack a pre-vote, keep a leader that has lost its majority, and fail if
+//! a round trip is longer than a heartbeat (ADR 0046). They follow the round-trip times of the
+//! links (ADR 0092). Safety does not depend on them.
+
+mod elections;
+mod proposals;
+mod rpc;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use knhk_mesh_core::rng::Rng;
+use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
+
+use super::comparison::Comparison;
+use super::log::Log;
+use super::remote::{Peers, Remote};
+use crate::leaders::announcements::OwnLog;
+use crate::leaders::context::Context;
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::timeouts::Progress;
+use crate::protocol::copies::Origin;
+use crate::protocol::{NodeKey, Types, VoterId};
+use proposals::Proposal;
+
+/// The most commands that wait for the log.
+const MAX_PROPOSALS: usize = 4_096;
+/// A time without a working leader stops the table's clock if it exceeds a failover by this much.
+const MIN_OUTAGE: Duration = Duration::from_secs(2);
+
+pub(crate) struct Voter {
+    pub(crate) context: Arc<Context>,
+    pub(crate) raft: Raft<Types>,
+    pub(crate) log: Log,
+    /// Its members, which the announcements of the group are checked against.
+    own_log: Arc<OwnLog>,
+    proposals: mpsc::Sender<Proposal>,
+    timers: Mutex<Timers>,
+    /// Notified when the election timer is reset, so that an idle follower wakes up only for
+    /// heartbeats.
+    postponed: Notify,
+    pub(crate) learners: LearnerState,
+    pub(crate) comparison: Arc<Comparison>,
+    /// Advances whenever another member takes a part of a snapshot or of a backlog of entries.
+    catch_up: Arc<Progress>,
+    /// The node that has asked for this log, until the log names it as a voter.
+    pub(crate) recruiter: Mutex<Option<NodeKey>>,
+    /// Whether the members of the group, or its candidates, have been in several regions.
+    pub(crate) spans_regions: AtomicBool,
+    /// When a member or the mesh was last found to lack protocol version 4.
+    lacks_version_4: Mutex<Option<Instant>>,
+}
+
+/// What a leader knows about its learners.
+#[derive(Default)]
+pub(crate) struct LearnerState {
+    /// Those that are not about to become voters. They get no heartbeats, so a laptop stays quiet.
+    pub(crate) passive: Mutex<BTreeSet<VoterId>>,
+    pub(crate) in_sync: watch::Sender<BTreeSet<VoterId>>,
+    /// Whether each of the other voters and learners has the long bodies and results.
+    pub(crate) has_contents: Mutex<BTreeMap<VoterId, bool>>,
+    /// A member that is here and should have a copy, if none has been in sync for a while.
+    pub(crate) overdue: Mutex<Option<NodeKey>>,
+    /// Set if this node has founded the group.
+    pub(crate) origin: OnceLock<Origin>,
+}
+
+struct Timers {
+    /// When a leader with a majority was last heard.
+    leader_heard: Instant,
+    campaign_at: Instant,
+    /// When each of the others last answered, while this voter leads.
+    answered: BTreeMap<VoterId, Instant>,
+    /// The round-trip time to each of them.
+    rtts: BTreeMap<VoterId, Duration>,
+    /// The elections in which this voter has taken part since it last heard a leader.
+    elections: u32,
+    /// The vote under which this process last committed a batch. Its table is current since then.
+    committed: Option<Vote<VoterId>>,
+    /// The vote under which it last began sequences of event ids.
+    begun: Option<Vote<VoterId>>,
+    /// The vote under which this voter has resigned, and when it resumes if no other one takes
+    /// over.
+    resigned: Option<(Vote<VoterId>, Instant)>,
+    rng: Rng,
+}
+
+/// Whether the voter `id` has the log up to `entry`, by the metrics of its leader.
+pub(crate) fn has_entry(
+    leader: &RaftMetrics<VoterId, NodeKey>,
+    id: VoterId,
+    entry: Option<LogId<VoterId>>,
+) -> bool {
+    id == leader.id || leader.replication.as_ref().and_then(|all| *all.get(&id)?) >= entry
+}
+
+impl Voter {
+    /// The caller has to run [`Voter::run_timers`] and [`Voter::write_batches`].
+    pub(crate) async fn new(
+        context: Arc<Context>,
+        log: Log,
+    ) -> io::Result<(Arc<Voter>, mpsc::Receiver<Proposal>)> {
+        let silence = context.settings.silence().as_millis() as u64;
+        let config = Arc::new(Config {
+            enable_tick: false,
+            // Without ticks, these are the timeouts of appends and votes. `remote.rs` has its own.
+            heartbeat_interval: 3_600_000,
+            election_timeout_min: 0,
+            // For this long after an append, a follower refuses votes.
+            election_timeout_max: silence + 1,
+            // `log/snapshots.rs` decides.
+            snapshot_policy: SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: 200,
+            ..Config::default()
+        });
+        let catch_up = Arc::new(Progress::new());
+
+        let comparison = Arc::new(Comparison::of(&log));
+        let peers = Peers {
+            handle: context.handle.clone(),
+            settings: context.settings,
+            log: log.clone(),
+            catch_up: Arc::clone(&catch_up),
+            comparison: Arc::clone(&comparison),
+        };
+        let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
+        let raft = raft.await.map_err(io::Error::other)?;
+        let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
+        let timers = Mutex::new(Timers {
+            leader_heard: Instant::now(),
+            campaign_at: Instant::now(),
+            answered: BTreeMap::new(),
+            rtts: BTreeMap::new(),
+            elections: 0,
+            committed: None,
+            begun: None,
+            resigned: None,
+            rng: Rng::new(context.random()),
+        });
+        let group = log.owner.group.clone();
+        let own_log = Arc::new(OwnLog { group, id: log.owner.id, metrics: raft.metrics() });
+        context.announcements.trust(&own_log);
+        let voter = Voter {
+            context,
+            raft,
+            log,
+            own_log,
+            proposals,
+            timers,
+            postponed: Notify::new(),
+            learners: LearnerState::default(),
+            comparison,
+            catch_up,
+            recruiter: Mutex::default(),
+            spans_regions: AtomicBool::new(false),
+            lacks_version_4: Mutex::default(),
+        };
+        voter.postpone_campaign(voter.context.settings.silence());
+        Ok((Arc::new(voter), proposed))
+    }
+
+    pub(crate) fn members(&self) -> Arc<StoredMembership<VoterId, NodeKey>> {
+        Arc::clone(&self.raft.metrics().borrow().membership_config)
+    }
+
+    /// The voters; both the old and the new ones while they change.
+    pub(crate) fn seats(&self) -> BTreeMap<VoterId, NodeKey> {
+        self.own_log.seats()
+    }
+
+    /// Whether the member with this id gets heartbeats.
+    fn needs_heartbeats(&self, id: VoterId) -> bool {
+        !self.learners.passive.lock().contains(&id)
+            || self.members().voter_ids().any(|voter| voter == id)
+    }
+
+    pub(crate) fn is_voter(&self) -> bool {
+        self.members().voter_ids().any(|id| id == self.log.owner.id)
+    }
+
+    /// Whether its log is newer than the announcement of its group, and gives it no seat.
+    pub(crate) fn has_lost_seat(&self) -> bool {
+        let (group, index) = (&self.log.owner.group, self.members().log_id().map(|id| id.index));
+        let known = self.context.announced(&group.region).filter(|known| known.group == *group);
+        !self.is_voter() && known.is_some_and(|known| Some(known.index) < index)
+    }
+
+    /// Whether openraft runs. It stops after any error of the log.
+    pub(crate) fn runs(&self) -> bool {
+        let metrics = self.raft.metrics();
+        metrics.has_changed().is_ok() && metrics.borrow().running_state.is_ok()
+    }
+
+    /// For how long the disk of the log has not answered, if that is a stall.
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
+        self.log.writes.stalled_for(self.context.settings.failover)
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_for().is_some()
+    }
+
+    /// The time since another member has taken a part of a snapshot or of a backlog of entries.
+    pub(crate) fn since_catch_up(&self) -> Duration {
+        self.catch_up.idle_for()
+    }
+
+    /// Runs `work` with a timeout that restarts whenever another member takes such a part.
+    pub(crate) async fn while_advancing<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = self.catch_up.until_idle_for(limit) => None,
+        }
+    }
+
+    fn others(&self) -> Vec<Remote> {
+        let members = self.members();
+        let others = members.nodes().filter(|(id, _)| **id != self.log.owner.id);
+        let others = others.filter(|(id, _)| self.needs_heartbeats(**id));
+        others.map(|(id, node)| Remote::new(&self.context.handle, *id, *node)).collect()
+    }
+
+    /// The vote with which this voter leads, if it does.
+    pub(crate) fn leads(&self) -> Option<Vote<VoterId>> {
+        let has_resigned = self.has_resigned();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let leads = metrics.state.is_leader() && metrics.running_state.is_ok();
+        (leads && !has_resigned).then_some(metrics.vote)
+    }
+
+    /// Neither leads nor votes until another voter leads, or for two failovers.
+    pub(crate) fn pause_leading(&self, vote: Vote<VoterId>) {
+        let until = Instant::now() + 2 * self.context.settings.failover;
+        self.hear_leader();
+        self.timers.lock().resigned = Some((vote, until));
+    }
+
+    fn has_resigned(&self) -> bool {
+        let Some((vote, until)) = self.timers.lock().resigned else { return false };
+        Instant::now() < until && self.raft.metrics().borrow().vote == vote
+    }
+
+    /// Whether this voter and those for which `agrees` holds are a majority, also of a joint
+    /// configuration.
+    fn is_majority(&self, agrees: impl Fn(VoterId) -> bool) -> bool {
+        self.members().membership().get_joint_config().iter().all(|voters| {
+            let agreeing = voters.iter().filter(|&&id| id == self.log.owner.id || agrees(id));
+            2 * agreeing.count() > voters.len()
+        })
+    }
+
+    /// How long another voter has not answered this leader.
+    pub(crate) fn silence_of(&self, id: VoterId) -> Duration {
+        self.timers.lock().answered.get(&id).map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    pub(crate) fn answers(&self, id: VoterId) -> bool {
+        let rtt = self.timers.lock().rtts.get(&id).copied().unwrap_or_default();
+        self.silence_of(id) < self.context.settings.silence_at(rtt)
+    }
+
+    pub(crate) fn silence_of_leader(&self) -> Duration {
+        // A leader without followers has no timer that would renew the time.
+        if self.has_quorum() { Duration::ZERO } else { self.timers.lock().leader_heard.elapsed() }
+    }
+
+    /// Whether this voter leads and can commit: a majority answers it, and so does its disk.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.leads().is_some() && self.is_majority(|id| self.answers(id)) && !self.is_stalled()
+    }
+
+    /// Whether this voter leads, and its table has everything that earlier leaders committed.
+    pub(crate) fn is_current(&self) -> bool {
+        let committed = self.timers.lock().committed;
+        self.has_quorum() && self.leads() == committed
+    }
+
+    pub(crate) fn require_current(&self) -> Result<(), RefusalCause> {
+        if self.is_current() { Ok(()) } else { Err(RefusalCause::NotLeader) }
+    }
+
+    fn postpone_campaign(&self, by: Duration) {
+        let failover = self.context.settings.failover;
+        let mut timers = self.timers.lock();
+        // The margin lets the others notice the silence too, and the jitter avoids split votes.
+        timers.campaign_at = Instant::now() + by + failover / 20 + timers.rng.part_of(failover / 8);
+        self.postponed.notify_one();
+    }
+
+    /// The shortest time without a working leader that does not count on the table's clock.
+    fn outage(&self) -> Duration {
+        self.context.settings.failover + MIN_OUTAGE
+    }
+
+    /// Notes that the group has a working leader. Nobody could renew a lease during an outage, so
+    /// that time is taken off the table's clock.
+    pub(crate) fn hear_leader(&self) {
+        let mut state = self.log.state();
+        let now = Instant::now();
+        let silence = now - std::mem::replace(&mut self.timers.lock().leader_heard, now);
+        if silence >= self.outage() {
+            state.last_batch = state.last_batch.map(|at| now.min(at + silence));
+        }
+        drop(state);
+        self.postpone_campaign(self.context.settings.silence());
+    }
+}

@@ -1,0 +1,200 @@
+//! How a leader commits commands: those that arrive during one commit share the next.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::Vote;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Voter;
+use crate::dropped::Dropped;
+use crate::leaders::members::reads_version;
+use crate::leaders::raft::log::BYTES_PER_REQUEST;
+use crate::leaders::refusal::CommitError;
+use crate::protocol::{Action, Batch, Command, Outcome, PAGE, VoterId};
+
+/// For how long it is cached that the log may not use version 4.
+const RECHECK: Duration = Duration::from_millis(500);
+
+/// A command that waits for the log.
+pub(crate) struct Proposal {
+    command: Command,
+    reply: oneshot::Sender<Result<Outcome, CommitError>>,
+}
+
+impl Voter {
+    /// Appends a command to the log, and returns its outcome.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, CommitError> {
+        self.propose_all(vec![command]).await.pop().unwrap_or(Err(CommitError::Stopped))
+    }
+
+    /// Appends a command of the leader's own work, which is repeated if it is still needed.
+    pub(crate) async fn propose_best_effort(&self, command: Command) {
+        self.propose(command).await.or_debug("a command of the leader was not committed");
+    }
+
+    /// Appends commands in their order, and returns a result for each.
+    pub(crate) async fn propose_all(&self, all: Vec<Command>) -> Vec<Result<Outcome, CommitError>> {
+        if !self.has_quorum() {
+            return vec![Err(CommitError::NoQuorum); all.len()];
+        }
+        let enqueue = |command| {
+            let (reply, outcome) = oneshot::channel();
+            match self.proposals.try_send(Proposal { command, reply }) {
+                Ok(()) => Ok(outcome),
+                Err(TrySendError::Full(_)) => Err(CommitError::QueueFull),
+                Err(TrySendError::Closed(_)) => Err(CommitError::Stopped),
+            }
+        };
+        let enqueued: Vec<_> = all.into_iter().map(enqueue).collect();
+        let mut results = vec![Err(CommitError::Overdue); enqueued.len()];
+        let mut overdue = pin!(self.until_commit_is_overdue());
+        for (result, enqueued) in results.iter_mut().zip(enqueued) {
+            *result = match enqueued {
+                Ok(outcome) => tokio::select! {
+                    biased;
+                    outcome = outcome => outcome.unwrap_or(Err(CommitError::Stopped)),
+                    () = &mut overdue => break,
+                },
+                Err(error) => Err(error),
+            };
+        }
+        results
+    }
+
+    /// Writes one batch at a time, with all commands that arrived during the last one.
+    pub(crate) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
+        let mut waiting = Vec::new();
+        while let Some(first) = proposed.recv().await {
+            // Other requests of the same packets have not run yet, and can share this commit.
+            yield_now().await;
+            let mut bytes = first.command.weight();
+            waiting.push(first);
+            // An entry has to fit into a message.
+            while waiting.len() < PAGE
+                && bytes < BYTES_PER_REQUEST
+                && let Ok(next) = proposed.try_recv()
+            {
+                bytes += next.command.weight();
+                waiting.push(next);
+            }
+            let wanted = waiting.drain(..).filter(|proposal| !proposal.reply.is_closed());
+            let (commands, replies): (Vec<_>, Vec<_>) =
+                wanted.map(|Proposal { command, reply }| (command, reply)).unzip();
+            let (mut outcomes, error) = match self.write(commands).await {
+                Ok(outcomes) => (outcomes.into_iter(), CommitError::Rejected),
+                Err(error) => (Vec::new().into_iter(), error),
+            };
+            for reply in replies {
+                // The caller may have stopped waiting.
+                let _ = reply.send(outcomes.next().ok_or(error));
+            }
+        }
+    }
+
+    async fn write(&self, mut commands: Vec<Command>) -> Result<Vec<Outcome>, CommitError> {
+        let vote = self.leads().filter(|_| self.has_quorum()).ok_or(CommitError::NoQuorum)?;
+        // The table shows its version only once the entries of earlier terms are applied.
+        self.until_applied(vote).await?;
+        let begins = self.begins_events(vote, &commands).await;
+        commands.splice(..0, begins.then(|| Command::Begin(self.context.unique_random())));
+        self.hear_leader();
+        let (after, last_batch) = {
+            let state = self.log.state();
+            (state.table.batches, state.last_batch)
+        };
+        let now = Instant::now();
+        let elapsed = now - last_batch.unwrap_or(now);
+        let written = self.raft.client_write(Batch { after, elapsed, commands: commands.into() });
+        let written = timeout(self.context.settings.longest_wait(), written).await;
+        let what = "a batch of claims was not committed";
+        let written = written.or_debug(what).ok_or(CommitError::Overdue)?;
+        let written = written.or_debug(what).ok_or(CommitError::Rejected)?;
+        {
+            let mut timers = self.timers.lock();
+            timers.committed = Some(vote);
+            if begins {
+                timers.begun = Some(vote);
+            }
+        }
+        let mut state = self.log.state();
+        if state.table.batches == after + 1 && now.elapsed() < self.outage() {
+            // Otherwise the clock of the table would stand still during each commit.
+            state.last_batch = Some(now);
+        }
+        Ok(written.data.into_iter().skip(begins.into()).collect())
+    }
+
+    async fn until_applied(&self, vote: Vote<VoterId>) -> Result<(), CommitError> {
+        if self.timers.lock().committed == Some(vote) || self.seats().len() > 1 {
+            return Ok(());
+        }
+        let wait = self.raft.wait(Some(self.context.settings.longest_wait()));
+        let applied =
+            wait.metrics(|now| now.last_applied.map(|it| it.index) >= now.last_log_index, "");
+        applied.await.map(drop).map_err(|_| CommitError::Overdue)
+    }
+
+    /// Makes this voter the only one of a new group, and commits a chunk of its initial table.
+    pub(crate) async fn found(&self, part: Command) -> Result<(), CommitError> {
+        // This fails from the second part on.
+        let _ = self.raft.initialize(BTreeMap::from([(self.log.owner.id, self.context.me)])).await;
+        let wait = self.raft.wait(Some(5 * self.context.settings.failover));
+        let leading = wait.metrics(|metrics| metrics.state.is_leader(), "");
+        leading.await.map_err(|_| CommitError::NoQuorum)?;
+        // An import is too long to share a batch.
+        self.write(vec![part]).await.map(drop)
+    }
+
+    /// A slow commit is awaited while this voter can commit. Then its client is told at once.
+    async fn until_commit_is_overdue(&self) {
+        let (began, settings) = (Instant::now(), self.context.settings);
+        loop {
+            sleep(settings.failover / 8).await;
+            if !self.has_quorum() || began.elapsed() >= settings.longest_wait() {
+                return;
+            }
+        }
+    }
+
+    /// Whether a batch with `commands` has to begin new sequences of event ids: each term does, and
+    /// the first tasks or done claims of a mesh that has moved to version 4.
+    async fn begins_events(&self, vote: Vote<VoterId>, commands: &[Command]) -> bool {
+        let (version, is_open) = {
+            let table = &self.log.state().table;
+            (table.version(), table.is_open)
+        };
+        let is_event =
+            |it: &Command| matches!(it, Command::TaskRequest(_) | Command::Claim(.., Action::Done));
+        match version {
+            4.. => self.timers.lock().begun != Some(vote),
+            _ => is_open && commands.iter().any(is_event) && self.may_use_version(4).await,
+        }
+    }
+
+    /// Whether the log may get commands of `version`. An older voter would not take them.
+    pub(crate) async fn may_use_version(&self, version: u8) -> bool {
+        if self.log.state().table.version() >= version {
+            return true;
+        }
+        // During an upgrade, every request and every batch would scan the members.
+        if version == 4 && self.lacks_version_4.lock().is_some_and(|at| at.elapsed() < RECHECK) {
+            return false;
+        }
+        let members = self.members();
+        let all_read_it = self.context.handle.read_versions(move |view| {
+            view.node.mesh_version() >= version
+                && members.nodes().all(|(_, node)| reads_version(view.node, *node, version))
+        });
+        let may_use = all_read_it.await == Some(true);
+        if version == 4 && !may_use {
+            *self.lacks_version_4.lock() = Some(Instant::now());
+        }
+        may_use
+    }
+}

@@ -1,0 +1,257 @@
+//! Answers the messages of Raft. Raft believes every message, so a voter checks their senders
+//! first: a member that is no voter could otherwise replace a log (ADR 0098).
+
+use openraft::Vote;
+use openraft::error::RaftError;
+
+use super::Voter;
+use crate::dropped::Dropped;
+use crate::leaders::refusal::RefusalCause;
+use crate::protocol::{Answer, Command, NodeKey, Rpc, VoterId};
+
+/// A table with the most claims and tasks and the longest names is shorter.
+const MAX_SNAPSHOT: u64 = 1 << 30;
+/// After so many failover times without a leader, a voter hears candidates that it does not know.
+const OUTAGE_FAILOVERS: u32 = 10;
+
+impl Voter {
+    /// Answers a message of the node `from`.
+    pub(crate) async fn on_rpc(&self, from: NodeKey, rpc: Rpc) -> Result<Answer, RefusalCause> {
+        self.check_sender(from, &rpc)?;
+        self.answer_rpc(rpc).await
+    }
+
+    /// Whether `node` is a voter or the leader according to this log.
+    pub(crate) fn knows(&self, node: NodeKey) -> bool {
+        let leader = self.raft.metrics().borrow().current_leader;
+        let members = self.members();
+        members
+            .voter_ids()
+            .chain(leader)
+            .any(|id| members.membership().get_node(&id) == Some(&node))
+    }
+
+    /// Whether `rpc` could replace entries that this voter has committed alone. Its sender then has
+    /// another history, and `rollback.rs` decides between the two.
+    fn would_overwrite(&self, rpc: &Rpc) -> bool {
+        let vote = match rpc {
+            Rpc::Append(request) => request.vote,
+            Rpc::Snapshot(request) => request.vote,
+            Rpc::Vote(request) => request.vote,
+            _ => return false,
+        };
+        let is_alone = || self.members().voter_ids().eq([self.log.owner.id]);
+        self.comparison.is_asking() || self.leads().is_some_and(|own| vote > own && is_alone())
+    }
+
+    fn check_sender(&self, from: NodeKey, rpc: &Rpc) -> Result<(), RefusalCause> {
+        let context = &self.context;
+        let group = &self.log.owner.group;
+        if matches!(rpc, Rpc::FoundGroup(_) | Rpc::FoundWith(_)) {
+            if !context.announced("").is_some_and(|mesh| mesh.names(from)) {
+                return Err(RefusalCause::UnknownSender);
+            }
+            if group.region.is_empty() {
+                return Err(RefusalCause::GroupNotAccepted);
+            }
+            return Ok(());
+        }
+        if self.would_overwrite(rpc) {
+            return Err(RefusalCause::WouldOverwrite);
+        }
+        let mut recruiter = self.recruiter.lock();
+        if self.knows(from) {
+            recruiter.take_if(|recruiter| *recruiter == from);
+            return Ok(());
+        }
+        if *recruiter == Some(from)
+            || context.announcements.is_announced_in(group, from) == Some(true)
+        {
+            return Ok(());
+        }
+        // A leader may crash before it announces a change of the voters that this log lacks. The
+        // new voter then needs this vote.
+        let may_be_new_voter = matches!(rpc, Rpc::PreVote(_))
+            && self.is_voter()
+            && self.silence_of_leader() >= OUTAGE_FAILOVERS * context.settings.failover;
+        if !may_be_new_voter {
+            return Err(RefusalCause::UnknownSender);
+        }
+        *recruiter = Some(from);
+        Ok(())
+    }
+
+    async fn answer_rpc(&self, rpc: Rpc) -> Result<Answer, RefusalCause> {
+        match rpc {
+            Rpc::Heartbeat { vote, has_quorum } => self.on_heartbeat(vote, has_quorum),
+            // Do not vote during a leadership transfer: that would elect the first successor, whom
+            // the next one deposes at once.
+            Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => Err(RefusalCause::Resigned),
+            Rpc::PreVote(_) if self.is_stalled() => Err(RefusalCause::Stalled),
+            Rpc::Campaign(of_leader) => {
+                self.campaign_as_successor(of_leader).await?;
+                Ok(Answer::Yes)
+            }
+            Rpc::PreVote(last) => {
+                if self.election_timeout().await > self.silence_of_leader() {
+                    Err(RefusalCause::HearsLeader)
+                } else if last < self.log.state().last_log_id() {
+                    Err(RefusalCause::CandidateBehind)
+                } else {
+                    Ok(Answer::Yes)
+                }
+            }
+            Rpc::Vote(request) => {
+                let answer = self.raft.vote(request).await.or_debug("this voter cannot vote");
+                let answer = answer.ok_or(RefusalCause::VoterStopped)?;
+                if answer.vote_granted {
+                    self.hear_leader();
+                    self.await_election(self.election_timeout().await);
+                }
+                Ok(Answer::Vote(answer))
+            }
+            Rpc::Append(request) => {
+                let answer = self.raft.append_entries(request).await;
+                let answer = answer.or_debug("this voter cannot take entries");
+                let answer = answer.ok_or(RefusalCause::VoterStopped)?;
+                if answer.is_success() {
+                    self.comparison.end();
+                }
+                Ok(Answer::Append(answer))
+            }
+            Rpc::Snapshot(request) if request.offset > MAX_SNAPSHOT => {
+                Err(RefusalCause::SnapshotTooLarge)
+            }
+            Rpc::Snapshot(request) => match self.raft.install_snapshot(request).await {
+                Ok(answer) => Ok(Answer::Snapshot(Ok(answer))),
+                Err(RaftError::APIError(error)) => Ok(Answer::Snapshot(Err(error))),
+                Err(RaftError::Fatal(_)) => Err(RefusalCause::VoterStopped),
+            },
+            Rpc::FoundGroup(claims) => {
+                self.found(Command::Import(claims)).await?;
+                Ok(Answer::Yes)
+            }
+            Rpc::FoundWith(tasks) => {
+                self.found(Command::Tasks(tasks)).await?;
+                Ok(Answer::Yes)
+            }
+        }
+    }
+
+    fn on_heartbeat(
+        &self,
+        theirs: Vote<VoterId>,
+        has_quorum: bool,
+    ) -> Result<Answer, RefusalCause> {
+        let metrics = self.raft.metrics().borrow().clone();
+        if metrics.running_state.is_err() {
+            return Err(RefusalCause::VoterStopped);
+        }
+        if has_quorum && theirs >= metrics.vote {
+            self.timers.lock().elections = 0;
+            self.hear_leader();
+        }
+        // The leader must not count on a voter that stores nothing.
+        if self.is_stalled() {
+            return Err(RefusalCause::Stalled);
+        }
+        Ok(Answer::Heartbeat { vote: metrics.vote, applied: metrics.last_applied })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use knhk_mesh_core::identity::Scope;
+    use openraft::Vote;
+    use openraft::raft::AppendEntriesRequest;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::admission::Grant;
+    use crate::protocol::tasks::{TaskOp, TaskRequest};
+    use crate::protocol::{Announcement, Holder, Name, RequestError, typed};
+    use crate::transport::quic::faults::Network;
+    use crate::{Mesh, MeshBuilder, TransportKind};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn builder(net: &Network, number: usize) -> MeshBuilder {
+        let transport = TransportKind::QuicOver(net.of_node(number));
+        Mesh::builder().transport(transport).random_seed(number as u64)
+    }
+
+    async fn member(node: MeshBuilder, inviter: &Mesh) -> Mesh {
+        let node = node.invitation(inviter.invite(Grant::default()).await.unwrap());
+        let node = node.join().await.unwrap();
+        sleep(5 * SECOND).await;
+        node
+    }
+
+    /// The only voter, and two learners.
+    async fn mesh(net: &Network) -> [Mesh; 3] {
+        let ada = builder(net, 0).always_on(true).found().join().await.unwrap();
+        let (bob, eve) = (member(builder(net, 1), &ada).await, member(builder(net, 2), &ada).await);
+        [ada, bob, eve]
+    }
+
+    async fn announce_itself(node: &Mesh) -> Announcement {
+        let context = &node.inner.leaders.context;
+        let (leader, voters) = (context.me, vec![(7, context.me)]);
+        let forged =
+            Announcement { term: (99, 7), leader, voters, ..context.announced("").unwrap() };
+        assert!(context.handle.announce_group(forged.clone(), |_, _| ()).await.unwrap().0);
+        sleep(5 * SECOND).await;
+        forged
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_is_no_voter_changes_no_log() {
+        let [ada, bob, eve] = mesh(&Network::in_memory(1)).await;
+        let append = || AppendEntriesRequest {
+            vote: Vote::new_committed(99, 7),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let handle = &eve.inner.leaders.context.handle;
+        for node in [&bob, &ada] {
+            let (voter, to) =
+                (node.inner.leaders.voters.voter(Scope::Mesh).unwrap(), node.node_id().0);
+            let join = handle.ask(to, typed::join(voter.log.owner.group.clone()), SECOND).await;
+            let sent =
+                handle.ask(to, typed::append(append()).for_voter(voter.log.owner.id), SECOND);
+            let refused = Some(RequestError::Refused);
+            assert_eq!((join.err(), sent.await.err()), (refused, refused));
+        }
+        let (name, op) = (Name { region: String::new(), text: "q".into() }, TaskOp::Merge(vec![]));
+        let holder = Holder { node: eve.node_id().0, agent: String::new(), nonce: 0 };
+        let merged = eve.inner.leaders.client.request(TaskRequest { name, holder, op }).await;
+        assert!(merged.unwrap_err().to_string().starts_with("only a voter or an admin merges"));
+        let voter = ada.inner.leaders.voters.voter(Scope::Mesh).unwrap();
+        assert!(voter.has_quorum());
+        // Raft itself believes the message.
+        voter.answer_rpc(Rpc::Append(append())).await.unwrap();
+        sleep(SECOND / 100).await;
+        assert!(!voter.has_quorum());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_announcement_of_a_member_that_is_no_voter_is_ignored_and_forgotten_at_a_freeze() {
+        let net = Network::in_memory(1);
+        let [ada, bob, eve] = mesh(&net).await;
+        let forged = announce_itself(&eve).await;
+        let late = member(builder(&net, 3), &ada).await;
+        for node in [&ada, &bob, &late] {
+            assert_eq!(node.leaders()[0].leader, ada.node_id());
+            node.claim("a", SECOND).await.unwrap().release().await.unwrap();
+        }
+        // A node that is made to believe it loses its leader.
+        bob.inner.leaders.context.announcements.learn(forged);
+        assert!(bob.claim("a", SECOND).await.is_err());
+        ada.freeze(eve.node_id(), None).await.unwrap();
+        sleep(SECOND).await;
+        bob.claim("a", SECOND).await.unwrap().release().await.unwrap();
+    }
+}

@@ -1,0 +1,213 @@
+//! After a restore, gives the leaders the claims and tasks that only the backup has.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::Phase;
+use tokio::time::sleep;
+
+use crate::dropped::Dropped;
+use crate::error::VersionError;
+use crate::fs::blocking;
+use crate::leaders::client::Client;
+use crate::leaders::group::voters::Voters;
+use crate::leaders::merge::sending::item_without_events;
+use crate::leaders::merge::sending::{
+    check_may_lead, done_claims, merge_leaving, missing_tasks, of_claims,
+};
+use crate::leaders::merge::unmerged::Items;
+use crate::protocol::copies::Origin;
+use crate::protocol::merge::{Events, MergeItem, MergeTerms};
+use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, SavedClaims, typed};
+use crate::storage::restored::{self, Note};
+
+/// How often a restored node looks for leaders.
+const POLL_EVERY: Duration = Duration::from_millis(250);
+/// For how long it waits for its leader to move to protocol version 4, if no member is outdated.
+const VERSION_WAIT: Duration = Duration::from_secs(10);
+
+/// Completes the start of a node whose folder was restored, and then deletes `note`.
+pub(crate) async fn finish_restore(voters: Arc<Voters>, client: Arc<Client>, note: Note) {
+    tokio::select! {
+        _ = restore_claims(&voters, &client, note.claims.as_ref()) => {}
+        () = voters.stopped() => {}
+    }
+}
+
+async fn restore_claims(
+    voters: &Voters,
+    client: &Client,
+    saved: Option<&SavedClaims>,
+) -> Option<()> {
+    let context = &voters.context;
+    for scope in Scope::ALL {
+        while client.leases(context.region_of(scope), "").await.is_err() {
+            client.pause_before_retry(POLL_EVERY).await;
+        }
+        if scope == Scope::Region {
+            voters.is_restored.store(false, Relaxed);
+        }
+        if let Some(saved) = saved {
+            let (left, terms) = merge_backup(client, context.region_of(scope), saved).await?;
+            voters
+                .superseded
+                .unmerged
+                .add(context, left, terms)
+                .await
+                .or_warn("unmerged tasks cannot be listed")?;
+        }
+    }
+    while context.handle.phase().await? == Phase::Recovering {
+        sleep(POLL_EVERY).await;
+    }
+    let file = voters.folder.as_ref()?.join(restored::FILE);
+    // If this fails, the next start finds nothing to restore, and tries again.
+    let removed = blocking(move || std::fs::remove_file(file)).await;
+    removed.or_warn("the file `restored` cannot be deleted")
+}
+
+/// Gives the leaders of `region` what only `saved` has, if they began with something older.
+/// Returns what is left, and the terms of the merge.
+async fn merge_backup(
+    client: &Client,
+    region: &str,
+    saved: &SavedClaims,
+) -> Option<(Items, MergeTerms)> {
+    // The leader of the backup's group may answer already for the one that it has recovered.
+    let known = loop {
+        let group = client.answering_group(region).await;
+        match client
+            .context
+            .announcements
+            .deciding(region)
+            .filter(|known| Some(&known.group) == group.as_ref())
+        {
+            Some(known) => break known,
+            None => client.pause_before_retry(POLL_EVERY).await,
+        }
+    };
+    if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.0.region == region) {
+        // Tasks that were cleared could return.
+        let why = "the leaders do not tell what they began with";
+        tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
+    }
+    if let Some(origin) = known.trailer.origin {
+        let is_source =
+            origin.as_of_ms == saved.taken && known.group.was_founded_by(client.context.me);
+        // A group cannot be older than what it began with, unless its founder's clock was slow.
+        let founded_ms = Some(origin.founded_ms).filter(|founded| *founded >= origin.as_of_ms);
+        if is_source || !(origin.as_of_ms..=founded_ms.unwrap_or(u64::MAX)).contains(&saved.taken) {
+            return Some(Default::default());
+        }
+        let began = tokio::time::Instant::now();
+        loop {
+            match merge_saved(client, region, saved, &origin).await {
+                Ok(left) => return Some(left),
+                Err(ClaimError::Stopped(_)) => return None,
+                Err(ClaimError::Version(VersionError::MeshNotSeen { .. }))
+                    if began.elapsed() < VERSION_WAIT => {}
+                Err(error) if error.is_transient() => {}
+                Err(_) => break,
+            }
+            client.pause_before_retry(4 * POLL_EVERY).await;
+        }
+        loop {
+            match merge_tasks(client, region, saved, &origin).await {
+                Err(ClaimError::Stopped(_)) => return None,
+                Err(ClaimError::Version(VersionError::MeshNotSeen { .. })) => {}
+                Err(error) if error.is_transient() => {}
+                result => {
+                    result.or_warn("the tasks of the backup are not merged");
+                    break;
+                }
+            }
+            client.pause_before_retry(4 * POLL_EVERY).await;
+        }
+    }
+    while repeat_done(client, region, saved).await.is_err() {
+        client.pause_before_retry(4 * POLL_EVERY).await;
+    }
+    Some(Default::default())
+}
+
+/// The merge of protocol version 4. A restore is a deliberate act, so it adds unfinished tasks.
+async fn merge_saved(
+    client: &Client,
+    region: &str,
+    saved: &SavedClaims,
+    origin: &Origin,
+) -> Result<(Items, MergeTerms), ClaimError> {
+    let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
+    let parts = saved.tasks.iter().filter(|(name, _)| name.region == region);
+    let of_tasks = parts.clone().flat_map(|(_, tasks)| tasks).map(|task| task.fence);
+    let last_fence = leases.clone().map(|lease| lease.fence).chain(of_tasks).max().unwrap_or(0);
+    let shared_until_ms = origin.last_added_ms;
+    let terms = MergeTerms { last_fence, adds_unfinished: true, shared_until_ms };
+    let age = Duration::from_millis(client.context.clock.now().0.saturating_sub(saved.taken));
+    let done = leases.filter(|lease| lease.state == ClaimState::Done && lease.left > age);
+    let done = done.map(|lease| MergeItem::Done {
+        lease: lease.seen_at(age).into(),
+        events: Events::default(),
+    });
+    let mut left = merge_leaving(client, &of_claims(region), done.collect(), terms).await?;
+    for (name, tasks) in parts {
+        let items = tasks.iter().cloned().map(item_without_events).collect();
+        left.extend(merge_leaving(client, name, items, terms).await?);
+    }
+    Ok((left, terms))
+}
+
+/// The merge of protocol version 3.
+async fn merge_tasks(
+    client: &Client,
+    region: &str,
+    saved: &SavedClaims,
+    origin: &Origin,
+) -> Result<(), ClaimError> {
+    let own = saved.tasks.iter().filter(|part| part.0.region == region).cloned().collect();
+    let missing = missing_tasks(client, region, own, origin).await?;
+    for (name, tasks) in missing {
+        check_may_lead(client).await?;
+        let holder = Holder { node: client.context.me, agent: String::new(), nonce: 0 };
+        match client.request(TaskRequest { name, holder, op: TaskOp::Merge(tasks) }).await? {
+            Outcome::Applied => {}
+            Outcome::Full => return Err(ClaimError::Full),
+            _ => return Err(ClaimError::Unavailable),
+        }
+    }
+    Ok(())
+}
+
+/// Marks the claims of `region` as done again that the leaders have forgotten, each for the
+/// rest of its time.
+async fn repeat_done(client: &Client, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
+    // A claim that an older backup has as held is done all the same, once it is free.
+    let known = done_claims(client, region).await?;
+    let age = Duration::from_millis(client.context.clock.now().0.saturating_sub(saved.taken));
+    let mut result = Ok(());
+    for Lease { name, holder, state, left, .. } in &saved.leases {
+        let is_done = name.region == region && *state == ClaimState::Done && *left > age;
+        if !is_done || known.contains(name) {
+            continue;
+        }
+        let holder = Holder { node: client.context.me, ..holder.clone() };
+        let act = |action| client.ask(region, typed::claim(name.clone(), holder.clone(), action));
+        if let Outcome::Taken(_) = act(Action::Take(Duration::from_secs(60))).await? {
+            result = Err(ClaimError::Unavailable);
+            continue;
+        }
+        let op = TaskOp::DoneFor(left.saturating_sub(age).max(Duration::from_secs(1)));
+        match client.act_v2(name.clone(), holder.clone(), op).await {
+            // Protocol version 1 keeps every done claim for a fixed time.
+            Err(ClaimError::Version(VersionError::Outdated { .. })) => {
+                act(Action::Done).await?;
+            }
+            Ok(_) | Err(ClaimError::Full | ClaimError::MissingRight(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    result
+}

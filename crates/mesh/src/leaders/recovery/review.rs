@@ -1,0 +1,117 @@
+//! Merges the superseded copies of this node into their group, and deletes them once that has a
+//! second copy.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use tokio::time::timeout;
+
+use crate::dropped::Dropped;
+use crate::leaders::client::Client;
+use crate::leaders::group::voters::Voters;
+use crate::leaders::merge::sending::{merge_table, missing_items};
+use crate::leaders::merge::superseded::SLOTS;
+use crate::leaders::merge::superseded::{Saved, all_items, items_in, regions_in, terms_of};
+use crate::leaders::merge::unmerged::Items;
+use crate::leaders::raft::log_copy::LogCopy;
+use crate::protocol::ClaimError;
+
+/// How often a merge is tried again while no leader answers, and the list is looked for.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Merges and deletes the superseded copies, and ends the problem when its file is gone.
+pub(crate) async fn review_superseded(voters: &Voters, client: &Client) {
+    let unmerged = &voters.superseded.unmerged;
+    loop {
+        for scope in Scope::ALL {
+            for slot in 0..SLOTS {
+                review_slot(voters, client, scope, slot).await;
+            }
+        }
+        let has_list = unmerged.review().await;
+        if voters.superseded.is_empty() && !has_list {
+            unmerged.changed.notified().await;
+        } else {
+            // Both outcomes lead to the next check.
+            let _ = timeout(CHECK_EVERY, unmerged.changed.notified()).await;
+        }
+    }
+}
+
+/// Merges `copy`, and lists what is left. Returns `None` if that has to be tried again.
+async fn merge_copy(voters: &Voters, client: &Client, scope: Scope, copy: &LogCopy) -> Option<()> {
+    let context = &voters.context;
+    let known = context.announced(context.region_of(scope));
+    let group = known.as_ref().map(|known| (known.group.epoch, known.group.random));
+    let origin = known.and_then(|known| known.trailer.origin);
+    let origin = origin.filter(|_| group > Some(copy.position.group));
+    let source = origin.and_then(|origin| origin.source);
+    let is_covered = source.is_some_and(|source| source.covers(&copy.position));
+    let (terms, mut left) = (terms_of(copy, origin), Items::new());
+    if context.is_retired().await {
+        // No leader answers it any more.
+        left.extend(all_items(context, scope, copy).into_iter().filter(|_| !is_covered));
+    } else if !(is_covered && copy.table.head() == 0) {
+        (group >= Some(copy.position.group)).then_some(())?;
+        for region in &regions_in(context, scope, copy) {
+            // A leader takes the claims of a region only from its members.
+            if !region.is_empty() && region != context.region_of(Scope::Region) {
+                left.extend(items_in(&copy.table, region));
+                continue;
+            }
+            match merge_table(client, region, &copy.table, terms).await {
+                Ok(Some(some)) => {
+                    let unmerged = some.len();
+                    tracing::warn!(target: "knhk_mesh", unmerged, "a diverged log was merged");
+                    left.extend(some);
+                }
+                // That also holds for a region whose tasks have moved to its own group since.
+                Ok(None) => break,
+                Err(ClaimError::Version(_)) => {
+                    let origin = origin.unwrap_or_default();
+                    left.extend(missing_items(client, region, &copy.table, &origin).await.ok()?);
+                }
+                Err(error) if error.is_transient() || matches!(error, ClaimError::Stopped(_)) => {
+                    return Err(error).or_debug("a superseded log is not merged yet");
+                }
+                Err(error) => {
+                    tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");
+                    left.extend(items_in(&copy.table, region));
+                }
+            }
+        }
+    }
+    voters
+        .superseded
+        .unmerged
+        .add(context, left, terms)
+        .await
+        .or_warn("unmerged tasks cannot be listed")
+}
+
+async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize) {
+    let Voters { context, superseded, .. } = voters;
+    let Some(Saved { copy, is_merged }) = superseded.get(scope, slot) else { return };
+    if !is_merged {
+        if merge_copy(voters, client, scope, &copy).await.is_none() {
+            return;
+        }
+        superseded.count_merge();
+    }
+    let is_retired = context.is_retired().await;
+    let _tasks = voters.tasks[scope as usize].lock().await;
+    if !superseded.mark_merged(scope, slot, &copy) {
+        return;
+    }
+    // Until the group is on a second machine, a further recovery may need the copy.
+    let known = context.announced(context.region_of(scope));
+    let is_redundant = is_retired
+        || known.is_some_and(|it| it.voters.len() + it.trailer.learners.in_sync.len() > 1)
+        || voters.voter(scope).is_some_and(|voter| voter.log.state().table.is_open);
+    if is_redundant {
+        superseded
+            .remove(scope, slot)
+            .await
+            .or_warn("a superseded log of claims cannot be deleted");
+    }
+}

@@ -1,0 +1,134 @@
+//! Why a node refuses the request of a peer. The answer has no room for the cause, so it is logged.
+
+use std::io;
+
+use knhk_mesh_core::admission::Verb;
+
+use crate::error::Stopped;
+use crate::protocol::{Answer, ClaimError, Outcome, Refusal};
+
+/// Why a command was not committed, or why that is not known.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum CommitError {
+    #[error("this voter does not lead, reaches no majority, or its disk has stalled")]
+    NoQuorum,
+    #[error("too many commands wait for the log")]
+    QueueFull,
+    #[error("the commit took too long or lost its majority, and may still happen")]
+    Overdue,
+    #[error("Raft has not committed the batch")]
+    Rejected,
+    #[error("the voter has stopped")]
+    Stopped,
+}
+
+/// Why a request is refused. No variant holds a body, a result or a secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RefusalCause {
+    #[error("this node is stopping")]
+    Stopped,
+    #[error("the request is malformed or of a later version: {0}")]
+    Malformed(postcard::Error),
+    #[error("the caller has too many open requests")]
+    TooManyRequests,
+    /// The text names what was asked for.
+    #[error("this node does not have {0}")]
+    NotHere(&'static str),
+    #[error("the pass of the caller does not allow it to lead")]
+    MayNotLead,
+
+    #[error("this node is no voter or learner of the group")]
+    NoVoter,
+    #[error("the voter has stopped")]
+    VoterStopped,
+    #[error("this voter does not lead a majority, or has not applied the log of earlier terms")]
+    NotLeader,
+    #[error("this node reaches no leader of the group")]
+    NoLeader,
+    #[error(transparent)]
+    Commit(#[from] CommitError),
+    #[error("the log cannot be read or written: {0}")]
+    Disk(#[from] io::Error),
+    #[error("the disk of the log has stalled")]
+    Stalled,
+
+    #[error(transparent)]
+    Invalid(ClaimError),
+    #[error("the request names another node than the caller as its holder")]
+    OtherHolder,
+    #[error("the name belongs to another region than the caller")]
+    CallerOutsideRegion,
+    #[error("another group decides for the region")]
+    OtherGroup,
+    #[error("the pass of the caller has not arrived yet")]
+    RightsUnknown,
+    /// `position` is that of the name among those of the request.
+    #[error("the caller lacks the right `{verb}` for the name")]
+    MissingRight { verb: Verb, position: u8 },
+    #[error("only an admin or the operator's key revokes, and only the claim of an excluded node")]
+    NotRevocable,
+    #[error("only a voter or an admin merges a backup, except for a day after a recovery")]
+    NotMergeable,
+    /// A caller before protocol version 3 cannot read this refusal.
+    #[error("no member of the region can lead its group, and its tasks must not leave it")]
+    NoRegionLeaders { caller_reads_it: bool },
+    #[error("the tasks of the region move to a group of its own")]
+    RegionMoves,
+    #[error("the request needs protocol version {needed}, which a member or a voter lacks")]
+    Outdated { needed: u8 },
+    #[error("the search is too long")]
+    SearchTooLong,
+
+    #[error("the caller is no voter of the group")]
+    UnknownSender,
+    #[error("the caller has another history than this single voter")]
+    WouldOverwrite,
+    #[error("this voter is transferring its leadership")]
+    Resigned,
+    #[error("this voter hears a leader")]
+    HearsLeader,
+    #[error("the log of the candidate is behind this one")]
+    CandidateBehind,
+    #[error("this voter is in another term")]
+    OtherTerm,
+    #[error("the snapshot is too large")]
+    SnapshotTooLarge,
+    #[error("the group is of another region, was replaced, or lacks the operator's signature")]
+    GroupNotAccepted,
+    #[error("this node knows of a group, or cannot tell yet")]
+    MayKnowGroup,
+    #[error("the voters were not changed in time")]
+    SeatNotReleased,
+    #[error("long bodies or results have not arrived yet")]
+    ContentsMissing,
+}
+
+impl From<Stopped> for RefusalCause {
+    fn from(_: Stopped) -> Self {
+        RefusalCause::Stopped
+    }
+}
+
+impl RefusalCause {
+    /// What the caller is told. Without an outcome, it tries again.
+    pub(crate) fn outcome(&self) -> Option<Outcome> {
+        match self {
+            Self::MissingRight { position, .. } => {
+                Some(Outcome::Refused(Refusal::MissingRight(*position)))
+            }
+            Self::NotRevocable => Some(Outcome::Refused(Refusal::NotRevocable)),
+            Self::NotMergeable => Some(Outcome::Refused(Refusal::NotMergeable)),
+            Self::NoRegionLeaders { caller_reads_it } => {
+                caller_reads_it.then_some(Outcome::Refused(Refusal::NoRegionLeaders))
+            }
+            Self::RegionMoves => Some(Outcome::Elsewhere),
+            Self::Outdated { .. } => Some(Outcome::Outdated),
+            _ => None,
+        }
+    }
+
+    /// The answer to a request that is no batch.
+    pub(crate) fn answer(&self) -> Answer {
+        self.outcome().map_or(Answer::No, Answer::Outcome)
+    }
+}

@@ -1,0 +1,54 @@
+//! The rights that requests about claims and tasks need (ADR 0098).
+
+use knhk_mesh_core::admission::{MissingRight, Verb};
+use knhk_mesh_core::identity::MeshId;
+
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
+use crate::protocol::{Action, ClaimError, Name, Refusal, encode};
+
+const REVOKE_DOMAIN: &[u8] = b"knhk-mesh revoke v1\0";
+
+/// The verb that a request needs. Giving something up needs none.
+pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
+    Some(match op {
+        TaskOp::GiveBack | TaskOp::Paths(_, Action::Release) => return None,
+        TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_) | TaskOp::MergeCopy(_) => Verb::Add,
+        TaskOp::Act(_, TaskAction::Cancel | TaskAction::Retry) => Verb::Manage,
+        TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
+        TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Log(..) => Verb::Work,
+        TaskOp::Act(..) | TaskOp::Finish(..) | TaskOp::FinishAndTake(_) => Verb::Work,
+        TaskOp::Prefetch(_) | TaskOp::Confirm(..) => Verb::Work,
+        TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => Verb::Claim,
+    })
+}
+
+/// The names for which a request needs its verb.
+pub(crate) fn names(request: &TaskRequest) -> &[String] {
+    match &request.op {
+        TaskOp::Paths(paths, _) => paths,
+        _ => std::slice::from_ref(&request.name.text),
+    }
+}
+
+/// The error for a refused request. The right is named from the request, so that a leader cannot
+/// inject text.
+pub(crate) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
+    match refusal {
+        Refusal::MissingRight(at) => {
+            match (needed(&request.op), names(request).get(usize::from(at))) {
+                (Some(verb), Some(name)) => MissingRight::new(verb, name).into(),
+                _ => ClaimError::Unavailable,
+            }
+        }
+        Refusal::NotRevocable => ClaimError::NotRevocable,
+        Refusal::NoRegionLeaders => ClaimError::NoRegionLeaders,
+        Refusal::NotMergeable => ClaimError::Invalid(
+            "only a voter or an admin merges a backup, except for a day after a recovery",
+        ),
+    }
+}
+
+/// What the operator signs to revoke the claim with this fence.
+pub(crate) fn revocation(mesh: &MeshId, name: &Name, fence: u64) -> Vec<u8> {
+    [REVOKE_DOMAIN, &encode(&(mesh.0, name, fence))].concat()
+}

@@ -1,0 +1,161 @@
+//! What a leader checks before a request enters its log: the sender's rights, and that the tasks
+//! of a region stay there (ADR 0098).
+
+use knhk_mesh_core::admission::{Rights, Verb};
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_table::Table;
+
+use super::merge_check::screen_merge;
+use super::regions::keep_in_region;
+use crate::error::Stopped;
+use crate::leaders::context::Context;
+use crate::leaders::raft::learners::trailer;
+use crate::leaders::raft::voter::Voter;
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::rights::{names, needed, revocation};
+use crate::leaders::validation::{check_claim, check_request};
+use crate::protocol::copies::Origin;
+use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::{Action, Holder, Name};
+
+/// For how long after a recovery any member that may lead can merge the tasks of its backup.
+const MERGE_WITHIN_MS: u64 = 24 * 3_600 * 1_000;
+
+/// The rights of the sender of a request.
+pub(crate) async fn rights_of(context: &Context, from: &Caller) -> Result<Rights, RefusalCause> {
+    if from.may_lead {
+        return Ok(Rights::all());
+    }
+    let node = from.node;
+    let read = context.handle.read_now(move |view| {
+        view.node.rights_of(&node).or_else(|| view.trust().rights_of_peer(&node))
+    });
+    read.await.ok_or(Stopped)?.ok_or(RefusalCause::RightsUnknown)
+}
+
+/// A node acts only for its own agents.
+pub(crate) fn check_holder(from: &Caller, holder: &Holder) -> Result<(), RefusalCause> {
+    if holder.node == from.node.0 { Ok(()) } else { Err(RefusalCause::OtherHolder) }
+}
+
+/// Checks that `from` may ask this group about `name`.
+pub(crate) fn check_name(voter: &Voter, from: &Caller, name: &Name) -> Result<(), RefusalCause> {
+    let region = &voter.log.owner.group.region;
+    // The group of the mesh decides for regions without a group.
+    let decides = name.region == *region
+        || (region.is_empty() && voter.context.announced(&name.region).is_none());
+    if !decides {
+        Err(RefusalCause::OtherGroup)
+    } else if !name.region.is_empty() && name.region != from.region {
+        Err(RefusalCause::CallerOutsideRegion)
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that `table` still has the region of `name`.
+pub(crate) fn check_decides(table: &Table, name: &Name) -> Result<(), RefusalCause> {
+    if table.decides(&name.region) { Ok(()) } else { Err(RefusalCause::OtherGroup) }
+}
+
+/// Lets an action on a claim into the log.
+pub(crate) fn admit_claim(
+    voter: &Voter,
+    from: &Caller,
+    rights: &Rights,
+    name: &Name,
+    holder: &Holder,
+    action: Action,
+) -> Result<(), RefusalCause> {
+    check_holder(from, holder)?;
+    check_claim(name, holder, action).map_err(RefusalCause::Invalid)?;
+    check_name(voter, from, name)?;
+    if action != Action::Release && !rights.allows(Verb::Claim, &name.text) {
+        return Err(RefusalCause::MissingRight { verb: Verb::Claim, position: 0 });
+    }
+    Ok(())
+}
+
+/// Lets a request into the log, perhaps in a narrower form.
+pub(crate) async fn admit_task_request(
+    voter: &Voter,
+    from: &Caller,
+    rights: &Rights,
+    request: &mut TaskRequest,
+) -> Result<(), RefusalCause> {
+    check_holder(from, &request.holder)?;
+    if !from.may_lead && matches!(request.op, TaskOp::Merge(_) | TaskOp::MergeCopy(_)) {
+        return Err(RefusalCause::MayNotLead);
+    }
+    check_request(request).map_err(RefusalCause::Invalid)?;
+    check_name(voter, from, &request.name)?;
+    if let Some(verb) = needed(&request.op)
+        && let Some(position) = names(request).iter().position(|name| !rights.allows(verb, name))
+        && !(verb == Verb::Manage && narrow_to_own_tasks(voter, request)?)
+    {
+        return Err(RefusalCause::MissingRight { verb, position: position as u8 });
+    }
+    match &mut request.op {
+        TaskOp::Revoke(fence, signature) => {
+            check_revocation(voter, from.node, &request.name, *fence, signature).await?;
+        }
+        TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
+        TaskOp::MergeCopy(merge) => screen_merge(voter, &request.name, merge).await?,
+        _ => {}
+    }
+    keep_in_region(voter, from, request).await
+}
+
+/// Merged tasks keep the authors and the states that the sender names, so it has to be trusted.
+async fn check_backup_merge(voter: &Voter, from: NodeId) -> Result<(), RefusalCause> {
+    let age = |origin: Origin| voter.context.clock.now().0.saturating_sub(origin.founded_ms);
+    let is_recent = trailer(voter).origin.is_some_and(|origin| age(origin) < MERGE_WITHIN_MS);
+    if (is_recent && voter.log.owner.group.epoch > 0)
+        || voter.seats().values().any(|seated| *seated == from.0)
+    {
+        return Ok(());
+    }
+    // A follower's refusal would be final, although it may lack the newest voters.
+    voter.require_current()?;
+    let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
+    if is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotMergeable) }
+}
+
+/// Limits the request to tasks that its sender has added, and returns whether that is possible.
+fn narrow_to_own_tasks(voter: &Voter, request: &mut TaskRequest) -> Result<bool, RefusalCause> {
+    voter.require_current()?;
+    let state = voter.log.state();
+    check_decides(&state.table, &request.name)?;
+    let Some(queue) = state.table.tasks.queue(&request.name) else { return Ok(false) };
+    let own = Some(request.holder.node);
+    if let TaskOp::Act(id, _) = &request.op {
+        return Ok(queue.find_shown(id).is_some_and(|task| task.author() == own));
+    }
+    let has_finished = queue.finished(own).next().is_some();
+    if has_finished {
+        request.op = TaskOp::ClearOwn;
+    }
+    Ok(has_finished)
+}
+
+async fn check_revocation(
+    voter: &Voter,
+    from: NodeId,
+    name: &Name,
+    fence: u64,
+    signature: &[u8],
+) -> Result<(), RefusalCause> {
+    voter.require_current()?;
+    let settings = &voter.context.node;
+    let statement = revocation(&settings.mesh, name, fence);
+    let signed = settings.genesis.admission_key.zip(<[u8; 64]>::try_from(signature).ok());
+    let is_operator = signed.is_some_and(|(key, bytes)| key.has_signed(&statement, &bytes));
+    // Without a holder, this is a repetition. The fence keeps it from any later one.
+    let holder = voter.log.state().table.holder_with(name, fence);
+    let is_allowed = voter.context.handle.read(move |view| {
+        (is_operator || view.node.is_admin(&from))
+            && holder.is_none_or(|holder| view.node.is_excluded(&NodeId(holder)))
+    });
+    if is_allowed.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotRevocable) }
+}

@@ -1,0 +1,114 @@
+//! Names the requests that a leader refuses, for the log. A name is no body or secret.
+
+use knhk_mesh_core::messages::sink::Caller;
+
+use crate::leaders::refusal::RefusalCause;
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskRequest};
+use crate::protocol::{Action, Name, Outcome, Query};
+use crate::refusals::RefusalLog;
+
+/// The descriptions of the parts of a batch. It is empty unless refusals are logged.
+pub(crate) struct BatchLog(Vec<String>);
+
+impl BatchLog {
+    pub(crate) fn new(descriptions: impl Iterator<Item = String>) -> Self {
+        BatchLog(if RefusalLog::is_enabled() { descriptions.collect() } else { Vec::new() })
+    }
+
+    /// Logs the parts that were refused, and returns what the caller is told about each part.
+    pub(crate) fn finish(
+        self,
+        log: &RefusalLog,
+        from: &Caller,
+        results: impl IntoIterator<Item = Result<Outcome, RefusalCause>>,
+    ) -> Vec<Option<Outcome>> {
+        let mut descriptions = self.0.into_iter();
+        let tell = |result: Result<Outcome, RefusalCause>| {
+            if let Some(request) = descriptions.next() {
+                match result.as_ref().map(refusal_by_table) {
+                    Ok(None) => {}
+                    Ok(Some(cause)) => log.record(from.node, request, cause),
+                    Err(cause) => log.record(from.node, request, cause),
+                }
+            }
+            result.map_or_else(|cause| cause.outcome(), Some)
+        };
+        results.into_iter().map(tell).collect()
+    }
+}
+
+/// Why the table has not done what a request asked for; `None` if it has, or if a worker merely
+/// finds no task.
+const fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
+    Some(match outcome {
+        Outcome::Taken { .. } => "another holder has the claim, or it is done",
+        Outcome::Lost => "the caller does not hold it any more",
+        Outcome::Full => "a quota of the caller or of the table is used up",
+        Outcome::Elsewhere => "another group decides for the region",
+        Outcome::Outdated => "the table has not moved to the protocol version of the request",
+        Outcome::Task(TaskOutcome::Unknown { .. }) => "the queue has no task with this id",
+        Outcome::Task(TaskOutcome::State { .. }) => "the state of the task does not allow that",
+        Outcome::Task(TaskOutcome::Blocked { .. }) => "a dependency has to be done first",
+        Outcome::Task(TaskOutcome::Paused { .. }) => "the worker is paused after its failures",
+        _ => return None,
+    })
+}
+
+/// The kind of a query and its name, without any body.
+pub(crate) fn describe_query(query: &Query) -> String {
+    match query {
+        Query::Claim(name, _, action) => describe_claim(name, *action),
+        Query::Claims(all) => format!("{} actions on claims", all.len()),
+        Query::TaskRequests(all) => format!("{} requests about tasks", all.len()),
+        Query::List(prefix, _) => describe("list claims", prefix),
+        Query::Changes(prefix, _) => describe("watch claims", prefix),
+        Query::Silent => "list silent voters".into(),
+        Query::Quota(..) | Query::GroupQuotas(..) => "read quotas".into(),
+        Query::ReadQueue(name, _) => describe("read queue", name),
+        Query::WorkerDisconnected(name, ..) => describe("disconnect worker of", name),
+    }
+}
+
+pub(crate) fn describe_claim(name: &Name, action: Action) -> String {
+    let kind = match action {
+        Action::Take(_) => "take claim",
+        Action::Renew(_) => "renew claim",
+        Action::Release => "release claim",
+        Action::Done => "finish claim",
+    };
+    describe(kind, name)
+}
+
+pub(crate) fn describe_task_request(request: &TaskRequest) -> String {
+    let kind = match &request.op {
+        TaskOp::Add { .. } | TaskOp::Submit { .. } => "add tasks to",
+        TaskOp::Take { .. } | TaskOp::TakeAs { .. } | TaskOp::Prefetch { .. } => "take task of",
+        TaskOp::GiveBack => "give back task of",
+        TaskOp::Confirm { .. } => "confirm task of",
+        TaskOp::Finish { .. } | TaskOp::FinishAndTake { .. } => "finish task of",
+        TaskOp::Act(_, action) => match action {
+            TaskAction::Renew { .. } => "renew task of",
+            TaskAction::Finish { .. } => "finish task of",
+            TaskAction::Fail { .. } => "fail task of",
+            TaskAction::Release { .. } => "release task of",
+            TaskAction::Cancel => "cancel task of",
+            TaskAction::Retry => "retry task of",
+            _ => "change task of",
+        },
+        TaskOp::Log { .. } => "store output of task of",
+        TaskOp::Clear | TaskOp::ClearOwn => "clear queue",
+        TaskOp::Merge { .. } | TaskOp::MergeCopy { .. } => "merge into",
+        TaskOp::Paths { .. } => "reserve paths under",
+        TaskOp::DoneFor { .. } => "finish claim",
+        TaskOp::Reopen => "reopen claim",
+        TaskOp::Revoke { .. } => "revoke claim",
+    };
+    describe(kind, &request.name)
+}
+
+fn describe(kind: &str, name: &Name) -> String {
+    match &name.region[..] {
+        "" => format!("{kind} {}", name.text),
+        region => format!("{kind} {} in region {region}", name.text),
+    }
+}

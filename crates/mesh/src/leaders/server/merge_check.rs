@@ -1,0 +1,156 @@
+//! What a leader checks before a merge enters its log: the signatures of tasks and results, and the
+//! rights of their signers (ADR 0114). A forged result would otherwise end a task that waits.
+
+use knhk_mesh_core::admission::Verb;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
+use tokio::time::timeout_at;
+
+use crate::error::Stopped;
+use crate::leaders::raft::voter::Voter;
+use crate::leaders::refusal::RefusalCause;
+use crate::leaders::verifier::{accepts_unsigned, is_forgotten, may_have_dropped_passes};
+use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
+use crate::protocol::signatures::{hash_of_attempt, hash_of_dependencies};
+use crate::protocol::tasks::{Task, TaskState};
+use crate::protocol::{Name, NodeKey};
+
+/// A node that an item comes from.
+#[derive(Clone, Copy)]
+struct Source {
+    node: Option<NodeKey>,
+    /// What it needs in the queue; `None` for the holder of a claim.
+    verb: Option<Verb>,
+    is_signed: bool,
+}
+
+impl Source {
+    /// By the rules of readers (ADR 0097). Returns `None` while the pass of the node is unknown.
+    fn is_accepted(self, own: &Node, queue: &str) -> Option<bool> {
+        let id = self.node.map(NodeId);
+        if id.is_some_and(|id| own.is_excluded(&id)) {
+            return Some(false);
+        }
+        let Some(verb) = self.verb else { return Some(true) };
+        match (id.and_then(|id| own.rights_of(&id)), id.filter(|_| self.is_signed)) {
+            (Some(rights), _) if !rights.allows(verb, queue) => Some(false),
+            (_, None) => Some(accepts_unsigned(own)),
+            (Some(_), Some(_)) => Some(true),
+            (None, Some(id)) => {
+                (is_forgotten(own, &id) || may_have_dropped_passes(own)).then_some(true)
+            }
+        }
+    }
+}
+
+/// The sources of a task and of its result; `None` if a signature is wrong.
+fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
+    let (context, details) = (&voter.context, &task.details);
+    let verify = |node: NodeKey, leaf, signature| {
+        context.verifier.verify(&context.node.mesh, &NodeId(node), leaf, signature).then_some(())
+    };
+    if let Some(signature) = details.signature.as_deref() {
+        let (node, agent) = details.author.as_ref()?;
+        let after = hash_of_dependencies(task.spec.after.iter().chain(&details.after_batches));
+        (after == signature.dependencies).then_some(())?;
+        let leaf = signature.leaf_of_task(queue, &task.spec, (agent, details.priority));
+        verify(*node, leaf, signature)?;
+    }
+    let is_signed = details.signature.is_some();
+    let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed }];
+    let node = task.holder.as_ref().map(|holder| holder.node);
+    if task.state == TaskState::Done {
+        let result = task.result.as_ref()?;
+        if let Some(signature) = details.result_signature.as_deref() {
+            let holder = task.holder.as_ref()?;
+            let attempt = hash_of_attempt(queue, &task.spec, task.fence, &holder.agent);
+            verify(holder.node, signature.leaf_of_result(&attempt, result), signature)?;
+        }
+        let is_signed = details.result_signature.is_some();
+        sources.push(Source { node, verb: Some(Verb::Work), is_signed });
+    } else if task.state == TaskState::Failed {
+        sources.push(Source { node, verb: None, is_signed: false });
+    }
+    Some(sources)
+}
+
+/// Replaces the items that would change nothing, or that readers would reject, by their
+/// outcomes. Fails if this voter cannot tell.
+pub(crate) async fn screen_merge(
+    voter: &Voter,
+    queue: &Name,
+    merge: &mut Merge,
+) -> Result<(), RefusalCause> {
+    voter.require_current()?;
+    let Merge { items, terms } = merge;
+    {
+        let table = &voter.log.state().table;
+        for item in &mut *items {
+            if let Some(outcome) = table.outcome_without_change(queue, item, terms) {
+                *item = MergeItem::Decided(outcome);
+            }
+        }
+    }
+    let sources = items.iter().map(|item| match item {
+        MergeItem::Task { task, .. } => sources_of(voter, queue, task),
+        MergeItem::Done { lease, .. } => {
+            Some(vec![Source { node: Some(lease.holder.node), verb: None, is_signed: false }])
+        }
+        _ => Some(Vec::new()),
+    });
+    let sources: std::sync::Arc<[Option<Vec<Source>>]> = sources.collect();
+    let (all, name) = (sources.clone(), queue.text.clone());
+    let are_known = move |own: &Node| {
+        all.iter().flatten().flatten().all(|source| source.is_accepted(own, &name).is_some())
+    };
+    // A worker that joined on the other side is known only once its record has arrived.
+    let known = voter.context.handle.wait_until(move |view| are_known(view.node));
+    drop(timeout_at(voter.context.verifier.gossip_deadline(true), known).await);
+    let name = queue.text.clone();
+    let accepted = voter.context.handle.read(move |view| {
+        let accepts = |source: &Source| source.is_accepted(view.node, &name) == Some(true);
+        let accepts_all =
+            |all: &Option<Vec<_>>| all.as_ref().is_some_and(|it| it.iter().all(accepts));
+        Vec::from_iter(sources.iter().map(accepts_all))
+    });
+    for (item, _) in
+        items.iter_mut().zip(accepted.await.ok_or(Stopped)?).filter(|(_, is_accepted)| !is_accepted)
+    {
+        *item = MergeItem::Decided(MergeOutcome::Rejected);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Mesh;
+    use crate::leaders::merge::sending::merge_items;
+    use crate::protocol::merge::{Events, MergeTerms};
+    use crate::tasks::NewTask;
+    use crate::transport::quic::faults::Network;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forged_or_unsigned_result_is_not_merged() {
+        let transport = crate::TransportKind::QuicOver(Network::in_memory(1).of_node(0));
+        let node = Mesh::builder().transport(transport).found().join().await.unwrap();
+        let queue = node.queue("q");
+        let client = &node.inner.leaders.client;
+        queue.add(NewTask::new("body")).await.unwrap();
+        queue.take().await.unwrap().finish("result").await.unwrap();
+        let name = Name { region: String::new(), text: "q".into() };
+        let genuine = client.page(&name, (None, 0), true).await.unwrap().remove(0);
+        queue.clear().await.unwrap();
+        let (mut forged, mut unsigned) = (genuine.clone(), genuine.clone());
+        forged.result = Some("other".into());
+        unsigned.details.result_signature = None;
+        let item =
+            |task: Task| MergeItem::Task { task: task.into(), events: Events::default(), seen: 0 };
+        let items = [forged, unsigned, genuine].map(item);
+        let outcomes = merge_items(client, &name, &items, MergeTerms::default()).await.unwrap();
+        assert_eq!(
+            outcomes,
+            [MergeOutcome::Rejected, MergeOutcome::Rejected, MergeOutcome::Merged]
+        );
+    }
+}

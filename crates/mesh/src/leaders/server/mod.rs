@@ -1,0 +1,168 @@
+//! The serving side: how a leader checks the requests of members, commits them, and answers.
+
+mod access;
+mod batch_log;
+#[cfg(test)]
+mod fairness_tests;
+mod merge_check;
+mod prefetches;
+mod queues;
+mod regions;
+mod workers;
+
+pub(crate) use batch_log::describe_query;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use batch_log::describe_task_request;
+use knhk_mesh_core::messages::sink::Caller;
+
+use super::raft::learners::until_copied;
+use super::raft::log::State;
+use super::raft::voter::Voter;
+use super::refusal::{CommitError, RefusalCause};
+use crate::protocol::tasks::TaskRequest;
+use crate::protocol::{Action, Answer, Command, Holder, Name, Outcome, Query};
+use access::{admit_claim, admit_task_request, check_decides, check_holder, check_name, rights_of};
+use batch_log::{BatchLog, describe_claim};
+use queues::QueueService;
+
+/// Answers the queries of members at one voter, while that leads.
+pub(crate) struct Service {
+    voter: Arc<Voter>,
+    queues: QueueService,
+}
+
+impl Service {
+    pub(crate) fn new(voter: Arc<Voter>) -> Self {
+        Service { queues: QueueService::new(Arc::clone(&voter)), voter }
+    }
+
+    /// Answers a query of any member. A refused part of a batch does not fail the others.
+    pub(crate) async fn on_query(
+        &self,
+        from: &Caller,
+        query: Query,
+    ) -> Result<Answer, RefusalCause> {
+        self.voter.comparison.until_started().await;
+        let is_probe = matches!(
+            query,
+            Query::Silent | Query::Quota(..) | Query::GroupQuotas(..) | Query::Changes(_, None)
+        );
+        let answer = self.answer(from, query).await?;
+        if !is_probe {
+            // Reads wait too, so that nobody sees a result that one disk could take with it.
+            until_copied(&self.voter).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn answer(&self, from: &Caller, query: Query) -> Result<Answer, RefusalCause> {
+        let voter = &*self.voter;
+        match query {
+            Query::Claim(name, holder, action) => {
+                let mut outcomes = self.on_claims(from, vec![(name, holder, action)]).await?;
+                Ok(outcomes.pop().flatten().map_or(Answer::No, Answer::Outcome))
+            }
+            Query::Claims(all) => self.on_claims(from, all).await.map(Answer::Outcomes),
+            Query::TaskRequests(all) => {
+                self.on_task_requests(from, all).await.map(Answer::Outcomes)
+            }
+            Query::ReadQueue(name, query) => {
+                check_name(voter, from, &name)?;
+                self.queues.on_query(&name, &query).await.map(Answer::TaskReply)
+            }
+            Query::List(prefix, after) => self.read(from, &prefix, |state| {
+                let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+                Answer::Leases(state.table.list(&prefix, after.as_ref(), elapsed))
+            }),
+            Query::Changes(prefix, position) => {
+                self.read(from, &prefix, |State { table, .. }| {
+                    let group = voter.log.owner.group.clone();
+                    let from = position.filter(|(of, _)| *of == group);
+                    let (page, next) =
+                        from.and_then(|(_, from)| table.changes(&prefix, from)).unzip();
+                    Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
+                })
+            }
+            Query::Quota(name, node) => self.read(from, &name, |State { table, .. }| {
+                let (used, limit) = table.quota_of(&node);
+                Answer::Quota(used as u32, limit as u32)
+            }),
+            Query::GroupQuotas(name, node) => self.read(from, &name, |State { table, .. }| {
+                let (used, limit) = table.quota_of(&node);
+                let mut quotas =
+                    table.tasks.quotas(Some(node).filter(|it| *it != voter.context.me));
+                quotas.claims = (used as u32, limit as u32);
+                Answer::GroupQuotas(Box::new(quotas))
+            }),
+            Query::WorkerDisconnected(name, holder, worker) => {
+                check_holder(from, &holder)?;
+                check_name(voter, from, &name)?;
+                voter.require_current()?;
+                self.queues.on_disconnect(&name, &holder, worker);
+                Ok(Answer::Yes)
+            }
+            Query::Silent => {
+                voter.require_current()?;
+                let silent = voter.seats().into_iter().filter(|(id, _)| !voter.answers(*id));
+                Ok(Answer::Silent(silent.map(|(_, node)| node).collect()))
+            }
+        }
+    }
+
+    /// Answers from the table, if that is current and decides about `name`.
+    fn read(
+        &self,
+        from: &Caller,
+        name: &Name,
+        answer: impl FnOnce(&State) -> Answer,
+    ) -> Result<Answer, RefusalCause> {
+        check_name(&self.voter, from, name)?;
+        self.voter.require_current()?;
+        let state = self.voter.log.state();
+        check_decides(&state.table, name)?;
+        Ok(answer(&state))
+    }
+
+    async fn on_claims(
+        &self,
+        from: &Caller,
+        all: Vec<(Name, Holder, Action)>,
+    ) -> Result<Vec<Option<Outcome>>, RefusalCause> {
+        let rights = rights_of(&self.voter.context, from).await?;
+        let log = BatchLog::new(all.iter().map(|(name, _, action)| describe_claim(name, *action)));
+        let mut commands = Vec::with_capacity(all.len());
+        let mut checks = Vec::with_capacity(all.len());
+        for (name, holder, action) in all {
+            let check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
+            if check.is_ok() {
+                commands.push(Command::Claim(name, holder, action));
+            }
+            checks.push(check);
+        }
+        let mut committed = self.voter.propose_all(commands).await.into_iter();
+        let results = checks.into_iter().map(|check| {
+            check?;
+            Ok(committed.next().unwrap_or(Err(CommitError::Stopped))?)
+        });
+        Ok(log.finish(&self.voter.context.refusals, from, results))
+    }
+
+    async fn on_task_requests(
+        &self,
+        from: &Caller,
+        all: Vec<TaskRequest>,
+    ) -> Result<Vec<Option<Outcome>>, RefusalCause> {
+        let rights = rights_of(&self.voter.context, from).await?;
+        let log = BatchLog::new(all.iter().map(describe_task_request));
+        let mut checked = Vec::with_capacity(all.len());
+        for mut request in all {
+            let check = admit_task_request(&self.voter, from, &rights, &mut request).await;
+            checked.push(check.map(|()| request));
+        }
+        let results = self.queues.on_requests(checked).await;
+        Ok(log.finish(&self.voter.context.refusals, from, results))
+    }
+}

@@ -1,0 +1,56 @@
+//! Keeps the tasks of a region in that region (ADR 0098). The group of the mesh takes them only
+//! while all its members are there.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::messages::sink::Caller;
+
+use crate::error::Stopped;
+use crate::leaders::members::{is_gone, is_outside, reaches, reads_version};
+use crate::leaders::raft::voter::Voter;
+use crate::leaders::refusal::RefusalCause;
+use crate::protocol::tasks::TaskRequest;
+
+/// Refuses a request that would store a task outside its region.
+pub(crate) async fn keep_in_region(
+    voter: &Voter,
+    from: &Caller,
+    TaskRequest { name, op, .. }: &TaskRequest,
+) -> Result<(), RefusalCause> {
+    if name.region == voter.log.owner.group.region {
+        return Ok(());
+    }
+    let has_moved = voter.log.state().table.founders.contains_key(&name.region);
+    if has_moved {
+        // The table would refuse it too, but only after the log has stored it.
+        voter.context.begin_hand_over();
+        return Err(RefusalCause::RegionMoves);
+    }
+    if !op.adds_tasks() {
+        return Ok(());
+    }
+    let (members, region, sender) = (voter.members(), name.region.clone(), from.node.0);
+    let read = voter.context.handle.read(move |view| {
+        let (node, registry) = (view.node, view.node.registry());
+        let peers = registry.all().filter_map(|peer| registry.get(peer));
+        let mut there = peers.filter(|peer| peer.region == region).map(|peer| peer.id);
+        let may_found = |id: NodeId| {
+            node.may_lead(&id) && !is_gone(node, id.0) && reaches(view, id.0) != Some(false)
+        };
+        let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
+        let has_founder = node.settings().region == region || there.any(may_found);
+        (spans_regions, has_founder, reads_version(node, sender, 3))
+    });
+    let (spans_regions, has_founder, caller_reads_it) = read.await.ok_or(Stopped)?;
+    if !spans_regions && !voter.spans_regions.load(Relaxed) {
+        return Ok(());
+    }
+    if !has_founder {
+        return Err(RefusalCause::NoRegionLeaders { caller_reads_it });
+    }
+    // The region gets its group in a moment, and the client waits for that.
+    voter.spans_regions.store(true, Relaxed);
+    voter.context.begin_hand_over();
+    Err(RefusalCause::RegionMoves)
+}

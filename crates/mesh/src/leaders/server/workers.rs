@@ -1,0 +1,442 @@
+//! The workers that a leader knows, and the circuit breaker that pauses one which fails where
+//! others do not (ADR 0084). None of this is replicated, because an idle worker causes no writes.
+//! After an election, the workers are known again as soon as they ask.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use knhk_mesh_core::backoff::Backoff;
+use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_table::{Queue, Tasks};
+use tokio::time::Instant;
+
+use crate::error::Stopped;
+use crate::leaders::context::Context;
+
+use crate::leaders::timeouts::REFRESH;
+use crate::members::{Presence, presence};
+use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
+use crate::protocol::tasks::{PART_BYTES, TaskAction, TaskOp, TaskRequest};
+use crate::protocol::{Holder, Name, NodeKey};
+
+/// How long a worker counts as present beyond the time at which it should ask again.
+const GRACE: Duration = Duration::from_secs(3);
+/// For how long after its last prefetch a worker counts as one that prefetches.
+const PREFETCHES_FOR: Duration = Duration::from_secs(1);
+/// How long the failures of an absent worker are remembered.
+const EXPIRY: Duration = Duration::from_secs(600);
+/// The most workers that are known, in all and of one node. Further ones get tasks all the same.
+const MAX_WORKERS: usize = 32_768;
+const MAX_PER_NODE: usize = 2_048;
+/// The consecutive failures that pause a worker which has never succeeded, and one which has.
+const FAILURES_OF_NEW: u32 = 3;
+const FAILURES_OF_PROVEN: u32 = 6;
+/// The first pause. It doubles with each trial task that fails.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+/// The longest pause, before and after others have done tasks at which this worker failed.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE_OF_BROKEN: Duration = Duration::from_secs(300);
+
+struct Worker {
+    /// Its last request for a task.
+    holder: Holder,
+    present_until: Instant,
+    /// When it first asked, or asked again after an absence.
+    arrived_at: Instant,
+    has_succeeded: bool,
+    /// Whether it takes only the tasks of some authors, so that no task may wait for it.
+    is_selective: bool,
+    streak: Option<Streak>,
+    prefetched_at: Option<Instant>,
+    /// Whether its connection with its node has ended since its last request. It keeps its leases,
+    /// because it may connect again, but is not listed.
+    is_disconnected: bool,
+}
+
+/// The attempts of a worker that have failed in a row.
+struct Streak {
+    failures: u32,
+    last_fence: u64,
+    /// When the last pause began, and how many there were.
+    paused_at: Instant,
+    pauses: u32,
+    /// How many of these tasks other workers have done.
+    done_elsewhere: u32,
+}
+
+impl Streak {
+    /// One such task may just be flaky.
+    const fn is_broken(&self) -> bool {
+        self.done_elsewhere >= 2
+    }
+
+    fn pause_left(&self, now: Instant) -> Duration {
+        let max = if self.is_broken() { MAX_PAUSE_OF_BROKEN } else { MAX_PAUSE };
+        let pause = Backoff::new(FIRST_PAUSE, max).delay_after(self.pauses);
+        (self.paused_at + pause).saturating_duration_since(now)
+    }
+}
+
+/// How a worker has ended an attempt.
+#[derive(Clone, Copy)]
+enum Ending {
+    Success,
+    Failure,
+    Stop,
+}
+
+/// The end of an attempt, as its worker reports it.
+pub(crate) struct AttemptReport {
+    queue: Name,
+    id: String,
+    fence: u64,
+    ending: Ending,
+}
+
+impl AttemptReport {
+    /// Returns `None` if `request` ends no attempt.
+    pub(crate) fn of(request: &TaskRequest) -> Option<Self> {
+        let (id, fence, ending) = match &request.op {
+            TaskOp::Act(id, TaskAction::Finish(fence, _)) => (id, *fence, Ending::Success),
+            TaskOp::Act(id, TaskAction::Fail(fence, _)) => (id, *fence, Ending::Failure),
+            TaskOp::Act(id, TaskAction::Release(fence)) => (id, *fence, Ending::Stop),
+            TaskOp::Finish(id, fence, ..) => (id, *fence, Ending::Success),
+            TaskOp::FinishAndTake(both) => (&both.id, both.fence, Ending::Success),
+            _ => return None,
+        };
+        Some(AttemptReport { queue: request.name.clone(), id: id.clone(), fence, ending })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Workers {
+    queues: BTreeMap<Name, BTreeMap<WorkerKey, Worker>>,
+    by_node: BTreeMap<NodeKey, usize>,
+    count: usize,
+    next_expiry: Option<Instant>,
+}
+
+/// The workers of one queue at one moment.
+struct View<'a> {
+    workers: &'a BTreeMap<WorkerKey, Worker>,
+    queue: Option<&'a Queue>,
+    now: Instant,
+}
+
+impl View<'_> {
+    fn is_busy(&self, key: WorkerKey) -> bool {
+        self.queue.is_some_and(|queue| queue.held_by(key).next().is_some())
+    }
+
+    fn present(&self) -> impl Iterator<Item = (WorkerKey, &Worker)> {
+        let all = self.workers.iter().map(|(key, worker)| (*key, worker));
+        all.filter(|(key, worker)| self.now < worker.present_until || self.is_busy(*key))
+    }
+
+    fn has_healthy(&self) -> bool {
+        self.present().any(|(_, worker)| worker.streak.is_none())
+    }
+
+    /// If all workers fail, the tasks are the likely cause, and nobody pauses.
+    fn pause(&self, key: WorkerKey, has_healthy: impl FnOnce() -> bool) -> Option<Pause> {
+        let streak = self.workers.get(&key)?.streak.as_ref().filter(|streak| streak.pauses > 0)?;
+        let left = streak.pause_left(self.now);
+        // After a pause, it tries one task at a time.
+        let is_paused =
+            (!left.is_zero() || self.is_busy(key)) && (streak.is_broken() || has_healthy());
+        is_paused.then_some(Pause::new(streak.failures, left))
+    }
+}
+
+impl Workers {
+    /// Records a request for a task, and fills in its fields about other workers. Returns the
+    /// worker's pause, if it has one.
+    pub(crate) fn on_take(
+        &mut self,
+        tasks: &Tasks,
+        name: &Name,
+        holder: &Holder,
+        take: &mut TakeRequest,
+        now: Instant,
+    ) -> Option<Pause> {
+        let (key, queue) = (worker_key(holder, take.worker), tasks.queue(name));
+        let leaves = take.until_empty && tasks.counts(name).is_empty();
+        self.expire(tasks, now);
+        if let Some(worker) = self.register(name, key, holder, now) {
+            if worker.present_until <= now {
+                worker.arrived_at = now;
+            }
+            let until = (now + take.wait.min(REFRESH) + GRACE).max(worker.present_until);
+            worker.present_until = if leaves { now } else { until };
+            worker.is_selective = !take.authors.is_empty();
+            worker.is_disconnected = false;
+        }
+        (take.others, take.is_failing) = (Vec::new(), false);
+        let view = View { workers: self.queues.get(name)?, queue, now };
+        let is_repeated = queue.is_some_and(|queue| queue.is_holder(holder));
+        let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
+        if pause.is_none() && queue.is_some_and(Queue::has_retries) {
+            let has_healthy = view.has_healthy();
+            let has_only_failed =
+                |worker: &Worker| worker.streak.is_some() && !worker.has_succeeded;
+            take.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
+            let others = view.present().filter(|(other, worker)| {
+                *other != key
+                    && !worker.is_selective
+                    && !(take.is_failing && has_only_failed(worker))
+                    && view.pause(*other, || has_healthy).is_none()
+            });
+            take.others = others.map(|(other, _)| other).take(MAX_OTHERS).collect();
+        }
+        pause
+    }
+
+    /// Does the same for a prefetch, and returns whether the worker may get a task. It keeps the
+    /// worker's own nonce, because giving a prefetched task back does not mean that it stops.
+    pub(crate) fn on_prefetch(
+        &mut self,
+        tasks: &Tasks,
+        name: &Name,
+        holder: &Holder,
+        take: &mut TakeRequest,
+        now: Instant,
+    ) -> bool {
+        let key = worker_key(holder, take.worker);
+        let own_nonce = self.find(name, key).map(|worker| worker.holder.nonce);
+        let pause = self.on_take(tasks, name, holder, take, now);
+        if let Some(worker) = self.find(name, key) {
+            (worker.holder.nonce, worker.prefetched_at) = (own_nonce.unwrap_or(0), Some(now));
+        }
+        pause.is_none()
+    }
+
+    pub(crate) fn prefetches(&mut self, name: &Name, key: WorkerKey, now: Instant) -> bool {
+        let last = self.find(name, key).and_then(|worker| worker.prefetched_at);
+        last.is_some_and(|at| now < at + PREFETCHES_FOR)
+    }
+
+    fn find(&mut self, name: &Name, key: WorkerKey) -> Option<&mut Worker> {
+        self.queues.get_mut(name)?.get_mut(&key)
+    }
+
+    /// Whether a worker that has just arrived has to wait, because a lease has expired. If the
+    /// cause was the network, the holder is back too, and its renewal must come first.
+    pub(crate) fn yields_to_holder(
+        &self,
+        tasks: &Tasks,
+        name: &Name,
+        holder: &Holder,
+        take: &TakeRequest,
+        now: Instant,
+    ) -> bool {
+        let Some(queue) = tasks.queue(name).filter(|queue| queue.has_retries()) else {
+            return false;
+        };
+        let worker =
+            self.queues.get(name).and_then(|all| all.get(&worker_key(holder, take.worker)));
+        take.wait > GRACE
+            && worker.is_some_and(|worker| now < worker.arrived_at + GRACE)
+            && !queue.is_holder(holder)
+            && queue.has_expired_lease()
+    }
+
+    fn register(
+        &mut self,
+        name: &Name,
+        key: WorkerKey,
+        holder: &Holder,
+        now: Instant,
+    ) -> Option<&mut Worker> {
+        if self.queues.get(name).is_none_or(|workers| !workers.contains_key(&key)) {
+            let of_node = self.by_node.entry(holder.node).or_default();
+            if self.count >= MAX_WORKERS || *of_node >= MAX_PER_NODE {
+                return None;
+            }
+            (self.count, *of_node) = (self.count + 1, *of_node + 1);
+            let holder = holder.clone();
+            let (present_until, arrived_at) = (now, now);
+            let (has_succeeded, is_selective, streak, prefetched_at) = Default::default();
+            let worker = Worker {
+                holder,
+                present_until,
+                arrived_at,
+                has_succeeded,
+                is_selective,
+                streak,
+                prefetched_at,
+                is_disconnected: false,
+            };
+            self.queues.entry(name.clone()).or_default().insert(key, worker);
+        }
+        let worker = self.find(name, key)?;
+        worker.holder.nonce = holder.nonce;
+        Some(worker)
+    }
+
+    fn expire(&mut self, tasks: &Tasks, now: Instant) {
+        if self.next_expiry.is_some_and(|at| now < at) {
+            return;
+        }
+        self.next_expiry = Some(now + REFRESH);
+        self.queues.retain(|name, workers| {
+            workers.retain(|key, worker| {
+                let kept = if worker.streak.is_some() { EXPIRY } else { REFRESH };
+                now < worker.present_until + kept
+                    || tasks.queue(name).is_some_and(|queue| queue.held_by(*key).next().is_some())
+            });
+            !workers.is_empty()
+        });
+        self.by_node.clear();
+        for worker in self.queues.values().flat_map(BTreeMap::values) {
+            *self.by_node.entry(worker.holder.node).or_default() += 1;
+        }
+        self.count = self.by_node.values().sum();
+    }
+
+    /// A worker has withdrawn its request, so it is about to stop.
+    pub(crate) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
+        let workers = self.queues.get_mut(name).into_iter().flat_map(BTreeMap::values_mut);
+        workers
+            .filter(|worker| worker.holder == *holder)
+            .for_each(|worker| worker.present_until = now);
+    }
+
+    /// The connection between the worker with this `id` and its node has ended.
+    pub(crate) fn on_disconnect(&mut self, tasks: &Tasks, name: &Name, holder: &Holder, id: u64) {
+        let key = worker_key(holder, id);
+        // After an election, a busy worker is known only by its tasks.
+        let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.as_ref());
+        let worker = match held {
+            Some(holder) => self.register(name, key, holder, Instant::now()),
+            None => self.find(name, key),
+        };
+        if let Some(worker) = worker {
+            worker.is_disconnected = true;
+        }
+    }
+
+    /// A worker renews its attempt with `fence` at the task `id`, so it is connected.
+    pub(crate) fn on_renew(&mut self, tasks: &Tasks, name: &Name, id: &str, fence: u64) {
+        let last = tasks.queue(name).and_then(|queue| queue.find(id)?.details.history.last());
+        let key = last.filter(|last| last.fence == fence).map(|last| last.worker);
+        if let Some(worker) = key.and_then(|key| self.find(name, key)) {
+            worker.is_disconnected = false;
+        }
+    }
+
+    /// The table has accepted the end of an attempt.
+    pub(crate) fn on_report(&mut self, tasks: &Tasks, report: &AttemptReport, now: Instant) {
+        let Some(task) = tasks.queue(&report.queue).and_then(|queue| queue.find(&report.id)) else {
+            return;
+        };
+        let details = &task.details;
+        let Some(last) = details.history.last().filter(|last| last.fence == report.fence) else {
+            return;
+        };
+        let key = last.worker;
+        let Some(workers) = self.queues.get_mut(&report.queue) else { return };
+        let earlier = BTreeSet::from_iter(details.failed_at().filter(|other| *other != key));
+        let Some(worker) = workers.get_mut(&key) else { return };
+        worker.present_until = worker.present_until.max(now + GRACE);
+        match report.ending {
+            Ending::Stop => worker.present_until = now,
+            Ending::Success => {
+                (worker.has_succeeded, worker.streak) = (true, None);
+                for other in &earlier {
+                    let streak = workers.get_mut(other).and_then(|worker| worker.streak.as_mut());
+                    streak.into_iter().for_each(|streak| streak.done_elsewhere += 1);
+                }
+            }
+            // The task also fails at a worker that can succeed, so it is the task's fault.
+            Ending::Failure
+                if worker.has_succeeded && worker.streak.is_none() && !earlier.is_empty() =>
+            {
+                for other in &earlier {
+                    if let Some(other) = workers.get_mut(other) {
+                        other.streak.take_if(|streak| !streak.is_broken());
+                    }
+                }
+            }
+            Ending::Failure => worker.count_failure(report.fence, now),
+        }
+    }
+
+    /// The workers of the queue `of`, or of all queues of its region if its text is empty.
+    pub(crate) fn list(&self, tasks: &Tasks, of: &Name, now: Instant) -> Vec<WorkerRow> {
+        let mut rows: BTreeMap<(&Name, WorkerKey), WorkerRow> = BTreeMap::new();
+        let is_wanted =
+            |name: &Name| name == of || (name.region == of.region && of.text.is_empty());
+        let row = |name: &Name, key, holder: &Holder| WorkerRow {
+            queue: name.text.clone(),
+            node: holder.node,
+            agent: holder.agent.clone(),
+            key,
+            tasks: Vec::new(),
+            failures: 0,
+            pause: None,
+        };
+        for (name, workers) in self.queues.iter().filter(|(name, _)| is_wanted(name)) {
+            let view = View { workers, queue: tasks.queue(name), now };
+            let has_healthy = view.has_healthy();
+            for (key, worker) in view.present() {
+                let failures = worker.streak.as_ref().map_or(0, |streak| streak.failures);
+                let pause = view.pause(key, || has_healthy).map(|pause| pause.left);
+                rows.insert(
+                    (name, key),
+                    WorkerRow { failures, pause, ..row(name, key, &worker.holder) },
+                );
+            }
+        }
+        for name in tasks.names_in(&of.region).filter(|name| is_wanted(name)) {
+            for task in tasks.queue(name).into_iter().flat_map(Queue::held) {
+                let Some(holder) = &task.holder else { continue };
+                let last = task.details.history.last();
+                let key = last.map_or_else(|| worker_key(holder, 0), |last| last.worker);
+                let row = rows.entry((name, key)).or_insert_with(|| row(name, key, holder));
+                row.tasks.push(task.spec.id.clone());
+            }
+        }
+        rows.retain(|(name, key), _| {
+            let worker = self.queues.get(*name).and_then(|workers| workers.get(key));
+            worker.is_none_or(|worker| !worker.is_disconnected)
+        });
+        let mut bytes = 0;
+        let fits = |row: &WorkerRow| {
+            let ids: usize = row.tasks.iter().map(|id| id.len() + 2).sum();
+            bytes += 64 + row.queue.len() + row.agent.len() + ids;
+            bytes <= 3 * PART_BYTES
+        };
+        rows.into_values().take_while(fits).collect()
+    }
+}
+
+impl Worker {
+    fn count_failure(&mut self, fence: u64, now: Instant) {
+        let limit = if self.has_succeeded { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
+        let new =
+            Streak { failures: 0, last_fence: 0, paused_at: now, pauses: 0, done_elsewhere: 0 };
+        let streak = self.streak.get_or_insert(new);
+        if std::mem::replace(&mut streak.last_fence, fence) != fence {
+            streak.failures = streak.failures.saturating_add(1);
+            if streak.failures >= limit && streak.pause_left(now).is_zero() {
+                (streak.paused_at, streak.pauses) = (now, streak.pauses.saturating_add(1));
+            }
+        }
+    }
+}
+
+/// Removes the workers whose nodes are offline. Their tasks stay held until the leases end.
+pub(crate) async fn without_offline(
+    context: &Context,
+    mut rows: Vec<WorkerRow>,
+) -> Result<Vec<WorkerRow>, Stopped> {
+    let filtered = context.handle.read(move |view| {
+        let mut nodes = BTreeSet::from_iter(rows.iter().map(|row| NodeId(row.node)));
+        nodes.retain(|node| {
+            *node == view.node.id() || presence(view, node, view.has_link(node)) == Presence::Here
+        });
+        rows.retain(|row| nodes.contains(&NodeId(row.node)));
+        rows
+    });
+    filtered.await.ok_or(Stopped)
+}

@@ -1,0 +1,235 @@
+//! Diagnoses whether claims work at this node, and if not, why.
+
+use std::sync::Arc;
+
+use knhk_mesh_core::error::in_words;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use tokio::time::Instant;
+
+use super::Diagnostics;
+use crate::admission::Doubt;
+#[cfg(doc)]
+use crate::api::Mesh;
+use crate::health::obstacle::{Obstacle, ObstacleKind};
+use crate::leaders::group::voters::LogFault;
+use crate::leaders::members::{label, reaches};
+use crate::node_task::NodeView;
+use crate::protocol::{NodeKey, Seat, SeatState, VoterId};
+
+/// The state of claims at one node: [`Mesh::check_claims`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ClaimsCheck {
+    /// The region of the group that decides; `None` for the group of the mesh.
+    pub region: Option<String>,
+    /// Why claims do not work; `None` if a leader with a majority has answered.
+    pub obstacle: Option<Obstacle>,
+    /// The name of the voter if there is only one. Claims stop while it is off or asleep.
+    pub only_voter: Option<String>,
+    /// The error of the disk that keeps this node from voting, even if claims work without it.
+    pub own_disk: Option<Obstacle>,
+}
+
+/// A voter as this node sees it. The state is `None` if it does not answer.
+struct VoterView {
+    name: String,
+    is_self: bool,
+    state: Option<SeatState>,
+}
+
+impl VoterView {
+    fn this_node(state: SeatState) -> Self {
+        VoterView { name: "this node".into(), is_self: true, state: Some(state) }
+    }
+}
+
+/// Why a group with these `voters` does not work. `recover` words the advice to recover it at one
+/// of them.
+fn obstacle(
+    voters: &[VoterView],
+    (own_disk, is_offline): (Option<Obstacle>, bool),
+    recover: impl Fn(&VoterView) -> String,
+) -> Obstacle {
+    use SeatState::{Copy, Disk, Lost, Votes};
+    let new = |kind, cause: String, remedy: String| Obstacle { kind, cause, remedy };
+    let with = |state| voters.iter().filter(|voter| voter.state == state).collect::<Vec<_>>();
+    let names = |all: &[&VoterView]| all.iter().map(|v| &v.name[..]).collect::<Vec<_>>().join(", ");
+    let [votes, disk, copy, lost] = [Votes, Disk, Copy, Lost].map(|state| with(Some(state)));
+    let absent = with(None);
+    let missing = (voters.len() / 2 + 1).saturating_sub(votes.len());
+    let here = VoterView::this_node(Lost);
+    // A log that still votes is the most recent.
+    let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
+    if voters.is_empty() {
+        let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
+        new(ObstacleKind::NoLeaders, "this node knows no leaders".into(), remedy.into())
+    } else if missing == 0 {
+        let mut cause =
+            "claims are stopped, because this node reaches voters but no leader".to_owned();
+        if !absent.is_empty() {
+            cause = format!("{cause}; it gets no answer from {}", names(&absent));
+        }
+        let remedy = "try again. If that lasts, check the network between this node and the \
+            voters, and the load of their machines";
+        new(ObstacleKind::NoLeader, cause, remedy.into())
+    } else if disk.len() >= missing {
+        let cause =
+            format!("claims are stopped, because the disk of {} failed or stalled", names(&disk));
+        let there = new(ObstacleKind::Disk, cause, DISK_REMEDY.into());
+        let own =
+            own_disk.map(|own| Obstacle { cause: format!("claims are stopped: {own}"), ..own });
+        own.unwrap_or(there)
+    } else if disk.len() + absent.len() >= missing {
+        let waits = missing - disk.len();
+        let (cause, them) = match &absent[..] {
+            [one] => (format!("the voter {} does not answer", one.name), "it".to_owned()),
+            all if all.len() == waits => {
+                (format!("the voters {} do not answer", names(all)), "them".into())
+            }
+            all => (format!("the voters {} do not answer", names(all)), format!("{waits} of them")),
+        };
+        // A recovery on a machine that is only offline would split the mesh.
+        let remedy = match is_offline {
+            true => format!(
+                "this node reaches no other member, so check its network first, and start {them}. \
+                 If that can never be done, see docs/RECOVERY.md"
+            ),
+            false => format!(
+                "start {them}, or check the network. Only if that can never be done, {}",
+                recover(best)
+            ),
+        };
+        new(ObstacleKind::VotersAbsent, format!("claims are stopped, because {cause}"), remedy)
+    } else if copy.is_empty() {
+        let cause = format!(
+            "claims are stopped, because too many voters have lost their logs or are no members \
+             any more: {}",
+            names(&lost)
+        );
+        let first = "Connect the members that are asleep first, since they may have newer tasks";
+        new(ObstacleKind::VotersLost, cause, format!("{}. {first}", recover(best)))
+    } else {
+        let cause = format!(
+            "claims are stopped, because the data folder of {} was moved, copied or restored, and \
+             may lack the latest claims",
+            names(&copy)
+        );
+        let remedy = format!("make sure that the original does not run, and {}", recover(best));
+        new(ObstacleKind::CopiedFolder, cause, remedy)
+    }
+}
+
+const DISK_REMEDY: &str = "make room on that disk, or repair it; the voter then goes on by itself";
+
+impl Diagnostics {
+    /// Does the work of [`Mesh::check_claims`]. Returns `None` if the node has stopped.
+    pub(crate) async fn check(self: &Arc<Self>, scope: Scope) -> Option<ClaimsCheck> {
+        let deciding = || self.context.announcements.deciding(self.context.region_of(scope));
+        let works = deciding().is_some() && self.client.claims_work(scope).await;
+        let obstacle = if works { None } else { Some(self.explain(scope).await?) };
+        let known = deciding();
+        let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
+            Some(&[(_, node)]) => {
+                Some(self.context.handle.read(move |view| label(view.node, node)).await?)
+            }
+            _ => None,
+        };
+        let scope = known.as_ref().map_or(scope, |known| known.group.scope());
+        let region = known.map(|known| known.group.region).filter(|region| !region.is_empty());
+        Some(ClaimsCheck { region, obstacle, only_voter, own_disk: self.own_disk(scope) })
+    }
+
+    /// Runs [`Diagnostics::obstacle`] in the node task.
+    pub(crate) async fn explain(self: &Arc<Self>, scope: Scope) -> Option<Obstacle> {
+        let this = Arc::clone(self);
+        self.context.handle.read(move |view| this.obstacle(view, scope)).await
+    }
+
+    /// Why a request about the claims of `scope` has just found no leader.
+    pub(crate) fn obstacle(&self, view: &NodeView<'_>, scope: Scope) -> Obstacle {
+        if view.node.is_retired(&view.node.id()) {
+            return Obstacle {
+                kind: ObstacleKind::VotersLost,
+                cause: "this node was retired, and is no member of the mesh".into(),
+                remedy: "run the command on a member, or join again with a new invitation".into(),
+            };
+        }
+        let known = self.context.announcements.deciding(self.context.region_of(scope));
+        let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
+        let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {
+            true => VoterView::this_node(self.seat_state(scope, id)),
+            false => {
+                let state = self.context.announcements.state_of(view, id, node);
+                VoterView { name: label(view.node, node), is_self: false, state }
+            }
+        };
+        let mut voters: Vec<_> = known.iter().flat_map(|known| &known.voters).map(see).collect();
+        if known.is_none() && matches!(self.voters.log_fault(scope), Some(LogFault::Copy)) {
+            voters.push(VoterView::this_node(SeatState::Copy));
+        }
+        voters.sort_by(|a, b| (!a.is_self, &a.name).cmp(&(!b.is_self, &b.name)));
+        let recover = |at: &VoterView| {
+            let scope = if scope == Scope::Region { " --scope region" } else { "" };
+            let key = match (self.context.node.genesis.admission_key, at.is_self) {
+                (Some(_), true) if view.node.is_admin(&view.node.id()) => "",
+                (Some(_), true) if view.trust().operator.is_none() => {
+                    ", with `--key` and a copy of operator.key"
+                }
+                (Some(_), false) => ", with `--key` unless it is an admin or has operator.key",
+                _ => "",
+            };
+            format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
+        };
+        let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
+        let mut obstacle = obstacle(&voters, (self.own_disk(scope), is_offline), recover);
+        let is_voter = |node: &NodeId| known.as_ref().is_some_and(|known| known.names(node.0));
+        let doubts = view.trust().doubts().recent();
+        let is_clock =
+            doubts.iter().any(|(node, it)| is_voter(node) && matches!(it, Doubt::FarClock(_)));
+        if is_clock && obstacle.kind == ObstacleKind::VotersAbsent {
+            obstacle.remedy = "the clocks of this node and of a voter differ too much for a link. \
+                `knhk-mesh status` says by how much; set the one that is wrong"
+                .into();
+        }
+        obstacle
+    }
+
+    /// The error of the disk that keeps this node from voting in the group of `scope`.
+    pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
+        let Some(LogFault::Disk(_, why)) = self.voters.log_fault(scope) else {
+            let time = in_words(self.voters.voter(scope)?.stalled_for()?);
+            let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
+            let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
+            return Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy });
+        };
+        let cause = format!("this node cannot write the log of claims to its disk ({why})");
+        Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
+    }
+
+    fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
+        match (self.voters.log_fault(scope), self.voters.voter(scope)) {
+            (Some(LogFault::Disk(..)), _) => SeatState::Disk,
+            (_, Some(voter)) if voter.log.owner.id == id && voter.has_lost_seat() => {
+                SeatState::Lost
+            }
+            (_, Some(voter)) if voter.log.owner.id == id => match voter.is_stalled() {
+                true => SeatState::Disk,
+                false => SeatState::Votes,
+            },
+            (Some(LogFault::Copy), _) => SeatState::Copy,
+            // Its backup has the claims, so the others must not advise to recover without them.
+            _ if self.voters.is_restored() => SeatState::Copy,
+            _ => SeatState::Lost,
+        }
+    }
+
+    /// The status of the voter `id` in the group of `region`.
+    pub(crate) fn seat(&self, region: &str, id: VoterId) -> Seat {
+        let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
+        Seat {
+            state: self.seat_state(scope, id),
+            is_handing_over: Instant::now() < self.context.deadlines.lock().hands_over_until,
+            announced: self.context.announced(region),
+        }
+    }
+}

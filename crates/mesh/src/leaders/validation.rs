@@ -1,0 +1,182 @@
+//! The limits of requests about claims and tasks. Their sender checks them, and the leader does it
+//! again.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use knhk_mesh_core::config::is_name;
+
+use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
+use crate::protocol::merge::MergeItem;
+use crate::protocol::signatures::Signature;
+use crate::protocol::tasks::{
+    MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
+};
+use crate::protocol::{Action, ClaimError, ClaimState, Holder, Name};
+
+const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
+/// The longest error of an attempt, in bytes.
+pub(crate) const MAX_ERROR: usize = 1_024;
+/// The most paths in one reservation, and the longest name of the claim for one of them.
+pub(crate) const MAX_PATHS: usize = 64;
+const MAX_PATH: usize = 512;
+const TIME_LIMIT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const DONE_FOR: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
+const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
+/// The longest request that adds signed tasks. A client's longest chunk fits, with 256 signatures.
+const MAX_SUBMIT_BYTES: usize = 7 * PART_BYTES / 2;
+
+type Checked = Result<(), ClaimError>;
+
+fn require(holds: bool, rule: &'static str) -> Checked {
+    if holds { Ok(()) } else { Err(ClaimError::Invalid(rule)) }
+}
+
+/// Checks a request about a claim.
+pub(crate) fn check_claim(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
+    if !(1..=255).contains(&name.text.len()) {
+        Err(ClaimError::Invalid("the name of a claim has 1 to 255 bytes"))
+    } else if !holder.agent.is_empty() && !is_name(&holder.agent) {
+        Err(ClaimError::Invalid("the name of an agent has up to 64 letters, digits, - _ and ."))
+    } else if matches!(action, Action::Take(ttl) | Action::Renew(ttl) if !TTLS.contains(&ttl)) {
+        Err(ClaimError::Invalid("a claim lasts from one second to one day"))
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn check_queue(name: &str) -> Checked {
+    require(is_name(name), "the name of a queue has 1 to 64 letters, digits, - _ and .")
+}
+
+/// Ids are shown to language models and put into environment variables, so they allow no free text.
+pub(crate) fn check_id(id: &str) -> Checked {
+    let may_follow = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
+    let begins_well = id.starts_with(|first: char| first.is_ascii_alphanumeric());
+    require(
+        begins_well && id.len() <= 128 && id.bytes().all(may_follow),
+        "the id of a task has 1 to 128 letters, digits, - _ . / and :, first a letter or a digit",
+    )
+}
+
+fn check_payload(payload: &Payload) -> Checked {
+    match payload.borrowed() {
+        PayloadRef::Bytes(bytes) => {
+            require(bytes.len() <= MAX_INLINE, "a body or a result has up to 4,096 bytes")
+        }
+        PayloadRef::File(name) => {
+            require((1..=255).contains(&name.len()), "the name of a file has 1 to 255 bytes")
+        }
+    }
+}
+
+/// Checks all of a new task except the length of its body.
+pub(crate) fn check_spec(TaskSpec { id, after, max_attempts, limit, .. }: &TaskSpec) -> Checked {
+    require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
+    require(
+        TIME_LIMIT_RANGE.contains(limit),
+        "the limit of an attempt is from one second to seven days",
+    )?;
+    require(
+        after.len() <= 256,
+        "a task names up to 256 dependencies; the batch `part` stands for part-1, part-2 and so on",
+    )?;
+    after.iter().chain([id]).try_for_each(|id| check_id(id))
+}
+
+pub(crate) fn check_delay(delay: Duration) -> Checked {
+    require(delay <= MAX_DELAY, "a task can be delayed for up to 365 days")
+}
+
+/// Signatures count against no capacity, so their length is limited.
+fn check_signature(signature: &Signature) -> Checked {
+    require(signature.is_bounded(), "a signature is too long")
+}
+
+fn check_take(take: &TakeRequest) -> Checked {
+    require(take.authors.len() <= MAX_AUTHORS, "a worker names up to 32 authors")?;
+    require(take.others.len() <= MAX_OTHERS, "too many workers")
+}
+
+fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
+    details.signatures().try_for_each(check_signature)?;
+    check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
+}
+
+fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
+    match item {
+        MergeItem::Task { task, .. } => check_merged_task(task),
+        MergeItem::Done { lease, .. } => {
+            let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();
+            require(is_done && lease.name.region == queue.region, "only a done claim is merged")?;
+            check_claim(&lease.name, &lease.holder, Action::Done)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a request about a queue, or about paths.
+pub(crate) fn check_request(request: &TaskRequest) -> Checked {
+    let TaskRequest { name, holder, op } = request;
+    let action = match op {
+        TaskOp::Take(ttl)
+        | TaskOp::Confirm(.., ttl)
+        | TaskOp::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
+        TaskOp::Paths(_, action) => *action,
+        _ => op.take_request().map_or(Action::Release, |take| Action::Take(take.ttl)),
+    };
+    match op {
+        TaskOp::Paths(paths, _) => {
+            require(action != Action::Done, "a path is released, and never done")?;
+            require((1..=MAX_PATHS).contains(&paths.len()), "a reservation has 1 to 64 paths")?;
+            let fits = |path: &String| path.len() <= MAX_PATH && path.starts_with(&name.text);
+            require(paths.iter().all(fits), "a path has up to 440 bytes")?;
+        }
+        TaskOp::DoneFor(time) => {
+            require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;
+        }
+        TaskOp::Reopen => {}
+        TaskOp::Revoke(_, signature) => require(signature.len() <= 64, "a signature is too long")?,
+        _ => check_queue(&name.text)?,
+    }
+    check_claim(name, holder, action)?;
+    op.take_request().map_or(Ok(()), check_take)?;
+    match op {
+        TaskOp::Add(specs) => {
+            require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
+            specs.iter().try_for_each(|spec| check_spec(spec).and(check_payload(&spec.body)))
+        }
+        TaskOp::Act(id, TaskAction::Finish(_, result)) => check_id(id).and(check_payload(result)),
+        TaskOp::Act(id, TaskAction::Fail(_, error)) => {
+            check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
+        }
+        TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => check_id(id),
+        TaskOp::Submit(tasks) => {
+            require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;
+            tasks.iter().try_for_each(|(spec, schedule)| {
+                schedule.signature.as_deref().map_or(Ok(()), check_signature)?;
+                check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
+            })
+        }
+        TaskOp::Merge(tasks) => {
+            require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
+            tasks.iter().try_for_each(check_merged_task)
+        }
+        TaskOp::MergeCopy(merge) => {
+            require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
+            merge.items.iter().try_for_each(|item| check_merge_item(name, item))
+        }
+        TaskOp::Finish(id, _, result, signature) => {
+            check_id(id).and(check_payload(result)).and(check_signature(signature))
+        }
+        TaskOp::FinishAndTake(both) => check_id(&both.id)
+            .and(check_payload(&both.result))
+            .and(check_signature(&both.signature)),
+        TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
+            check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
+        }),
+        _ => Ok(()),
+    }
+}
