@@ -17,6 +17,7 @@ mod common;
 mod compat;
 mod config;
 mod damage;
+mod demo;
 mod disk;
 mod docs;
 mod doctor;
