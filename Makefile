@@ -1,10 +1,10 @@
-# `make help` lists the targets. `make test` needs only Rust, a C compiler and make. The other
-# targets install their tools into target/, or say what is missing. .ci/run is the whole gate.
+# `make help` lists the targets. `make demo` and `make test` need only Rust, a C compiler and make.
+# The other targets install their tools into target/, or say what is missing. .ci/run is the whole gate.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
+.PHONY: help demo test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
@@ -34,9 +34,17 @@ RELEASE := 2a32d8d6
 help: ## Prints this list.
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-test: ## Builds and runs the tests that need only Rust; TEST_JOBS (2) binaries run at a time.
+demo: binary ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
+	@demo/run "$${KNHK_MESH_BIN:-$${CARGO_TARGET_DIR:-target}/debug/knhk-mesh}"
+
+# Only T on the command line is a filter, so that a variable of the shell leaves out no test.
+test: ## Builds and runs the tests that need only Rust; T=FILTER runs those with FILTER in their names.
+ifeq ($(origin T),command line)
+	@set -f; .ci/test --only $$T
+else
 	@.ci/test
 	@echo "make test: all passed"
+endif
 
 test-build:
 	$(CARGO) test $(LOCKED) --workspace --tests --no-run
@@ -99,24 +107,24 @@ fix: ## Formats, and applies what clippy can repair.
 	$(CARGO) fmt --all
 
 sim-check: ## Compares small simulations with their baseline; part of test.
-	$(CARGO) test $(LOCKED) -p knhk-mesh-sim --test all baseline
+	.ci/test --only --crate sim baseline
 
 sim-accept: ## Stores the current figures as the new baseline.
-	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-sim --test all baseline
+	UPDATE_EXPECTED=1 .ci/test --only --crate sim baseline
 	@git diff --stat -- crates/sim/tests/baseline.json
 
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
 	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test all kill_loop -- --nocapture
 
 lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
-	$(CARGO) test $(LOCKED) -p knhk-mesh-cli --test all life::three_hundred -- --ignored --nocapture
+	.ci/test --only --crate cli life::three_hundred --ignored
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
 	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
-	CHAOS_NODES=$(CHAOS_NODES) $(CARGO) test $(LOCKED) -p knhk-mesh --test all chaos -- --nocapture
+	CHAOS_NODES=$(CHAOS_NODES) .ci/test --only --crate mesh chaos
 
 leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
 	HISTORIES=200 FAILOVERS=100 RESTARTS=20 LOSSES=40 $(CARGO) test $(LOCKED) --workspace --test all leaders:: -- --nocapture
@@ -277,7 +285,7 @@ dist-check: target/dist-tools/requirements.txt ## Runs the README with each pack
 		--target-dir "$(or $(TARGET_DIR),target/dist-check)"
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
-	UPDATE_EXPECTED=1 $(CARGO) test $(LOCKED) -p knhk-mesh-cli every_help_text
+	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
 	@git diff --stat -- crates/cli/tests/help
 
 coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
