@@ -12,8 +12,9 @@ now() {
 step() { printf '\n%s\n' "$1"; began=$(now); }
 # Prints a result, with the time since the previous one or the start of the step.
 ok() {
-    local took=$(($(now) - began))
-    printf '  ok: %s (%d.%02d s)\n' "$1" $((took / 1000)) $((took % 1000 / 10))
+    local took=$(($(now) - began)) fraction=
+    [[ -z ${EPOCHREALTIME:-} ]] || fraction=$(printf .%02d $((took % 1000 / 10)))
+    echo "  ok: $1 ($((took / 1000))$fraction s)"
     began=$(now)
 }
 

@@ -6,16 +6,20 @@ export KNHK_MESH_CONTROL_SOCKET=$PWD/dev.sock
 NODES="0 1 2 3 4 5 6"
 
 # The numbers of the nodes that store the queues and add up the totals.
-voters() { knhk-mesh leaders | awk '$1 ~ /^node-/ && $2 != "learner" { print substr($1, 6) + 0 }'; }
+voters() {
+    knhk-mesh leaders --timeout 30s | awk '/^ +node-/ { print substr($1, 6) + 0 }'
+}
 count_voters() { voters | grep -c .; }
 digests() { for node in $NODES; do knhk-mesh digest --node $node || return; done; }
 count_digests() { digests | sort -u | grep -c .; }
 
 step "Seven nodes start on loopback"
 show knhk-mesh dev --agents 7 --transport quic --for 90s '&'
-exec 3< <(knhk-mesh dev --agents 7 --transport quic --for 90s | tee dev.log)
-grep -q 'Ctrl-C ends it' <&3 || fail "knhk-mesh dev has not started"
-grep ' after ' dev.log | indent
+exec 3< <(knhk-mesh dev --agents 7 --transport quic --for 90s 2>&1 | tee dev.log)
+until [[ ${line:-} == "Ctrl-C ends it." ]]; do
+    read -r line <&3 || fail "knhk-mesh dev has not started: $(<dev.log)"
+    [[ $line != *" after "* ]] || indent <<<"$line"
+done
 eventually 3 count_voters
 ok "7 nodes run, and 3 of them are voters"
 
