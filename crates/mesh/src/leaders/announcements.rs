@@ -56,7 +56,8 @@ impl Anchor {
             if *next > self.last
                 && (self.last.names(next.leader) || in_own_log.contains(&next.leader))
             {
-                (self.last, self.sender) = (next.clone(), next.leader);
+                self.last = next.clone();
+                self.sender = next.leader;
             }
         }
     }
@@ -79,7 +80,9 @@ fn records(node: &Node) -> Vec<Announcement> {
 /// Writes the voters of a group to the audit log.
 fn log_voters(of: &Announcement) {
     let voters = Vec::from_iter(of.voters.iter().map(|(_, node)| NodeId(*node).to_string()));
-    let (region, epoch, voters) = (&of.group.region, of.group.epoch, voters.join(","));
+    let region = &of.group.region;
+    let epoch = of.group.epoch;
+    let voters = voters.join(",");
     let leader = NodeId(of.leader);
     tracing::info!(target: "knhk_mesh", %region, epoch, %voters, %leader, "voters changed");
 }
@@ -98,6 +101,14 @@ impl OwnLog {
         let with_node = |id| Some((id, *members.membership().get_node(&id)?));
         members.voter_ids().filter_map(with_node).collect()
     }
+}
+
+/// Where the requests for a group go.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Leader {
+    pub(crate) node: NodeKey,
+    /// The region of its group.
+    pub(crate) region: String,
 }
 
 /// What this node knows of all groups.
@@ -158,11 +169,11 @@ impl Announcements {
         }
     }
 
-    /// The region of the group that decides for `region`, and its leader.
-    pub(crate) fn leader_for(&self, region: &str) -> Option<(String, NodeKey)> {
+    /// The leader of the group that decides for `region`.
+    pub(crate) fn leader_for(&self, region: &str) -> Option<Leader> {
         let groups = self.groups.borrow();
         let known = groups.get(region).or_else(|| groups.get(""))?;
-        Some((known.group.region.clone(), known.leader))
+        Some(Leader { node: known.leader, region: known.group.region.clone() })
     }
 
     /// The voters of all groups.
@@ -370,7 +381,8 @@ impl Announcements {
             let may_tell = |voter: &&(VoterId, NodeKey)| {
                 !has_ended(voter) && reaches(view, voter.1) != Some(false)
             };
-            let (voters, learners) = (&known.voters, &known.trailer.learners);
+            let voters = &known.voters;
+            let learners = &known.trailer.learners;
             let was_learner =
                 learners.in_sync.contains(&author) || learners.behind.contains(&author);
             voters.iter().any(|(_, key)| is_erased(*key))

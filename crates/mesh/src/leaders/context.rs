@@ -109,7 +109,8 @@ impl Context {
     pub(crate) fn begin_hand_over(&self) {
         let until = Instant::now() + 2 * self.settings.failover;
         let mut deadlines = self.deadlines.lock();
-        (deadlines.hands_over_until, deadlines.requests_wait_until) = (until, until);
+        deadlines.hands_over_until = until;
+        deadlines.requests_wait_until = until;
     }
 
     pub(crate) fn random(&self) -> u64 {

@@ -47,7 +47,9 @@ pub(crate) async fn until_overdue(
     longest: Duration,
 ) {
     let began = Instant::now();
-    let (mut heard, mut allowed, mut acknowledged) = (began, silence, None);
+    let mut heard = began;
+    let mut allowed = silence;
+    let mut acknowledged = None;
     let mut next_check = began + silence / 4;
     loop {
         sleep_until(next_check).await;

@@ -110,8 +110,9 @@ impl Verifier {
 
     /// Remembers what a worker was given, because its result is signed for exactly that. Returns
     /// false if the leader has given another task the same id and fence.
-    pub(crate) fn begin_attempt(&self, queue: &Name, (id, fence): (&str, u64), of: Hash) -> bool {
-        let (key, attempts) = (attempt_key(queue, id, fence), &mut self.attempts.lock());
+    pub(crate) fn begin_attempt(&self, queue: &Name, id: &str, fence: u64, of: Hash) -> bool {
+        let key = attempt_key(queue, id, fence);
+        let attempts = &mut self.attempts.lock();
         let known = attempts.get(&key).unwrap_or(of);
         attempts.insert(key, known);
         known == of
@@ -132,7 +133,8 @@ impl Verifier {
 
     /// Until when a check that has failed now waits for gossip.
     pub(crate) fn gossip_deadline(&self, is_for_worker: bool) -> Instant {
-        let (now, waited_at) = (Instant::now(), &mut self.waited_at.lock());
+        let now = Instant::now();
+        let waited_at = &mut self.waited_at.lock();
         let began = waited_at.filter(|at| !is_for_worker && now < *at + WAIT_EVERY).unwrap_or(now);
         **waited_at = Some(began);
         began + GOSSIP_TIMEOUT

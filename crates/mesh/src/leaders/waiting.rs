@@ -65,7 +65,7 @@ async fn forward_changes(
     prefix: &Name,
     mut position: Position,
     to: &mpsc::Sender<Result<ClaimInfo, ClaimError>>,
-) -> Option<()> {
+) {
     while !to.is_closed() {
         let (page, next) = match client.changes(prefix, Some(position.clone())).await {
             Ok(answer) => answer,
@@ -75,11 +75,12 @@ async fn forward_changes(
         };
         position = next;
         let is_full = page.as_ref().is_some_and(|page| page.len() == PAGE);
-        if page.is_none() {
-            to.send(Err(ClaimError::Missed)).await.ok()?;
-        }
-        for change in page.into_iter().flatten() {
-            to.send(Ok(change.into())).await.ok()?;
+        let missed = page.is_none().then_some(Err(ClaimError::Missed));
+        let changes = page.into_iter().flatten().map(|change| Ok(change.into()));
+        for change in missed.into_iter().chain(changes) {
+            if to.send(change).await.is_err() {
+                return;
+            }
         }
         if !is_full {
             let is_due = |table: &Table| table.changed() != position.1 || to.is_closed();
@@ -88,7 +89,6 @@ async fn forward_changes(
             }
         }
     }
-    Some(())
 }
 
 /// Changes of claims in the order of the log: a [`Stream`] that ends when the node stops.
@@ -104,7 +104,7 @@ impl ClaimChanges {
         let (_, position) = client.changes(&prefix, None).await?;
         let (changes, received) = mpsc::channel(PAGE);
         tokio::spawn(boxed(async move {
-            forward_changes(&voters, &client, &prefix, position, &changes).await
+            forward_changes(&voters, &client, &prefix, position, &changes).await;
         }));
         Ok(ClaimChanges(received))
     }

@@ -10,6 +10,7 @@ use super::{
     TaskError, TaskInfo,
 };
 use crate::leaders::client::prefetcher::{Asking, TaskLease};
+use crate::leaders::client::vanished::QueueWorker;
 use crate::leaders::timeouts::REFRESH;
 use crate::protocol::attempts::worker_key;
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome};
@@ -313,15 +314,19 @@ impl Queue {
         self.mesh.inner.leaders.prefetcher.task_lease(&self.name, self.mesh.holder(nonce))
     }
 
+    fn queue_worker(&self, worker: u64) -> QueueWorker {
+        QueueWorker { queue: self.name.clone(), worker: worker_key(&self.mesh.holder(0), worker) }
+    }
+
     pub(super) fn note_seen_task(&self, worker: u64) {
-        let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
+        let key = self.queue_worker(worker);
         self.mesh.inner.leaders.client.seen_queues.note_task(key, self.epoch());
     }
 
     /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
     async fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
         let (seen, epoch) = (&self.mesh.inner.leaders.client.seen_queues, self.epoch());
-        let key = (self.name.clone(), worker_key(&self.mesh.holder(0), worker));
+        let key = self.queue_worker(worker);
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
             Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused(_, counts)) => {

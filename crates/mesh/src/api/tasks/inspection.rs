@@ -111,7 +111,7 @@ impl Queue {
         let client = &self.mesh.inner.leaders.client;
         let mut all = Vec::new();
         for _ in 0..MAX_OLD_PAGES {
-            let page = client.page(&self.name, (state, after), false).await?;
+            let page = client.page(&self.name, state, after, false).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else {
                 return Ok((all, None));
             };

@@ -278,7 +278,7 @@ impl Queue {
         check_queue(&self.name.text)?;
         let mut all = Vec::new();
         while all.len() < limit {
-            let page = self.mesh.inner.leaders.client.page(&self.name, (state, after), false);
+            let page = self.mesh.inner.leaders.client.page(&self.name, state, after, false);
             let mut page = page.await?;
             page.truncate(limit - all.len());
             let page = self.verified(page, Source::List).await?;

@@ -345,8 +345,7 @@ impl Queue {
             return Err(RejectionCause::OtherAuthor);
         }
         let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);
-        let is_only =
-            self.verifier().begin_attempt(&self.name, (&task.spec.id, task.fence), attempt);
+        let is_only = self.verifier().begin_attempt(&self.name, &task.spec.id, task.fence, attempt);
         if is_only { Ok(is_signed) } else { Err(RejectionCause::Forged) }
     }
 }

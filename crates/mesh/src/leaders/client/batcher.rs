@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout_at};
 
+use crate::leaders::announcements::Leader;
 use crate::leaders::context::Context;
 use crate::leaders::members::reads_version_2;
 use crate::leaders::verifier::Verifier;
@@ -30,22 +31,23 @@ const FIXED_BYTES: usize = 60;
 /// replies fits into one message.
 const MIN_REPLY_COST: usize = 125;
 
-/// A leader, and the region of its group.
-type Leader = (NodeKey, String);
-
-/// The mesh for which tasks and results are signed, and the cache that gets their roots.
-type Signing = (MeshId, Arc<Verifier>);
+/// What the sending task needs to sign tasks and results.
+struct Signing {
+    mesh: MeshId,
+    /// Its cache gets the signed roots.
+    verifier: Arc<Verifier>,
+}
 
 /// An operation that can be batched.
 pub(crate) enum Op {
-    Claim(Name, Holder, Action),
+    Claim { name: Name, holder: Holder, action: Action },
     TaskRequest(TaskRequest),
 }
 
 impl Op {
     fn bytes(&self) -> usize {
         match self {
-            Op::Claim(name, holder, _) => {
+            Op::Claim { name, holder, .. } => {
                 FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len()
             }
             Op::TaskRequest(
@@ -72,7 +74,7 @@ impl Batcher {
     pub(crate) fn start(context: &Context) -> Self {
         let handle = context.handle.clone();
         let time_limit = context.settings.longest_wait();
-        let signing = (context.node.mesh, Arc::clone(&context.verifier));
+        let signing = Signing { mesh: context.node.mesh, verifier: Arc::clone(&context.verifier) };
         let (queue, waiting) = mpsc::channel(PAGE);
         tokio::spawn(boxed(send_all(handle, waiting, time_limit, signing)));
         Batcher(queue)
@@ -94,7 +96,9 @@ async fn send_all(
     signing: Signing,
 ) {
     let Some(key) = handle.read_now(|view| Arc::clone(&view.trust().keypair)).await else { return };
-    let (mut taken, mut sent, mut sent_at) = (Vec::new(), JoinSet::new(), Instant::now());
+    let mut taken = Vec::new();
+    let mut sent = JoinSet::new();
+    let mut sent_at = Instant::now();
     while let Some(first) = queue.recv().await {
         // What arrives until the last batch is answered shares a request, and so a commit.
         let answered = async { while sent.join_next().await.is_some() {} };
@@ -112,7 +116,7 @@ async fn send_all(
         }
         for ((leader, _), mut all) in by_leader {
             sign(&mut all, &key, &signing);
-            let node = leader.0;
+            let node = leader.node;
             // Without a link, send singly, so that each caller can still cancel its own operation.
             let takes_many = || {
                 handle.read_now(move |view| {
@@ -131,13 +135,13 @@ async fn send_all(
     }
 }
 
-fn sign(all: &mut [Waiting], key: &Keypair, (mesh, verifier): &Signing) {
+fn sign(all: &mut [Waiting], key: &Keypair, signing: &Signing) {
     let pending = all.iter_mut().flat_map(|waiting| match &mut waiting.op {
         Op::TaskRequest(request) => request.op.own_signatures(),
-        Op::Claim(..) => Vec::new(),
+        Op::Claim { .. } => Vec::new(),
     });
-    for root in sign_all(&mut Vec::from_iter(pending), mesh, key) {
-        verifier.note_signed(&key.node_id(), &root);
+    for root in sign_all(&mut Vec::from_iter(pending), &signing.mesh, key) {
+        signing.verifier.note_signed(&key.node_id(), &root);
     }
 }
 
@@ -159,11 +163,13 @@ fn split(all: Vec<Waiting>, max_bytes: usize) -> Vec<Vec<Waiting>> {
     batches
 }
 
-async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, time_limit: Duration) {
-    let (mut claims, mut requests, mut replies) = (Vec::new(), Vec::new(), Vec::new());
+async fn send(handle: NodeHandle, leader: Leader, all: Vec<Waiting>, time_limit: Duration) {
+    let mut claims = Vec::new();
+    let mut requests = Vec::new();
+    let mut replies = Vec::new();
     for Waiting { op, reply } in all {
         match op {
-            Op::Claim(name, holder, action) => claims.push((name, holder, action)),
+            Op::Claim { name, holder, action } => claims.push((name, holder, action)),
             Op::TaskRequest(request) => requests.push(request),
         }
         replies.push(reply);
@@ -173,7 +179,7 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, tim
         Err(claims) if requests.is_empty() => Query::Claims(claims),
         Err(_) => Query::TaskRequests(requests),
     };
-    let request = typed::batch(query).for_group(region);
+    let request = typed::batch(query).for_group(leader.region);
     let given_up = async {
         for reply in &mut replies {
             reply.closed().await;
@@ -183,7 +189,7 @@ async fn send(handle: NodeHandle, (node, region): Leader, all: Vec<Waiting>, tim
         biased;
         // A request that still waits for a link must not take a claim that nobody wants any more.
         () = given_up => return,
-        answer = handle.ask(node, request, time_limit) => answer,
+        answer = handle.ask(leader.node, request, time_limit) => answer,
     };
     let Some(outcomes) = answer.ok().filter(|all| all.len() == replies.len()) else { return };
     for (reply, outcome) in replies.into_iter().zip(outcomes) {

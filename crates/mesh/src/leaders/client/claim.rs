@@ -89,7 +89,10 @@ impl Claim {
         let Claim { client, name, holder, fence, deadline, may_be_held: true } = self else {
             return;
         };
-        let (client, name, holder, fence) = (&*client, &*name, &*holder, *fence);
+        let client = &*client;
+        let name = &*name;
+        let holder = &*holder;
+        let fence = *fence;
         let renew = |next: Deadline| async move {
             match client.act(name, holder, Action::Renew(next.ttl())).await {
                 Ok(granted) if granted == Some(fence) => Renewal::Granted,
@@ -121,7 +124,8 @@ impl Claim {
     /// After any error, somebody else may do the work again.
     pub async fn done_for(mut self, time: Duration) -> Result<(), ClaimError> {
         loop {
-            let (name, holder) = (self.name.clone(), self.holder.clone());
+            let name = self.name.clone();
+            let holder = self.holder.clone();
             match self.client.act_v2(name, holder, TaskOp::DoneFor(time)).await {
                 Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
                 result => {

@@ -11,20 +11,29 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// Changes within this time are reported together.
 const COALESCE: Duration = Duration::from_millis(100);
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LeaseKey {
+    agent: String,
+    name: String,
+    /// The nonce of a claim or a path, or the fence of a task, which tells leases of one name apart.
+    id: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Holds {
-    /// When each lease ends, by its agent, its name, and its nonce or fence.
-    ends: Mutex<BTreeMap<(String, String, u64), Instant>>,
+    /// When each lease ends.
+    ends: Mutex<BTreeMap<LeaseKey, Instant>>,
     changed: Notify,
 }
 
 impl Holds {
     /// Records that `agent` has a lease for `ttl` from now; `None` means that the lease has ended.
-    pub(crate) fn note(&self, agent: &str, name: &str, number: u64, ttl: Option<Duration>) {
+    pub(crate) fn note(&self, agent: &str, name: &str, id: u64, ttl: Option<Duration>) {
         if agent.is_empty() {
             return;
         }
-        let (key, mut ends) = ((agent.into(), name.into(), number), self.ends.lock());
+        let key = LeaseKey { agent: agent.into(), name: name.into(), id };
+        let mut ends = self.ends.lock();
         let before = match ttl {
             Some(ttl) => ends.insert(key, Instant::now() + ttl),
             None => ends.remove(&key),
@@ -35,7 +44,7 @@ impl Holds {
     }
 
     /// Calls `tell` with the agents that hold something, whenever these may have changed.
-    pub(crate) async fn follow(&self, tell: impl Fn(BTreeSet<String>)) -> Option<()> {
+    pub(crate) async fn follow(&self, tell: impl Fn(BTreeSet<String>)) {
         let mut next_end = None;
         loop {
             match next_end {
@@ -43,10 +52,11 @@ impl Holds {
                 None => self.changed.notified().await,
             }
             sleep(COALESCE).await;
-            let (now, mut ends) = (Instant::now(), self.ends.lock());
+            let now = Instant::now();
+            let mut ends = self.ends.lock();
             ends.retain(|_, end| *end > now);
             next_end = ends.values().min().copied();
-            let agents = ends.keys().map(|(agent, ..)| agent.clone()).collect();
+            let agents = ends.keys().map(|key| key.agent.clone()).collect();
             drop(ends);
             tell(agents);
         }

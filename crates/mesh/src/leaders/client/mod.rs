@@ -8,7 +8,7 @@ mod holds;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod tasks;
-mod vanished;
+pub(crate) mod vanished;
 pub(crate) mod voter_status;
 
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::context::Context;
 use super::timeouts::{timeout_for, until_overdue};
 use crate::error::Stopped;
+use crate::leaders::announcements::Leader;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
 use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed, typed};
 use batcher::{Batcher, Op};
@@ -107,7 +108,8 @@ impl Client {
     }
 
     async fn ask_leaders(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
-        let (began, mut groups) = (Instant::now(), self.context.announcements.subscribe());
+        let began = Instant::now();
+        let mut groups = self.context.announcements.subscribe();
         let leader = || self.context.announcements.leader_for(region);
         let mut is_retry = false;
         loop {
@@ -115,7 +117,7 @@ impl Client {
                 return Err(Stopped.into());
             }
             let before = leader();
-            if let Some((group, node)) = before.clone() {
+            if let Some(Leader { node, region: group }) = before.clone() {
                 let replaced =
                     async { while leader() == before && groups.changed().await.is_ok() {} };
                 // Boxed on first use, because every request would carry and copy these futures.
@@ -159,7 +161,7 @@ impl Client {
 
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
         let op = match query {
-            Query::Claim(name, holder, action) => Op::Claim(name, holder, action),
+            Query::Claim(name, holder, action) => Op::Claim { name, holder, action },
             Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
                 // A long poll would hold up the answers of its batch.
                 request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
@@ -177,7 +179,7 @@ impl Client {
                 return self.context.handle.ask_untyped(node, &request, limit).await.ok();
             }
         };
-        self.batcher.ask((node, group), op).await.map(Answer::Outcome)
+        self.batcher.ask(Leader { node, region: group }, op).await.map(Answer::Outcome)
     }
 
     /// Sends a request again and again while its first copy is still awaited. A node drops requests

@@ -13,6 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Client;
+use super::vanished::QueueWorker;
 use crate::leaders::validation::check_request;
 use crate::leaders::verifier::Cache;
 use crate::protocol::attempts::{FinishAndTake, TakeRequest, WorkerKey, worker_key};
@@ -34,8 +35,6 @@ const MAX_LONG_POLLS: usize = 64;
 const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(2);
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-type Key = (Name, WorkerKey);
-
 pub(crate) struct Prefetcher {
     client: Arc<Client>,
     state: Mutex<State>,
@@ -45,7 +44,7 @@ pub(crate) struct Prefetcher {
 
 #[derive(Default)]
 struct State {
-    workers: BTreeMap<Key, Worker>,
+    workers: BTreeMap<QueueWorker, Worker>,
     /// The worker of each attempt, by the hash of its queue, agent and fence.
     attempts: Cache<WorkerKey, u64>,
     /// The hashes of recent nonces, and whether each was used again. The leader may have a task
@@ -175,7 +174,7 @@ impl State {
         self.nonces.get(&nonce) != Some(false)
     }
 
-    fn begin_long_poll(&mut self, key: &Key) -> Option<TakeRequest> {
+    fn begin_long_poll(&mut self, key: &QueueWorker) -> Option<TakeRequest> {
         let worker = self.workers.get_mut(key)?;
         let waits = !worker.take.wait.is_zero() && !worker.take.until_empty;
         let is_free = worker.asking == 0 && !worker.has_long_poll;
@@ -186,7 +185,7 @@ impl State {
         })
     }
 
-    fn register(&mut self, key: &Key, take: TakeRequest) -> Option<&mut Worker> {
+    fn register(&mut self, key: &QueueWorker, take: TakeRequest) -> Option<&mut Worker> {
         let now = Instant::now();
         if !self.workers.contains_key(key) {
             self.workers.retain(|_, it| {
@@ -205,7 +204,8 @@ impl State {
         }
         let is_prompt = worker.finished.is_some_and(|(at, _)| now < at + WINDOW);
         worker.is_looping = has_same_authors && is_prompt;
-        (worker.take, worker.asked_at) = (take, now);
+        worker.take = take;
+        worker.asked_at = now;
         worker.asking += 1;
         Some(worker)
     }
@@ -214,23 +214,25 @@ impl State {
 /// A prefetch that has no answer yet. If it brings no task, a waiter asks the leader itself.
 struct PendingPrefetch {
     prefetcher: Arc<Prefetcher>,
-    key: Key,
+    key: QueueWorker,
     authors: Vec<NodeKey>,
     /// After this, too little is left of the lease of its task.
     usable_until: Instant,
 }
 
 impl PendingPrefetch {
-    fn begin(prefetcher: &Arc<Prefetcher>, key: &Key, take: &TakeRequest) -> Self {
+    fn begin(prefetcher: &Arc<Prefetcher>, key: &QueueWorker, take: &TakeRequest) -> Self {
         prefetcher.with_worker(key, |worker| worker.pending_prefetches += 1);
-        let (prefetcher, key, authors) =
-            (Arc::clone(prefetcher), key.clone(), take.authors.clone());
+        let prefetcher = Arc::clone(prefetcher);
+        let key = key.clone();
+        let authors = take.authors.clone();
         PendingPrefetch { prefetcher, key, authors, usable_until: Instant::now() + take.ttl / 2 }
     }
 
     /// Gives its task to a waiter, or keeps it if the worker may still come in time.
     fn deliver(&self, task: Box<Task>, lease: TaskLease) {
-        let (state, now) = (&mut *self.prefetcher.state.lock(), Instant::now());
+        let state = &mut *self.prefetcher.state.lock();
+        let now = Instant::now();
         let Some(worker) = state.workers.get_mut(&self.key) else { return };
         if worker.take.authors != self.authors || now >= self.usable_until {
             worker.is_looping = false;
@@ -265,7 +267,7 @@ impl Drop for PendingPrefetch {
 /// A worker's request for a task, while it is under way.
 pub(crate) struct Asking {
     prefetcher: Arc<Prefetcher>,
-    key: Key,
+    key: QueueWorker,
     holder: Holder,
     is_idle: bool,
 }
@@ -281,7 +283,7 @@ impl Asking {
         let (waiter, delivered) = oneshot::channel();
         let wait = {
             let state = &mut self.prefetcher.state.lock();
-            if state.is_repeated(&self.key.0, &self.holder) {
+            if state.is_repeated(&self.key.queue, &self.holder) {
                 return None;
             }
             let worker = state.workers.get_mut(&self.key)?;
@@ -296,7 +298,7 @@ impl Asking {
             wait.min(worker.lease() / 4)
         };
         let next = timeout(wait, delivered).await.ok()?.ok()?;
-        if self.prefetcher.state.lock().is_repeated(&self.key.0, &self.holder) {
+        if self.prefetcher.state.lock().is_repeated(&self.key.queue, &self.holder) {
             return None;
         }
         // After a pause of this process, the timer may not have run yet.
@@ -307,7 +309,7 @@ impl Asking {
     pub(crate) async fn until_given_back(&self) {
         let mut all = self.prefetcher.give_backs.subscribe();
         let mut own = all.borrow().clone();
-        own.retain(|(name, holder)| *name == self.key.0 && holder.agent == self.holder.agent);
+        own.retain(|(name, holder)| *name == self.key.queue && holder.agent == self.holder.agent);
         if !own.is_empty() {
             let given_back = all.wait_for(|all| own.iter().all(|entry| !all.contains(entry)));
             drop(timeout(GIVE_BACK_TIMEOUT, given_back).await);
@@ -316,7 +318,9 @@ impl Asking {
 
     /// The worker gets a prefetched task.
     pub(crate) fn hand_over(&self, id: &str, fence: u64, ttl: Duration) {
-        let (name, holder, now) = (self.key.0.clone(), self.holder.clone(), Instant::now());
+        let name = self.key.queue.clone();
+        let holder = self.holder.clone();
+        let now = Instant::now();
         let op = TaskOp::Confirm(id.into(), fence, ttl);
         let request = TaskRequest { name: name.clone(), holder, op };
         let unconfirmed = Unconfirmed { request, due: now + WINDOW, expires: now + ttl };
@@ -328,8 +332,8 @@ impl Asking {
     /// The worker gets the attempt with this fence, from here or from the leader.
     pub(crate) fn note_attempt(&self, fence: u64) {
         let state = &mut self.prefetcher.state.lock();
-        let attempt = state.hash(&self.key.0, &self.holder.agent, fence);
-        state.attempts.insert(attempt, self.key.1);
+        let attempt = state.hash(&self.key.queue, &self.holder.agent, fence);
+        state.attempts.insert(attempt, self.key.worker);
     }
 
     pub(crate) fn note_empty(&mut self) {
@@ -353,7 +357,11 @@ impl Prefetcher {
         Prefetcher { client, state: Mutex::default(), give_backs: watch::Sender::default() }
     }
 
-    fn with_worker<R>(&self, key: &Key, change: impl FnOnce(&mut Worker) -> R) -> Option<R> {
+    fn with_worker<R>(
+        &self,
+        key: &QueueWorker,
+        change: impl FnOnce(&mut Worker) -> R,
+    ) -> Option<R> {
         self.state.lock().workers.get_mut(key).map(change)
     }
 
@@ -371,10 +379,10 @@ impl Prefetcher {
         let TaskRequest { name, holder, op: TaskOp::TakeAs(take) } = request else {
             return Ok(None);
         };
-        let key = (name, worker_key(&holder, take.worker));
+        let key = QueueWorker { queue: name, worker: worker_key(&holder, take.worker) };
         let state = &mut self.state.lock();
-        state.note_nonce(&key.0, &holder);
-        let is_repeated = state.is_repeated(&key.0, &holder);
+        state.note_nonce(&key.queue, &holder);
+        let is_repeated = state.is_repeated(&key.queue, &holder);
         let Some(worker) = state.register(&key, take) else { return Ok(None) };
         worker.is_looping &= !is_repeated;
         Ok(Some(Asking { prefetcher: Arc::clone(self), key, holder, is_idle: false }))
@@ -408,10 +416,8 @@ impl Prefetcher {
     }
 
     async fn confirm(&self, request: TaskRequest) -> Result<(), ClaimError> {
-        let (name, TaskOp::Confirm(_, fence, _)) = (request.name.clone(), &request.op) else {
-            return Ok(());
-        };
-        let fence = *fence;
+        let TaskOp::Confirm(_, fence, _) = request.op else { return Ok(()) };
+        let name = request.name.clone();
         self.client.request(request).await?;
         self.needs_no_confirmation(name, fence);
         Ok(())
@@ -429,10 +435,11 @@ impl Prefetcher {
         let Some((key, take)) = self.prepare_finish(&request) else {
             return self.client.request(request).await;
         };
-        let (mut prefetch, began) = (None, Instant::now());
+        let mut prefetch = None;
+        let began = Instant::now();
         if let Some(take) = take {
             request.holder.nonce = self.client.context.random();
-            let lease = self.task_lease(&key.0, request.holder.clone());
+            let lease = self.task_lease(&key.queue, request.holder.clone());
             // Drop order: a waiter that wakes after an error has to see the give-back.
             prefetch = Some((lease, PendingPrefetch::begin(self, &key, &take)));
             request.op = FinishAndTake::of(request.op, take, true);
@@ -458,7 +465,7 @@ impl Prefetcher {
     }
 
     /// The worker that finishes, and its request if a task is to be prefetched for it.
-    fn prepare_finish(&self, request: &TaskRequest) -> Option<(Key, Option<TakeRequest>)> {
+    fn prepare_finish(&self, request: &TaskRequest) -> Option<(QueueWorker, Option<TakeRequest>)> {
         let TaskRequest { name, holder, op: TaskOp::Finish(_, fence, ..) } = request else {
             return None;
         };
@@ -467,25 +474,27 @@ impl Prefetcher {
             unconfirmed.due = Instant::now() + RESEND;
         }
         let attempt = state.hash(name, &holder.agent, *fence);
-        let key = (name.clone(), state.attempts.get(&attempt)?);
+        let key = QueueWorker { queue: name.clone(), worker: state.attempts.get(&attempt)? };
         let worker = state.workers.get_mut(&key)?;
         let take = worker.wants_prefetch().then(|| worker.prefetch_request());
         Some((key, take))
     }
 
     /// Lets the leader prefetch the next task in the commit that adds it.
-    fn start_long_poll(self: &Arc<Self>, key: Key, holder: Holder) {
+    fn start_long_poll(self: &Arc<Self>, key: QueueWorker, holder: Holder) {
         let Some(take) = self.state.lock().begin_long_poll(&key) else { return };
-        let (prefetcher, pending) = (Arc::clone(self), PendingPrefetch::begin(self, &key, &take));
+        let prefetcher = Arc::clone(self);
+        let pending = PendingPrefetch::begin(self, &key, &take);
         spawn(async move {
             let holder = Holder { nonce: prefetcher.client.context.random(), ..holder };
-            let lease = prefetcher.task_lease(&key.0, holder.clone());
-            let request = TaskRequest { name: key.0.clone(), holder, op: TaskOp::Prefetch(take) };
+            let lease = prefetcher.task_lease(&key.queue, holder.clone());
+            let request =
+                TaskRequest { name: key.queue.clone(), holder, op: TaskOp::Prefetch(take) };
             match prefetcher.client.request(request).await {
                 Ok(Outcome::Task(TaskOutcome::Taken(task))) => {
                     prefetcher.client.context.verifier.warm_cache(
                         &prefetcher.client.context.node.mesh,
-                        &key.0,
+                        &key.queue,
                         &task,
                     );
                     pending.deliver(task, lease);
@@ -512,7 +521,8 @@ impl Prefetcher {
 
     /// Gives back and confirms what is due. Returns whether anything is left.
     fn on_timer(self: &Arc<Self>) -> bool {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         let mut has_tasks = false;
         for worker in state.workers.values_mut() {
             let before = worker.prefetched.len();
@@ -524,7 +534,8 @@ impl Prefetcher {
         state.unconfirmed.retain(|_, unconfirmed| now < unconfirmed.expires && !has_stopped);
         for unconfirmed in state.unconfirmed.values_mut().filter(|it| it.due <= now) {
             unconfirmed.due = now + RESEND;
-            let (prefetcher, request) = (Arc::clone(self), unconfirmed.request.clone());
+            let prefetcher = Arc::clone(self);
+            let request = unconfirmed.request.clone();
             spawn(async move { drop(prefetcher.confirm(request).await) });
         }
         state.has_timer = has_tasks || !state.unconfirmed.is_empty();

@@ -25,8 +25,19 @@ const TASK_QUOTA_VERSION: u8 = 4;
 /// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
 
-/// The epoch of a group and its term.
-type EpochAndTerm = Option<(u16, u64)>;
+/// Tells the leaders of a scope apart, also across a recovery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Leadership {
+    epoch: u16,
+    term: u64,
+}
+
+/// A claim that has found no leader.
+#[derive(Clone, Copy, Debug)]
+struct FailedClaim {
+    at: Instant,
+    leadership: Option<Leadership>,
+}
 
 /// The result of a probe or a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,8 +62,8 @@ pub(crate) struct Known {
     pub(crate) quotas: Option<Arc<GroupQuotas>>,
     /// Whether the last claim was refused because of the quota.
     pub(crate) is_full: bool,
-    /// When the last claim ended and who led then, if it failed.
-    claim_failed: Option<(Instant, EpochAndTerm)>,
+    /// The last claim, if it failed.
+    claim_failed: Option<FailedClaim>,
     /// When the last probe ended.
     probed: Option<Instant>,
     is_probing: bool,
@@ -75,11 +86,11 @@ impl Probes {
 }
 
 impl Client {
-    fn epoch_and_term(&self, region: &str) -> EpochAndTerm {
+    fn leadership(&self, region: &str) -> Option<Leadership> {
         self.context
             .announcements
             .deciding(region)
-            .map(|announced| (announced.group.epoch, announced.term.0))
+            .map(|announced| Leadership { epoch: announced.group.epoch, term: announced.term.0 })
     }
 
     /// Notes the result of a claim.
@@ -87,14 +98,16 @@ impl Client {
         let now = Instant::now();
         self.probes.of(region).send_modify(|known| match result {
             Ok(_) | Err(ClaimError::Taken(_) | ClaimError::Lost | ClaimError::Full) => {
-                (known.last, known.claim_failed) = (Some((Verdict::Works, now)), None);
+                known.last = Some((Verdict::Works, now));
+                known.claim_failed = None;
                 known.is_full = *result == Err(ClaimError::Full);
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
             Err(ClaimError::Version(_) | ClaimError::MissingRight(_)) => {}
             Err(_) => {
-                known.claim_failed = Some((now, self.epoch_and_term(region)));
+                known.claim_failed =
+                    Some(FailedClaim { at: now, leadership: self.leadership(region) });
                 // An earlier failed probe names the cause more precisely, so keep it.
                 if !known.fails() {
                     known.last = Some((Verdict::Silent, now));
@@ -161,9 +174,10 @@ impl Client {
             let now = Instant::now();
             // A claim that has ended meanwhile is better evidence than a probe.
             let is_newest = known.last.is_none_or(|(_, at)| at <= begun);
-            let has_just_failed = known.claim_failed.is_some_and(|(at, epoch_and_term)| {
-                now < at + FAILURE_COUNTS && epoch_and_term == self.epoch_and_term(region)
-            });
+            let has_just_failed =
+                known.claim_failed.is_some_and(|FailedClaim { at, leadership }| {
+                    now < at + FAILURE_COUNTS && leadership == self.leadership(region)
+                });
             let counts = match verdict {
                 Verdict::Works => (is_newest || has_failed) && !has_just_failed,
                 Verdict::Silent | Verdict::NotStored => is_newest,
@@ -172,9 +186,11 @@ impl Client {
                 known.last = Some((verdict, now));
             }
             if let Ok(Some((claims, quotas))) = answer {
-                (known.room, known.quotas) = (Some(claims), quotas);
+                known.room = Some(claims);
+                known.quotas = quotas;
             }
-            (known.probed, known.is_probing) = (Some(now), false);
+            known.probed = Some(now);
+            known.is_probing = false;
         });
     }
 

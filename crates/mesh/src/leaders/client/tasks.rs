@@ -91,7 +91,8 @@ impl Client {
     /// Asks the leader something that needs `version`. `bytes` is the length of the request.
     async fn ask_in_version(
         &self,
-        (region, version): (&str, u8),
+        region: &str,
+        version: u8,
         query: Query,
         bytes: usize,
     ) -> Result<Answer, ClaimError> {
@@ -142,7 +143,7 @@ impl Client {
         query: Query,
         bytes: usize,
     ) -> Result<Answer, ClaimError> {
-        let leader = self.context.announcements.leader_for(region).map(|(_, leader)| leader);
+        let leader = self.context.announcements.leader_for(region).map(|leader| leader.node);
         let Some(leader) = leader.filter(|leader| *leader != self.context.me) else {
             return self.ask_untyped(region, query).await;
         };
@@ -174,7 +175,7 @@ impl Client {
             let TaskRequest { name, holder, op } = &request;
             let Typed { body: query, read_reply } = typed::task_request(request.clone());
             let answer =
-                self.ask_in_version((&name.region, op.version()), query, request.weight()).await;
+                self.ask_in_version(&name.region, op.version(), query, request.weight()).await;
             self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
             let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
             if let Outcome::Refused(refusal) = outcome {
@@ -190,8 +191,8 @@ impl Client {
                 }
                 (TaskOp::FinishAndTake(both), _) => {
                     note(&name.text, both.fence, None);
-                    if let (Outcome::Task(TaskOutcome::Taken(task)), false) =
-                        (&outcome, both.is_prefetch)
+                    if let Outcome::Task(TaskOutcome::Taken(task)) = &outcome
+                        && !both.is_prefetch
                     {
                         note(&name.text, task.fence, Some(both.take.ttl));
                     }
@@ -250,9 +251,10 @@ impl Client {
     ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
         Box::pin(async move {
             loop {
-                let (version, bytes) = (task_query.version(), task_query.weight());
+                let version = task_query.version();
+                let bytes = task_query.weight();
                 let query = Query::ReadQueue(name.clone(), task_query);
-                let answer = self.ask_in_version((&name.region, version), query, bytes).await;
+                let answer = self.ask_in_version(&name.region, version, query, bytes).await;
                 match (answer, fallback.take()) {
                     (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
                     (answer, _) => return answer,
@@ -265,7 +267,8 @@ impl Client {
     pub(crate) async fn page(
         &self,
         name: &Name,
-        (state, after): (Option<TaskState>, u64),
+        state: Option<TaskState>,
+        after: u64,
         with_history: bool,
     ) -> Result<Vec<Task>, ClaimError> {
         let new = typed::tasks(TaskQuery::TasksInFull(state, after, with_history));
@@ -285,15 +288,16 @@ impl Client {
         let _polling = poll_lock.lock().await;
         let mut groups = self.context.announcements.subscribe();
         let leader = || self.context.announcements.leader_for(&name.region);
-        while let Some((region, node)) = leader() {
-            let before = Some((region.clone(), node));
+        while let Some(before) = leader() {
             let query = typed::counts(TaskQuery::Wait { until_empty });
-            let request = query.for_queue(name.clone()).for_group(region);
-            let replaced = async { while leader() == before && groups.changed().await.is_ok() {} };
+            let request = query.for_queue(name.clone()).for_group(before.region.clone());
+            let replaced = async {
+                while leader().as_ref() == Some(&before) && groups.changed().await.is_ok() {}
+            };
             let limit = LONG_POLL + self.context.settings.failover;
             let answer = tokio::select! {
                 biased;
-                answer = self.context.handle.ask(node, request, limit) => answer,
+                answer = self.context.handle.ask(before.node, request, limit) => answer,
                 () = replaced => return,
             };
             let Ok(counts) = answer else { break };
@@ -305,8 +309,8 @@ impl Client {
     }
 
     pub(crate) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
-        let (mut all, mut name) =
-            (BTreeSet::new(), Name { region: region.into(), text: "".into() });
+        let mut all = BTreeSet::new();
+        let mut name = Name { region: region.into(), text: "".into() };
         loop {
             let before = all.len();
             for (queue, _) in self.task_query(&name, typed::queues()).await? {
@@ -321,20 +325,14 @@ impl Client {
 
     /// Tells the leader that the connection of a worker has ended. If that fails, the worker is
     /// listed until its leases end.
-    pub(crate) async fn report_disconnected(
-        &self,
-        name: Name,
-        holder: Holder,
-        id: u64,
-    ) -> Option<()> {
-        let leader = NodeId(self.context.announcements.deciding(&name.region)?.leader);
-        self.context
-            .handle
-            .protocol_of(leader)
-            .await?
-            .filter(|version| *version >= DISCONNECT_VERSION)?;
+    pub(crate) async fn report_disconnected(&self, name: Name, holder: Holder, id: u64) {
+        let Some(known) = self.context.announcements.deciding(&name.region) else { return };
+        let version = self.context.handle.protocol_of(NodeId(known.leader)).await.flatten();
+        if version.is_none_or(|version| version < DISCONNECT_VERSION) {
+            return;
+        }
         let region = name.region.clone();
         let answer = self.ask_untyped(&region, Query::WorkerDisconnected(name, holder, id)).await;
-        answer.or_debug("the leader is not told that a worker has disconnected").map(drop)
+        answer.or_debug("the leader is not told that a worker has disconnected");
     }
 }

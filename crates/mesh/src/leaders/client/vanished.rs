@@ -13,7 +13,11 @@ use crate::protocol::tasks::Counts;
 const MAX_WORKERS: usize = 1_024;
 
 /// A worker at its queue.
-type Key = (Name, WorkerKey);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueueWorker {
+    pub(crate) queue: Name,
+    pub(crate) worker: WorkerKey,
+}
 
 struct Seen {
     last: Counts,
@@ -21,24 +25,24 @@ struct Seen {
 }
 
 #[derive(Default)]
-pub(crate) struct SeenQueues(Mutex<BTreeMap<Key, Seen>>);
+pub(crate) struct SeenQueues(Mutex<BTreeMap<QueueWorker, Seen>>);
 
 impl SeenQueues {
     /// The worker has got a task from the leaders of `epoch`, so its queue has at least that one.
-    pub(crate) fn note_task(&self, key: Key, epoch: u16) {
+    pub(crate) fn note_task(&self, key: QueueWorker, epoch: u16) {
         let mut counts = Counts::default().in_epoch(epoch);
         counts.held = 1;
         entry(&mut self.0.lock(), key, counts);
     }
 
     /// How many tasks the queue had when the worker last saw it.
-    pub(crate) fn total(&self, key: &Key) -> u64 {
+    pub(crate) fn total(&self, key: &QueueWorker) -> u64 {
         self.0.lock().get(key).map_or(0, |seen| seen.last.total())
     }
 
     /// The worker has got no task. If the queue is empty, this forgets the worker, and returns how
     /// many tasks were lost while it worked. Otherwise it returns 0.
-    pub(crate) fn note_counts(&self, key: Key, counts: Counts) -> u64 {
+    pub(crate) fn note_counts(&self, key: QueueWorker, counts: Counts) -> u64 {
         let mut all = self.0.lock();
         if counts.is_empty() {
             return all.remove(&key).map_or(0, |seen| seen.lost_until(&counts));
@@ -55,7 +59,7 @@ impl Seen {
     }
 }
 
-fn entry(all: &mut BTreeMap<Key, Seen>, key: Key, first: Counts) -> &mut Seen {
+fn entry(all: &mut BTreeMap<QueueWorker, Seen>, key: QueueWorker, first: Counts) -> &mut Seen {
     if all.len() >= MAX_WORKERS && !all.contains_key(&key) {
         all.pop_first();
     }

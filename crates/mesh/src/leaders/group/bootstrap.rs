@@ -1,6 +1,7 @@
 //! Starts the first Raft group of a mesh that was founded before its nodes ran (ADR 0079). An empty
 //! disk does not show whether there has been a group, so all founding nodes are asked.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,16 +40,12 @@ pub(crate) async fn knows_no_group(voters: &Voters) -> Option<bool> {
 
 /// Starts the group once all other founding nodes confirm that they know of none. Gives up if
 /// this node hears of one first.
-pub(crate) async fn start_first(
-    voters: Arc<Voters>,
-    first: FirstGroup,
-    until: WallMs,
-) -> Option<()> {
+pub(crate) async fn start_first(voters: Arc<Voters>, first: FirstGroup, until: WallMs) {
     let mut rounds = 0_u32;
     loop {
         sleep(ASK_EVERY).await;
         match knows_no_group(&voters).await {
-            Some(false) => return None,
+            Some(false) => return,
             Some(true) => {}
             None => continue,
         }
@@ -66,16 +63,18 @@ pub(crate) async fn start_first(
         let help = "if all disks were lost, restore a backup. To go on without the claims and \
                     tasks, run `knhk-mesh leaders recover --key operator.key --yes`";
         tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first leaders");
-        return None;
+        return;
     }
-    begin(&voters, first.group).await?;
-    move_to_newest_version(&voters).await
+    if begin(&voters, first.group).await.or_warn("the first leader cannot start").is_some() {
+        move_to_newest_version(&voters).await;
+    }
 }
 
 /// Those of `nodes` that know of a group, or do not answer.
 async fn unconfirmed(voters: &Voters, nodes: &[NodeId]) -> Vec<NodeId> {
     let asked = JoinSet::from_iter(nodes.iter().map(|&node| {
-        let (handle, limit) = (voters.context.handle.clone(), voters.context.settings.failover);
+        let handle = voters.context.handle.clone();
+        let limit = voters.context.settings.failover;
         async move {
             let answer = handle.ask(node.0, typed::knows_no_group(), limit).await;
             answer.is_err().then_some(node)
@@ -84,31 +83,30 @@ async fn unconfirmed(voters: &Voters, nodes: &[NodeId]) -> Vec<NodeId> {
     asked.join_all().await.into_iter().flatten().collect()
 }
 
-async fn begin(voters: &Voters, group: GroupId) -> Option<()> {
+async fn begin(voters: &Voters, group: GroupId) -> io::Result<()> {
     let mut table = Table::default();
     // If all disks were lost, workers may still have fences of the group before.
     table.skip_fences(group.epoch, voters.context.clock.now().0);
     let parts = table.export_commands(None, group.epoch);
-    let voter = voters.join(group, table).await.or_warn("the first leader cannot start")?;
+    let voter = voters.join(group, table).await?;
     let founded_ms = voters.context.clock.now().0;
     voter.learners.origin.get_or_init(|| Origin { founded_ms, ..Origin::default() });
     for part in parts {
-        voter.found(part).await.or_debug("the first group has not begun")?;
+        voter.found(part).await.map_err(io::Error::other)?;
     }
     announcement(&voter).into_iter().for_each(|own| voters.context.announcements.learn(own));
-    Some(())
+    Ok(())
 }
 
 /// Moves the mesh to the newest protocol version at once. All founding nodes have answered, so
 /// no outdated member can be behind a seed that has not.
-async fn move_to_newest_version(voters: &Voters) -> Option<()> {
+async fn move_to_newest_version(voters: &Voters) {
     // An outdated member may have joined already.
     for _ in 0..QUIET_ROUNDS {
-        let version = voters.context.handle.raise_version_without_seeds().await?;
-        if version == knhk_mesh_core::PROTOCOL_VERSION {
+        let version = voters.context.handle.raise_version_without_seeds().await;
+        if version.is_none_or(|version| version == knhk_mesh_core::PROTOCOL_VERSION) {
             break;
         }
         sleep(ASK_EVERY).await;
     }
-    Some(())
 }

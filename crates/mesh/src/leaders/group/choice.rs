@@ -85,7 +85,9 @@ fn plan_with(
         return Some(chosen);
     }
     let absent = lasting.iter().copied().filter(may_vote).filter(|voter| voter.state > worst);
-    if let (2, Some(absent)) = (pool.len(), absent.min_by_key(|voter| voter.state)) {
+    if pool.len() == 2
+        && let Some(absent) = absent.min_by_key(|voter| voter.state)
+    {
         // Without a spare, keep the absent third voter: shrinking to one would risk everything on
         // one disk.
         pool.push(absent);

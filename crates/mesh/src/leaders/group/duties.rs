@@ -11,6 +11,7 @@ use knhk_mesh_core::node::Node;
 use tokio::time::sleep;
 
 use super::exclusion::{apply_exclusions, excluded_nodes, exclusion_changes};
+use crate::error::Stopped;
 use crate::leaders::raft::learners::trailer;
 use crate::leaders::raft::rollback::campaign_above;
 use crate::leaders::raft::voter::Voter;
@@ -21,18 +22,23 @@ use crate::protocol::{Announcement, Command, NodeKey, VoterId};
 /// time since the last batch.
 const TICK_EVERY: Duration = Duration::from_secs(30);
 
-/// Waits until `voter` leads a majority; `None` if it has stopped.
-pub(crate) async fn until_leading(voter: &Voter) -> Option<()> {
+/// Waits until `voter` leads a majority. Fails if it has stopped.
+pub(crate) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
     while !voter.has_quorum() {
         if voter.raft.metrics().borrow().state.is_leader() && voter.runs() {
             sleep(voter.context.settings.heartbeat).await;
         } else {
             // Unlike `metrics()`, this does not wake the task for each log entry.
-            voter.raft.server_metrics().wait_for(|now| now.state.is_leader()).await.ok()?;
-            voter.raft.is_initialized().await.ok()?;
+            voter
+                .raft
+                .server_metrics()
+                .wait_for(|now| now.state.is_leader())
+                .await
+                .map_err(|_| Stopped)?;
+            voter.raft.is_initialized().await.map_err(|_| Stopped)?;
         }
     }
-    Some(())
+    Ok(())
 }
 
 /// Announces the group whenever it changes, and advances the clock of its table.
@@ -42,7 +48,7 @@ pub(crate) async fn announce_and_tick(voter: Arc<Voter>) {
     voter.context.announcements.read().await;
     let Some(mut exclusions) = exclusion_changes(&voter.context).await else { return };
     let mut excluded = None;
-    while until_leading(&voter).await.is_some() {
+    while until_leading(&voter).await.is_ok() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
         if !voter.is_current() || needs_tick(&voter) {
@@ -116,13 +122,15 @@ pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
 }
 
 /// A log that was lost may have announced a later term, which members would follow for ever.
-async fn overtake_lost_announcement(voter: &Voter) -> Option<()> {
-    let own = announcement(voter)?;
-    let known = voter.context.announced(&own.group.region).filter(|it| it.group == own.group)?;
+async fn overtake_lost_announcement(voter: &Voter) {
+    let Some(own) = announcement(voter) else { return };
+    let known = voter.context.announced(&own.group.region).filter(|it| it.group == own.group);
+    let Some(known) = known else { return };
     let is_lost = (known.leader == own.leader && own.voters.len() == 1)
         || voter.context.announcements.lost_seats(&known).len() == known.voters.len();
-    (is_lost && (known.term, known.index) > (own.term, own.index)).then_some(())?;
-    campaign_above(voter, known.term.0).await
+    if is_lost && (known.term, known.index) > (own.term, own.index) {
+        campaign_above(voter, known.term.0).await;
+    }
 }
 
 #[cfg(test)]

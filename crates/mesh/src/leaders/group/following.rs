@@ -46,11 +46,11 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
 
 /// Deletes the voter of `scope` if a newer group has replaced its group, or if its group has
 /// replaced this voter.
-async fn retire(voters: &Voters, scope: Scope) -> Option<()> {
+async fn retire(voters: &Voters, scope: Scope) {
     let mut tasks = voters.tasks[scope as usize].lock().await;
-    let voter = voters.voter(scope)?;
+    let Some(voter) = voters.voter(scope) else { return };
     let owner = &voter.log.owner;
-    let known = voters.context.announced(&owner.group.region)?;
+    let Some(known) = voters.context.announced(&owner.group.region) else { return };
     // A learner may become a voter with an entry that it has not received.
     let members = voter.members();
     let may_be_needed = members.membership().get_node(&owner.id).is_some()
@@ -69,11 +69,11 @@ async fn retire(voters: &Voters, scope: Scope) -> Option<()> {
         voters.stop_voter(scope, &mut tasks).await;
         // A single voter may have lost entries that only this learner has.
         let is_learner = members.voter_ids().count() == 1 && !voter.is_voter();
-        if !is_replaced || (is_learner && voter.log.state().end().head != 0) {
-            voters.set_aside(&voter.log).await.or_warn("a superseded log cannot be saved")?;
+        let has_to_be_kept = !is_replaced || (is_learner && voter.log.state().end().head != 0);
+        if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
+            tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
+        } else if let Some(folder) = &voters.folder {
+            log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
         }
-        log::remove(voters.folder.as_ref()?, scope)
-            .or_warn("the log of a former voter cannot be deleted")?;
     }
-    Some(())
 }

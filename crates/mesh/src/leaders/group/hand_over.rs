@@ -110,7 +110,8 @@ async fn give_up_seat(
     for_good: bool,
 ) -> Result<(), Option<WhyKept>> {
     let context = &voters.context;
-    let (region, began) = (context.region_of(scope), Instant::now());
+    let region = context.region_of(scope);
+    let began = Instant::now();
     let time_limit = 2 * context.settings.failover;
     // A node that was just invited may get a seat at any moment.
     let is_invited = voters.voter(scope).is_some_and(|v| v.silence_of_leader() < time_limit);

@@ -1,6 +1,7 @@
 //! Membership changes: the leader adds and replaces the voters of its group, and founds the groups
 //! of regions. One task makes all changes, so they never overlap. A step that fails is retried.
 
+mod candidates;
 mod placement;
 mod resignation;
 
@@ -22,6 +23,7 @@ use super::choice::{Candidate, State, plan};
 use super::duties::{announce, until_leading};
 use super::regions::defer_other_regions;
 use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::leaders::members::{
     has_stopped, is_gone, is_outdated, reaches, reads_version, until_unlinked,
 };
@@ -32,6 +34,7 @@ use crate::leaders::timeouts::CHECK_EVERY;
 use crate::node_task::NodeView;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
+use candidates::candidates;
 use resignation::resign;
 
 /// A voter that was silent for this long is replaced.
@@ -43,6 +46,26 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// From this many candidates on, the group of the mesh has five voters instead of three.
 const FIVE_VOTERS_FROM: usize = 15;
 
+/// Why a change of the group was not made. It is tried again in the next round.
+#[derive(Debug, thiserror::Error)]
+enum ChangeError {
+    #[error("this voter does not lead a majority")]
+    NotLeader,
+    #[error("Raft has not changed the members: {0}")]
+    Raft(String),
+    #[error("the new voters have not caught up")]
+    NotCaughtUp,
+    #[error("no member of the region has agreed to start its group")]
+    NoFounder,
+    #[error("the founder of a region's group has not taken its table: {0}")]
+    Founder(RequestError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// What is logged with a [`ChangeError`].
+const NOT_CHANGED: &str = "the members of the group were not changed";
+
 /// The request of a node that is about to stop. It waits for the decision about its seat.
 pub(crate) struct Stop {
     pub(crate) node: NodeKey,
@@ -52,24 +75,33 @@ pub(crate) struct Stop {
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
 pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
-    let (paused, unreached, imports, placement, knows_founder) = Default::default();
-    let mut reconfigurer =
-        Reconfigurer { voter, paused, unreached, imports, placement, knows_founder };
+    let mut reconfigurer = Reconfigurer {
+        voter,
+        paused: BTreeMap::new(),
+        unreached: BTreeSet::new(),
+        imports: BTreeMap::new(),
+        placement: placement::Placement::default(),
+        knows_founder: None,
+    };
     loop {
         let routine = async {
             until_leading(&reconfigurer.voter).await?;
             let voter = Arc::clone(&reconfigurer.voter);
-            voter.while_advancing(CHANGE_TIMEOUT, reconfigurer.check()).await;
+            if let Some(checked) = voter.while_advancing(CHANGE_TIMEOUT, reconfigurer.check()).await
+            {
+                checked.or_debug(NOT_CHANGED);
+            }
             sleep(CHECK_EVERY).await;
-            Some(())
+            Ok::<_, Stopped>(())
         };
         let stop = tokio::select! {
             biased;
             Some(stop) = stops.recv() => stop,
-            goes_on = routine => if goes_on.is_some() { continue } else { return },
+            goes_on = routine => if goes_on.is_ok() { continue } else { return },
         };
-        if let Ok(Some(outcome)) =
-            timeout(CHANGE_TIMEOUT, reconfigurer.release_seat(stop.node, stop.for_good)).await
+        let released = timeout(CHANGE_TIMEOUT, reconfigurer.release_seat(stop.node, stop.for_good));
+        if let Ok(released) = released.await
+            && let Some(outcome) = released.or_debug(NOT_CHANGED)
         {
             // The node may have stopped waiting.
             let _ = stop.reply.send(outcome);
@@ -92,18 +124,18 @@ struct Reconfigurer {
 }
 
 impl Reconfigurer {
-    async fn check(&mut self) -> Option<()> {
+    async fn check(&mut self) -> Result<(), ChangeError> {
         self.settle().await?;
         let (mut all, max) = self.candidates().await?;
         let deferred = defer_other_regions(&self.voter, &mut all).await?;
         self.find_new_logs(&mut all).await;
-        self.rearrange(&mut all, max, false).await;
+        self.rearrange(&mut all, max, false).await.or_debug(NOT_CHANGED);
         self.settle().await?;
         if !self.voter.is_voter() {
             resign(&self.voter, &[]).await;
-            return Some(());
+            return Ok(());
         }
-        self.place_learners(&all).await;
+        self.place_learners(&all).await.or_debug(NOT_CHANGED);
         self.compare_logs(&all).await;
         all.extend(deferred);
         all.retain(Candidate::is_awake);
@@ -115,11 +147,15 @@ impl Reconfigurer {
             if self.voter.context.announced(region).is_none() {
                 let there = all.iter().filter(|candidate| candidate.region == *region);
                 let first =
-                    there.min_by_key(|c| (!c.is_always_on, c.rank(Level::Aggregator), c.state))?;
-                self.found(GroupId { region: region.clone(), ..group.clone() }, first.node).await;
+                    there.min_by_key(|c| (!c.is_always_on, c.rank(Level::Aggregator), c.state));
+                let first = first.ok_or(ChangeError::NoFounder)?;
+                let group = GroupId { region: region.clone(), ..group.clone() };
+                self.found(group, first.node)
+                    .await
+                    .or_debug("a region has no group of its own yet");
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// A member that is not invited may still have a log from a part that this voter has lost.
@@ -132,7 +168,8 @@ impl Reconfigurer {
                 && !self.voter.comparison.allows(c.node)
         };
         let asked = JoinSet::from_iter(all.iter().filter(is_due).take(MAX_ASKED).map(|c| {
-            let (voter, node) = (Arc::clone(&self.voter), c.node);
+            let voter = Arc::clone(&self.voter);
+            let node = c.node;
             async move { compare_with(&voter, node).await.err().map(|error| (node, error)) }
         }));
         for (node, error) in asked.join_all().await.into_iter().flatten() {
@@ -164,7 +201,11 @@ impl Reconfigurer {
     }
 
     /// Reconfigures the group so that it works without `node`.
-    async fn release_seat(&mut self, node: NodeKey, for_good: bool) -> Option<StopOutcome> {
+    async fn release_seat(
+        &mut self,
+        node: NodeKey,
+        for_good: bool,
+    ) -> Result<StopOutcome, ChangeError> {
         self.settle().await?;
         // A spare that did not answer may have restarted since.
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
@@ -190,7 +231,7 @@ impl Reconfigurer {
             // In a rolling restart, the majority may now depend on a voter that has just returned.
             self.until_majority_without(&absent).await;
         }
-        Some(match (is_seated(&self.voter), goes_on) {
+        Ok(match (is_seated(&self.voter), goes_on) {
             (false, _) => StopOutcome::Released,
             (true, true) => StopOutcome::NoSpare,
             (true, false) => StopOutcome::NoSuccessor,
@@ -213,39 +254,44 @@ impl Reconfigurer {
         let _ = have_all.await;
     }
 
-    /// Finishes a change that was interrupted. Returns `None` unless this voter can make changes.
-    async fn settle(&self) -> Option<()> {
+    /// Finishes a change that was interrupted. Fails unless this voter can make changes.
+    async fn settle(&self) -> Result<(), ChangeError> {
         let voter = &self.voter;
         if !voter.is_current() || !voter.log.state().table.is_open {
-            return None;
+            return Err(ChangeError::NotLeader);
         }
         let members = voter.members();
         if let [_, .., last] = &members.membership().get_joint_config()[..] {
             self.change(ChangeMembers::ReplaceAllVoters(last.clone())).await?;
         }
-        Some(())
+        Ok(())
     }
 
     /// Former voters stay as learners at first. A leader that removes itself can then finish the
     /// change after a crash, which nobody else could do if it alone has the last entry.
-    async fn change(&self, change: ChangeMembers<VoterId, NodeKey>) -> Option<LogId<VoterId>> {
+    async fn change(
+        &self,
+        change: ChangeMembers<VoterId, NodeKey>,
+    ) -> Result<LogId<VoterId>, ChangeError> {
         let written = self.voter.raft.change_membership(change, true).await;
-        let written = written.or_debug("the voters were not changed")?.log_id;
+        let written = written.map_err(|error| ChangeError::Raft(error.to_string()))?.log_id;
         let wait = self.voter.raft.wait(Some(PAUSE));
-        wait.metrics(|now| *now.membership_config.log_id() >= Some(written), "").await.ok()?;
-        Some(written)
+        let applied = wait.metrics(|now| *now.membership_config.log_id() >= Some(written), "");
+        applied.await.map_err(|error| ChangeError::Raft(error.to_string()))?;
+        Ok(written)
     }
 
     /// The voters and the members that could become one, and the size that the group should have.
-    async fn candidates(&mut self) -> Option<(Vec<Candidate>, usize)> {
-        let (voter, knows_founder) = (Arc::clone(&self.voter), self.knows_founder);
+    async fn candidates(&mut self) -> Result<(Vec<Candidate>, usize), Stopped> {
+        let voter = Arc::clone(&self.voter);
+        let knows_founder = self.knows_founder;
         let found = self.voter.context.handle.read(move |view| {
             let mut nodes = view.node.store(Scope::Mesh).authors().copied().chain([view.node.id()]);
             let group = &voter.log.owner.group;
             let knows = knows_founder.unwrap_or_else(|| nodes.any(|id| group.was_founded_by(id.0)));
             (candidates(view, &voter, knows), knows)
         });
-        let (mut all, knows_founder) = found.await?;
+        let (mut all, knows_founder) = found.await.ok_or(Stopped)?;
         self.knows_founder = Some(knows_founder);
         let max = match self.voter.log.owner.group.scope() {
             Scope::Region => self.voter.context.settings.region_voters,
@@ -261,7 +307,7 @@ impl Reconfigurer {
         self.end_pauses_of_returned(&all);
         all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.seat.is_none()).copied());
         all.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
-        Some((all, max))
+        Ok((all, max))
     }
 
     fn end_pauses_of_returned(&mut self, all: &[Candidate]) {
@@ -299,7 +345,8 @@ impl Reconfigurer {
         let joined = self.invite(&group, nodes, self.voter.context.settings.failover).await;
         for candidate in all {
             if let Some(id) = joined.get(&candidate.node) {
-                (candidate.seat, candidate.state) = (Some(*id), State::Here);
+                candidate.seat = Some(*id);
+                candidate.state = State::Here;
             }
         }
     }
@@ -316,7 +363,8 @@ impl Reconfigurer {
         let unreached = nodes.iter().filter(|(_, state)| *state != State::Here);
         self.unreached.extend(unreached.map(|(node, _)| *node));
         let asked = JoinSet::from_iter(nodes.into_iter().map(|(node, state)| {
-            let (voter, group) = (Arc::clone(&self.voter), group.clone());
+            let voter = Arc::clone(&self.voter);
+            let group = group.clone();
             async move {
                 let handle = &voter.context.handle;
                 let join = async {
@@ -352,7 +400,7 @@ impl Reconfigurer {
         all: &mut [Candidate],
         max: usize,
         is_hand_over: bool,
-    ) -> Option<()> {
+    ) -> Result<(), ChangeError> {
         let group = self.voter.log.owner.group.clone();
         let level = if group.region.is_empty() { Level::Coordinator } else { Level::Aggregator };
         let limit = 2 * self.voter.context.settings.failover;
@@ -370,7 +418,7 @@ impl Reconfigurer {
             }
             agreed.extend(self.invite(&group, unasked.clone(), limit).await);
             if !self.voter.has_quorum() {
-                return None;
+                return Err(ChangeError::NotLeader);
             }
             let failed = |c: &Candidate| {
                 unasked.iter().any(|(node, _)| *node == c.node) && !agreed.contains_key(&c.node)
@@ -386,7 +434,7 @@ impl Reconfigurer {
                 }
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// Lets the new ones among `wanted` catch up, and then makes them the voters in one change.
@@ -394,7 +442,7 @@ impl Reconfigurer {
         &mut self,
         wanted: BTreeMap<VoterId, NodeKey>,
         is_hand_over: bool,
-    ) -> Option<()> {
+    ) -> Result<(), ChangeError> {
         let old = self.voter.seats();
         if old != wanted {
             // A new voter that catches up slows the group down, which must not fail claims.
@@ -415,7 +463,7 @@ impl Reconfigurer {
         if !unwanted.is_empty() && members.voter_ids().count() > 1 {
             self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
         }
-        Some(())
+        Ok(())
     }
 
     /// Waits until a majority of `wanted`, and all that are not `old`, have the entry `added`.
@@ -424,7 +472,7 @@ impl Reconfigurer {
         wanted: &BTreeMap<VoterId, NodeKey>,
         old: &BTreeMap<VoterId, NodeKey>,
         added: LogId<VoterId>,
-    ) -> Option<()> {
+    ) -> Result<(), ChangeError> {
         let voter = Arc::clone(&self.voter);
         let new = || wanted.iter().filter(|(id, _)| !old.contains_key(id));
         // The next change would make the transfer of a snapshot begin again.
@@ -440,9 +488,9 @@ impl Reconfigurer {
                 "",
             );
             if caught_up.await.is_ok() {
-                return Some(());
+                return Ok(());
             }
-            voter.leads()?;
+            voter.leads().ok_or(ChangeError::NotLeader)?;
             let limit = 2 * voter.context.settings.failover;
             let is_silent = |id: VoterId| !voter.answers(id) && voter.silence_of(id) >= limit;
             // A transfer that advances is finished first, whoever gets it.
@@ -452,11 +500,11 @@ impl Reconfigurer {
                 break;
             }
         }
-        None
+        Err(ChangeError::NotCaughtUp)
     }
 
     /// Appoints the founder of a region's group, and gives it the claims of the region.
-    async fn found(&mut self, group: GroupId, candidate: NodeKey) -> Option<()> {
+    async fn found(&mut self, group: GroupId, candidate: NodeKey) -> Result<(), ChangeError> {
         let voter = Arc::clone(&self.voter);
         let limit = 2 * voter.context.settings.failover;
         let founder = || voter.log.state().table.founders.get(&group.region).copied();
@@ -464,10 +512,11 @@ impl Reconfigurer {
             let id = self
                 .invite(&group, vec![(candidate, State::Unknown)], limit)
                 .await
-                .remove(&candidate)?;
+                .remove(&candidate)
+                .ok_or(ChangeError::NoFounder)?;
             voter.propose_best_effort(Command::Appoint(group.region.clone(), id, candidate)).await;
         }
-        let (id, node) = founder()?;
+        let (id, node) = founder().ok_or(ChangeError::NoFounder)?;
         let founder = Remote::new(&voter.context.handle, id, node);
         let export =
             || voter.log.state().table.export_commands(Some(&group.region), group.epoch).into();
@@ -477,83 +526,11 @@ impl Reconfigurer {
             let rpc = match part {
                 Command::Import(claims) => Rpc::FoundGroup(claims),
                 Command::Tasks(tasks) => Rpc::FoundWith(tasks),
-                _ => return None,
+                _ => return Err(ChangeError::Founder(RequestError::Unreadable)),
             };
-            founder.ask(typed::yes_or_no(rpc), limit).await.ok()?;
+            founder.ask(typed::yes_or_no(rpc), limit).await.map_err(ChangeError::Founder)?;
             parts.pop_front();
         }
-        Some(())
+        Ok(())
     }
-}
-
-/// The voters, and the members that may lead and are not known to be absent.
-fn candidates(view: &NodeView<'_>, voter: &Voter, knows_founder: bool) -> Vec<Candidate> {
-    let node = view.node;
-    let group = &voter.log.owner.group;
-    let seats = voter.seats();
-    let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
-    let peers = peers.filter(|peer| group.region.is_empty() || peer.region == group.region);
-    let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
-    let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
-        let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
-        let is_spare = is_spare && !node.is_frozen(&NodeId(key));
-        match (is_spare && !excludes(voter, node, key)).then(|| reaches(view, key))? {
-            Some(true) => Some((key, None, State::Here)),
-            Some(false) => None,
-            None => Some((key, None, State::Unknown)),
-        }
-    });
-    let voters = seats.iter().map(|(&id, &key)| {
-        let state = if is_gone(node, key) || excludes(voter, node, key) {
-            State::Gone
-        } else if voter.answers(id) {
-            State::Here
-        } else if has_stopped(node, key) || voter.silence_of(id) >= REPLACE_AFTER {
-            State::Away
-        } else {
-            State::Quiet
-        };
-        (key, Some(id), state)
-    });
-    let mut all: Vec<_> = voters
-        .chain(spares)
-        .map(|(key, seat, state)| {
-            let member = node.member(&NodeId(key)).unwrap_or_default();
-            let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
-            let is_always_on = node.is_always_on(&NodeId(key));
-            let relayed = node.reliance_of(&NodeId(key)).relayed;
-            let (region, zone, level) = (member.region, member.zone, member.level);
-            Candidate {
-                node: key,
-                region,
-                zone,
-                level,
-                is_always_on,
-                is_founder,
-                may_learn: reads_version(node, key, 3) && !node.is_ephemeral(&NodeId(key)),
-                relayed,
-                seat,
-                state,
-            }
-        })
-        .collect();
-    if let Some(own) = all.iter().position(|candidate| candidate.node == node.id().0) {
-        // Among equally good voters the leader stays, and its record may not be written yet.
-        all[..=own].rotate_right(1);
-        let settings = node.settings();
-        (all[0].region, all[0].zone) = (settings.region.clone(), settings.zone.clone());
-    }
-    all
-}
-
-/// Whether the pass of a member lets it invite. The ids of groups of release 0.1.0 name no founder,
-/// and this is the best sign of it.
-fn invites(node: &Node, key: NodeKey) -> bool {
-    let pass = node.member(&NodeId(key)).and_then(|member| Pass::decode(&member.proof).ok());
-    pass.is_some_and(|pass| pass.terms().inviter)
-}
-
-/// Whether `node` cannot keep this log.
-fn excludes(voter: &Voter, own: &Node, node: NodeKey) -> bool {
-    is_outdated(own, node, voter.log.state().table.version())
 }

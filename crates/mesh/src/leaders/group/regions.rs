@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::choice::Candidate;
+use crate::error::Stopped;
 use crate::leaders::members::is_outside;
 use crate::leaders::raft::voter::Voter;
 use crate::protocol::Command;
@@ -13,13 +14,13 @@ use crate::protocol::Command;
 pub(crate) async fn defer_other_regions(
     voter: &Voter,
     all: &mut Vec<Candidate>,
-) -> Option<Vec<Candidate>> {
+) -> Result<Vec<Candidate>, Stopped> {
     let own = voter.context.node.region.clone();
     let is_foreign = |it: &Candidate| it.region != own;
     // The region is empty if the member's record is missing.
     let spans_regions = all.iter().any(|it| is_foreign(it) && !it.region.is_empty());
     if !voter.log.owner.group.region.is_empty() {
-        return Some(Vec::new());
+        return Ok(Vec::new());
     }
     if spans_regions && !voter.spans_regions.swap(true, Relaxed) {
         // Tasks that were admitted before are in the table after this.
@@ -28,25 +29,26 @@ pub(crate) async fn defer_other_regions(
     let (has_own, has_any, until, saved) = {
         let state = voter.log.state();
         let Some(until) = state.regional_entries_until().filter(|_| spans_regions) else {
-            return Some(Vec::new());
+            return Ok(Vec::new());
         };
         let tasks = &state.table.tasks;
-        let saved = state.snapshot.0.last_log_id.map(|last| last.index);
+        let saved = state.snapshot.meta.last_log_id.map(|last| last.index);
         (tasks.has_region(&own), tasks.has_regional(), until, saved)
     };
-    let (members, region) = (voter.members(), own.clone());
+    let members = voter.members();
+    let region = own.clone();
     let is_stored_outside = voter
         .context
         .handle
         .read(move |view| members.nodes().any(|(_, key)| is_outside(view.node, *key, &region)));
     // An older release has stored them elsewhere already, and they may never move.
-    if is_stored_outside.await? || (has_any && !has_own) {
-        return Some(Vec::new());
+    if is_stored_outside.await.ok_or(Stopped)? || (has_any && !has_own) {
+        return Ok(Vec::new());
     }
     if !has_any && saved < Some(until) {
-        voter.raft.trigger().snapshot().await.ok()?;
+        voter.raft.trigger().snapshot().await.map_err(|_| Stopped)?;
     } else if !has_any {
-        voter.raft.trigger().purge_log(until).await.ok()?;
+        voter.raft.trigger().purge_log(until).await.map_err(|_| Stopped)?;
     }
-    Some(all.extract_if(.., |it| it.seat.is_none() && is_foreign(it)).collect())
+    Ok(all.extract_if(.., |it| it.seat.is_none() && is_foreign(it)).collect())
 }

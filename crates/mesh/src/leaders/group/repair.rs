@@ -40,7 +40,7 @@ async fn repair(voters: &Voters, scope: Scope) {
             tracing::warn!(target: "knhk_mesh", why, "this node gives up its log of claims");
             if let Err(why) = voters.discard(&voter.log, &mut tasks).await {
                 let group = voter.log.owner.group.clone();
-                voters.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string())));
+                voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
             }
             return;
         }
@@ -49,7 +49,10 @@ async fn repair(voters: &Voters, scope: Scope) {
         }
         let why = voter.log.state().last_error.clone();
         let why = why.unwrap_or_else(|| "its voter has stopped".into());
-        voters.set_log_fault(scope, Some(LogFault::Disk(voter.log.owner.group.clone(), why)));
+        voters.set_log_fault(
+            scope,
+            Some(LogFault::Disk { group: voter.log.owner.group.clone(), why }),
+        );
         // The next attempt waits, so that a disk that always fails is not kept busy.
         return voters.stop_voter(scope, &mut tasks).await;
     }
@@ -58,7 +61,9 @@ async fn repair(voters: &Voters, scope: Scope) {
     match reopen(folder, scope).await {
         Ok(Some((log, is_original))) => voters.resume(log, is_original, &mut tasks).await,
         Ok(None) => voters.set_log_fault(scope, Some(LogFault::Missing(group))),
-        Err(why) => voters.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string()))),
+        Err(why) => {
+            voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }))
+        }
     }
 }
 

@@ -39,8 +39,8 @@ const MAX_STOPS: usize = 16;
 pub(crate) enum LogFault {
     /// It is a copy, which may lack votes and entries.
     Copy,
-    /// The log of this group could not be written or opened, for this reason.
-    Disk(GroupId, String),
+    /// The log could not be written or opened.
+    Disk { group: GroupId, why: String },
     /// After such an error, its file was gone. It may return with its disk.
     Missing(GroupId),
 }
@@ -50,7 +50,7 @@ impl LogFault {
     pub(crate) fn transient(self) -> Option<GroupId> {
         match self {
             LogFault::Copy => None,
-            LogFault::Disk(group, _) | LogFault::Missing(group) => Some(group),
+            LogFault::Disk { group, .. } | LogFault::Missing(group) => Some(group),
         }
     }
 }
@@ -165,7 +165,7 @@ impl Voters {
         } else if !is_original {
             self.set_log_fault(scope, Some(LogFault::Copy));
         } else if let Err(why) = self.start_voter(log, tasks).await {
-            self.set_log_fault(scope, Some(LogFault::Disk(group, why.to_string())));
+            self.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
         }
     }
 
@@ -185,9 +185,9 @@ impl Voters {
             tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
             tasks.spawn(boxed(compaction::take_when_due(Arc::clone(&voter))));
             tasks.spawn(boxed(compaction::reclaim(Arc::clone(&voter))));
-            tasks.spawn(boxed(rollback::at_start(Arc::clone(&voter)).map(drop)));
-            tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter)).map(drop)));
-            tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter)).map(drop)));
+            tasks.spawn(boxed(rollback::at_start(Arc::clone(&voter))));
+            tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter))));
+            tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter))));
             tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
             let service = Service::new(Arc::clone(&voter));
             let running = Running { voter: Arc::clone(&voter), service, stops };
@@ -219,7 +219,7 @@ impl Voters {
             return Ok(voter);
         }
         if own.is_some()
-            || matches!(self.log_fault(scope), Some(LogFault::Disk(of, _)) if of == group)
+            || matches!(self.log_fault(scope), Some(LogFault::Disk { group: of, .. }) if of == group)
         {
             // The group may need this log for its majority.
             return Err(io::Error::other("the log waits for its disk"));
@@ -276,8 +276,8 @@ impl Voters {
     /// Whether a copy of the tasks on this node may need `content`. The leader does not know it if
     /// that copy is not merged yet.
     pub(crate) fn needs_content(&self, content: &Content) -> bool {
-        let (region, hash): (_, Fingerprint) =
-            (self.context.region_of(content.scope), fingerprint(&content.hash));
+        let region = self.context.region_of(content.scope);
+        let hash = fingerprint(&content.hash);
         Scope::ALL.into_iter().any(|scope| {
             // A log that is being replaced or does not run cannot be asked.
             let Ok(_tasks) = self.tasks[scope as usize].try_lock() else { return true };

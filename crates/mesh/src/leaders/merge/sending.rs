@@ -90,7 +90,8 @@ pub(crate) async fn merge_items(
 ) -> Result<Vec<MergeOutcome>, ClaimError> {
     let mut outcomes = Vec::new();
     while outcomes.len() < items.len() {
-        let (rest, mut bytes) = (&items[outcomes.len()..], 0);
+        let rest = &items[outcomes.len()..];
+        let mut bytes = 0;
         let fits = |item: &&MergeItem| {
             let before = bytes;
             bytes += item.weight();
@@ -109,7 +110,8 @@ async fn merge_part(
 ) -> Result<Vec<MergeOutcome>, ClaimError> {
     let holder = Holder { node: client.context.me, agent: String::new(), nonce: 0 };
     check_may_lead(client).await?;
-    let (count, op) = (merge.items.len(), TaskOp::MergeCopy(merge.into()));
+    let count = merge.items.len();
+    let op = TaskOp::MergeCopy(merge.into());
     let request = TaskRequest { name: name.clone(), holder, op };
     for _ in 0..TRIES {
         match client.request(request.clone()).await {
@@ -208,7 +210,7 @@ pub(crate) async fn all_tasks(client: &Client, region: &str) -> Result<Vec<Part>
     for name in names {
         let mut after = 0;
         loop {
-            let page = client.page(&name, (None, after), true).await?;
+            let page = client.page(&name, None, after, true).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else { break };
             after = last.number;
             parts.push((name.clone(), page));
@@ -224,7 +226,8 @@ pub(crate) async fn missing_items(
     copy: &Table,
     origin: &Origin,
 ) -> Result<Items, ClaimError> {
-    let (done, mut claims) = (done_claims(client, region).await?, copy.done_items(region));
+    let done = done_claims(client, region).await?;
+    let mut claims = copy.done_items(region);
     claims.retain(|it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)));
     let claims = claims.into_iter().map(|item| (of_claims(region), item));
     let tasks = missing_tasks(client, region, copy.tasks_of(region), origin).await?;

@@ -116,7 +116,8 @@ impl Superseded {
                 .await?;
         }
         if let Some(folder) = &self.folder {
-            let (path, copy) = (folder.join(file_name(scope, slot)), Arc::clone(&copy));
+            let path = folder.join(file_name(scope, slot));
+            let copy = Arc::clone(&copy);
             let write = move || {
                 let rest = [encode(&copy.position), copy.table.freeze().encode()].concat();
                 new_file::replace(&path, &[&blake3::hash(&rest).as_bytes()[..], &rest].concat())

@@ -78,8 +78,10 @@ impl Unmerged {
             return Ok(());
         }
         let _alone = self.writing.lock().await;
-        let (MeshId(mesh), source) = (context.node.mesh, context.me);
-        let (folder, store) = (self.folder.clone(), context.store());
+        let MeshId(mesh) = context.node.mesh;
+        let source = context.me;
+        let folder = self.folder.clone();
+        let store = context.store();
         let write = move || {
             let mut lines = folder.as_deref().map_or(Ok(Vec::new()), read_lines)?;
             let mut known =

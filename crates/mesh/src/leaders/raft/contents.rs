@@ -34,7 +34,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 fn missing_in(
     tasks: &Shared,
-    (own_region, store): (&str, Option<&BlobStore>),
+    own_region: &str,
+    store: Option<&BlobStore>,
 ) -> BTreeMap<Content, NodeId> {
     let mut missing = BTreeMap::new();
     for (name, tasks) in tasks {
@@ -60,10 +61,11 @@ fn missing_in(
 }
 
 /// Keeps the list of the missing contents up to date, until the voter stops.
-pub(crate) async fn find_missing(voter: Arc<Voter>) -> Option<()> {
+pub(crate) async fn find_missing(voter: Arc<Voter>) {
     let context = &voter.context;
     let list = &context.missing[voter.log.owner.group.scope() as usize];
-    let (mut metrics, mut scanned) = (voter.raft.metrics(), None);
+    let mut metrics = voter.raft.metrics();
+    let mut scanned = None;
     loop {
         let began = Instant::now();
         metrics.mark_unchanged();
@@ -75,24 +77,29 @@ pub(crate) async fn find_missing(voter: Arc<Voter>) -> Option<()> {
         };
         let mut found = None;
         if let Some(tasks) = tasks {
-            let (region, store) = (context.node.region.clone(), context.store());
-            found = Some(blocking(move || missing_in(&tasks, (&region, store.as_deref()))).await);
+            let region = context.node.region.clone();
+            let store = context.store();
+            found = Some(blocking(move || missing_in(&tasks, &region, store.as_deref())).await);
         }
         list.send_modify(|missing| {
             missing.applied = applied.map_or(0, |last| last.index);
             missing.contents = found.unwrap_or_else(|| std::mem::take(&mut missing.contents));
         });
         sleep(SCAN_EVERY.max(PAUSE_PER_SCAN * began.elapsed())).await;
-        metrics.changed().await.ok()?;
+        if metrics.changed().await.is_err() {
+            return;
+        }
     }
 }
 
 /// While this voter leads, finds out which other voters and learners have all contents.
-pub(crate) async fn confirm_copies(voter: Arc<Voter>) -> Option<()> {
-    let (mut metrics, mut in_sync) = (voter.raft.metrics(), voter.learners.in_sync.subscribe());
+pub(crate) async fn confirm_copies(voter: Arc<Voter>) {
+    let mut metrics = voter.raft.metrics();
+    let mut in_sync = voter.learners.in_sync.subscribe();
     let mut confirmed = None;
     loop {
-        let (leads, members) = (metrics.borrow_and_update().state.is_leader(), voter.members());
+        let leads = metrics.borrow_and_update().state.is_leader();
+        let members = voter.members();
         let mut others = voter.seats();
         let learners = in_sync.borrow_and_update().clone().into_iter();
         others.extend(learners.filter_map(|id| Some((id, *members.membership().get_node(&id)?))));

@@ -34,13 +34,16 @@ pub(crate) async fn until_copied(voter: &Voter) -> Result<(), RefusalCause> {
     if voter.learners.in_sync.borrow().is_empty() {
         return Ok(());
     }
-    let (mut in_sync, mut metrics) = (voter.learners.in_sync.subscribe(), voter.raft.metrics());
-    let (entry, failover) = (voter.log.state().last_applied(), voter.context.settings.failover);
+    let mut in_sync = voter.learners.in_sync.subscribe();
+    let mut metrics = voter.raft.metrics();
+    let entry = voter.log.state().last_applied();
+    let failover = voter.context.settings.failover;
     let began = Instant::now();
     let mut next = began + failover / 4;
     loop {
         let (copies, wanted) = {
-            let (now, ids) = (metrics.borrow_and_update(), in_sync.borrow_and_update());
+            let now = metrics.borrow_and_update();
+            let ids = in_sync.borrow_and_update();
             (ids.iter().filter(|id| has_entry(&now, **id, entry)).count(), ids.len())
         };
         if copies == wanted || (copies > 0 && began.elapsed() >= failover / 2) {
@@ -60,8 +63,10 @@ pub(crate) async fn until_copied(voter: &Voter) -> Result<(), RefusalCause> {
 
 /// The learners that are current, and the voters and learners that are not.
 fn copies(voter: &Voter) -> Learners {
-    let (members, in_sync) = (voter.members(), voter.learners.in_sync.borrow().clone());
-    let (seats, has_contents) = (voter.seats(), voter.learners.has_contents.lock().clone());
+    let members = voter.members();
+    let in_sync = voter.learners.in_sync.borrow().clone();
+    let seats = voter.seats();
+    let has_contents = voter.learners.has_contents.lock().clone();
     let mut copies = Learners { overdue: *voter.learners.overdue.lock(), ..Learners::default() };
     for (id, node) in members.nodes().filter(|(id, _)| **id != voter.log.owner.id) {
         if seats.contains_key(id) {
@@ -98,7 +103,8 @@ pub(crate) fn trailer(voter: &Voter) -> Trailer {
 
 /// Keeps the set of learners in sync up to date, until the voter stops.
 pub(crate) async fn track(voter: Arc<Voter>) {
-    let (mut server, mut metrics) = (voter.raft.server_metrics(), voter.raft.metrics());
+    let mut server = voter.raft.server_metrics();
+    let mut metrics = voter.raft.metrics();
     let mut tracker = Tracker::default();
     loop {
         let learners: BTreeMap<VoterId, NodeKey> = {

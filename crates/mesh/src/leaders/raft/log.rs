@@ -33,7 +33,7 @@ use crate::fs::{StoreError, blocking};
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId, encode};
 use crate::storage::rows::{self, FORMAT_KNOWN, RowFile, Rows};
 use crate::storage::{damaged, database};
-use snapshots::{Growth, read_parts};
+use snapshots::{Growth, LastSnapshot, read_parts};
 use stall::Writes;
 
 /// The files in the data folder, by scope.
@@ -80,7 +80,7 @@ pub(crate) struct State {
     purged: Option<LogId<VoterId>>,
     applied: Meta,
     /// The newest snapshot that is on disk.
-    pub(crate) snapshot: (Meta, Arc<Vec<u8>>),
+    pub(crate) snapshot: LastSnapshot,
     pub(crate) growth: Growth,
     /// The table that a recovery is importing. It is needed again if that is interrupted.
     inherited: Table,
@@ -141,7 +141,8 @@ impl State {
     /// Returns the table that it replaces.
     fn install(&mut self, meta: &Meta, table: Table) -> Table {
         self.applied = meta.clone();
-        (self.last_batch, self.growth) = (Some(Instant::now()), Growth::default());
+        self.last_batch = Some(Instant::now());
+        self.growth = Growth::default();
         let old = std::mem::replace(&mut self.table, table);
         self.note_regional_tasks();
         old
@@ -178,7 +179,7 @@ fn decode_rows(file: &Database, rows: &Rows) -> io::Result<Option<FileContents>>
         read_parts(file, last, &mut table).map_err(io::Error::other)?;
         state.install(&meta, decode_table(&table)?);
         state.purged = meta.last_log_id;
-        state.snapshot = (meta, Arc::new(table));
+        state.snapshot = LastSnapshot { meta, table: Arc::new(table) };
     }
     // Entries that the snapshot has replaced are removed after it, so a crash may leave some.
     let first = state.purged.map_or(0, |last| last.index.saturating_add(1).min(OWNER));
@@ -232,8 +233,15 @@ async fn open_file(
 impl Log {
     fn new(owner: Owner, database: Option<RowFile>) -> Self {
         let file = database.map(|database| Arc::new(Mutex::new(Some(database))));
-        let (state, order, writing_snapshot, snapshot_due, writes) = Default::default();
-        Log { owner, state, file, order, writing_snapshot, snapshot_due, writes }
+        Log {
+            owner,
+            state: Arc::default(),
+            file,
+            order: Default::default(),
+            writing_snapshot: Arc::default(),
+            snapshot_due: Arc::default(),
+            writes: Default::default(),
+        }
     }
 
     /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
@@ -293,7 +301,9 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Stored<Vec<Entry<Types>>> {
-        let (state, mut entries, mut bytes) = (self.state(), Vec::new(), 0);
+        let state = self.state();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         // This is where openraft learns that a write in the background has failed.
         if let Some(why) = &state.last_error {
             return Err(failed(&io::Error::other(why.clone())));
@@ -423,7 +433,9 @@ impl RaftStateMachine<Types> for Log {
 
     async fn install_snapshot(&mut self, meta: &Meta, table: Box<Cursor<Vec<u8>>>) -> Stored<()> {
         let bytes = Arc::new(table.into_inner());
-        let (log, of, copy) = (self.clone(), meta.clone(), Arc::clone(&bytes));
+        let log = self.clone();
+        let of = meta.clone();
+        let copy = Arc::clone(&bytes);
         let installed = blocking(move || {
             let table = decode_table(&copy)?;
             // Dropping the old table takes a while, so it happens after the lock is released.
@@ -435,7 +447,7 @@ impl RaftStateMachine<Types> for Log {
     }
 
     async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
-        let (meta, table) = self.state().snapshot.clone();
+        let LastSnapshot { meta, table } = self.state().snapshot.clone();
         let exists = meta.last_log_id.is_some();
         Ok(if exists { Some(copied(meta, table).await) } else { None })
     }

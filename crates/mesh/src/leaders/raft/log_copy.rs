@@ -7,6 +7,7 @@ use super::log::Log;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
+use crate::protocol::RequestError;
 use crate::protocol::copies::LogPosition;
 use crate::protocol::{NodeKey, typed};
 
@@ -33,29 +34,45 @@ impl LogCopy {
     }
 }
 
+/// Why the copy of another node has not arrived.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("the member has stopped sending its copy: {0}")]
+    Request(RequestError),
+    #[error("the copy of the member is malformed or too long")]
+    Malformed,
+}
+
 /// The table of the log on `node`, unless that has moved on from `position`.
 pub(crate) async fn fetch_copy(
     context: &Context,
     scope: Scope,
     node: NodeKey,
     position: LogPosition,
-) -> Option<Table> {
-    let (mut bytes, mut failures) = (Vec::new(), 0);
-    while failures < TRIES && (bytes.len() as u64) < MAX_TABLE {
+) -> Result<Table, FetchError> {
+    let mut bytes = Vec::new();
+    let mut failures = 0;
+    while (bytes.len() as u64) < MAX_TABLE {
         let region = context.region_of(scope).to_owned();
         let request = typed::copy_part(region, position, bytes.len() as u64);
         match context.handle.ask(node, request, 20 * context.settings.failover).await {
             Ok(part) if part.len() < COPY_PART_BYTES => {
                 bytes.extend(part);
                 let table = blocking(move || Table::decode(&bytes)).await;
-                return table.or_warn("a member sent a malformed copy of the claims");
+                let table = table.or_warn("a member sent a malformed copy of the claims");
+                return table.ok_or(FetchError::Malformed);
             }
             Ok(part) => {
                 bytes.extend(part);
                 failures = 0;
             }
-            Err(_) => failures += 1,
+            Err(error) => {
+                failures += 1;
+                if failures == TRIES {
+                    return Err(FetchError::Request(error));
+                }
+            }
         }
     }
-    None
+    Err(FetchError::Malformed)
 }

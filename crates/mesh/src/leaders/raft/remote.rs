@@ -85,7 +85,8 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Replica;
 
     async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Replica {
-        let (remote, peers) = (Remote::new(&self.handle, id, *node), self.clone());
+        let remote = Remote::new(&self.handle, id, *node);
+        let peers = self.clone();
         Replica { remote, peers, timeouts: 1, taken: None, commit_timer: JoinSet::new() }
     }
 }
@@ -122,7 +123,8 @@ impl Replica {
 
     /// Sends `request` after a delay. If it is lost, the answer to a heartbeat shows that.
     fn hold_back(&mut self, request: AppendEntriesRequest<Types>) {
-        let (remote, settings) = (self.remote.clone(), self.peers.settings);
+        let remote = self.remote.clone();
+        let settings = self.peers.settings;
         self.commit_timer.spawn(boxed(async move {
             sleep(settings.heartbeat / 4).await;
             let sent = remote.ask(typed::append(request), settings.failover).await;
@@ -145,7 +147,8 @@ impl Replica {
 
     /// Sends entries or a chunk. While the link works, this waits for up to so many `timeouts`.
     async fn transfer<R>(&self, rpc: Typed<R, Rpc>, timeouts: u32) -> Result<R, RequestError> {
-        let (Remote { handle, node, .. }, timeout) = (&self.remote, self.timeout());
+        let Remote { handle, node, .. } = &self.remote;
+        let timeout = self.timeout();
         if !self.peers.comparison.allows(*node) {
             return Err(RequestError::Refused);
         }
@@ -201,7 +204,9 @@ impl Replica {
             data: bytes.chunks(BYTES_PER_REQUEST).nth(number).unwrap_or_default().to_vec(),
             done: number == last,
         };
-        let (mut next, mut window, mut fastest) = (0, 1, Duration::MAX);
+        let mut next = 0;
+        let mut window = 1;
+        let mut fastest = Duration::MAX;
         let mut in_flight = FuturesUnordered::new();
         loop {
             while in_flight.len() < window && (next < last || next == last && in_flight.is_empty())

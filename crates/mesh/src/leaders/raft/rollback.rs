@@ -10,6 +10,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::io;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,6 +27,7 @@ use super::log::{Log, Meta};
 use super::log_copy::fetch_copy;
 use super::voter::Voter;
 use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
 use crate::leaders::members::{is_gone, is_outdated, reaches};
@@ -85,7 +87,8 @@ fn copy_holders(
 async fn ask_for_log(
     context: &Context,
     node: NodeKey,
-    (group, own): (&GroupId, LogEnd),
+    group: &GroupId,
+    own: LogEnd,
 ) -> Result<Option<LogReport>, RequestError> {
     let limit = 2 * context.settings.failover;
     let version = context.handle.protocol_of(NodeId(node)).await.ok_or(RequestError::Stopped)?;
@@ -116,11 +119,13 @@ async fn ask_for_log(
 }
 
 /// Asks all members that may have a copy of `log`, until they have answered or the time is up.
-pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Option<Reports> {
+pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Result<Reports, Stopped> {
     let deadline = Instant::now() + MAX_WAIT.min(5 * context.settings.failover);
-    let (group, own) = (&log.owner.group, log.state().end());
+    let group = &log.owner.group;
+    let own = log.state().end();
     let mut named = BTreeSet::from_iter(log.state().members().nodes().map(|(_, node)| *node));
-    let (mut reports, mut asked) = (Reports::default(), JoinSet::new());
+    let mut reports = Reports::default();
+    let mut asked = JoinSet::new();
     loop {
         context.announcements.read().await;
         if let Some(known) = context.announced(&group.region) {
@@ -128,14 +133,18 @@ pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Option<Re
             named.extend(known.voters.iter().map(|(_, node)| *node));
             named.extend(learners.in_sync.into_iter().chain(learners.behind));
         }
-        let (of, named) = (group.clone(), named.clone());
-        for node in context.handle.read(move |view| copy_holders(view, &of, named)).await? {
+        let of = group.clone();
+        let named = named.clone();
+        for node in
+            context.handle.read(move |view| copy_holders(view, &of, named)).await.ok_or(Stopped)?
+        {
             let is_new = reports.answers.iter().all(|(other, _)| *other != node);
             if is_new && reports.unanswered.insert(node) {
-                let (context, group) = (Arc::clone(context), group.clone());
+                let context = Arc::clone(context);
+                let group = group.clone();
                 asked.spawn(async move {
                     loop {
-                        match ask_for_log(&context, node, (&group, own)).await {
+                        match ask_for_log(&context, node, &group, own).await {
                             Ok(log) => return (node, log),
                             Err(_) => sleep(RETRY).await,
                         }
@@ -143,27 +152,33 @@ pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Option<Re
                 });
             }
         }
-        let Ok(Some(Ok(answer))) = timeout_at(deadline, asked.join_next()).await else {
-            return Some(reports);
+        let Ok(Some(Ok((node, log)))) = timeout_at(deadline, asked.join_next()).await else {
+            return Ok(reports);
         };
-        reports.unanswered.remove(&answer.0);
-        reports.answers.push(answer);
+        reports.unanswered.remove(&node);
+        reports.answers.push((node, log));
     }
 }
 
 /// Compares the log of a single voter with the copies, goes on from the newest, and begins a term.
-pub(crate) async fn at_start(voter: Arc<Voter>) -> Option<()> {
+pub(crate) async fn at_start(voter: Arc<Voter>) {
     let comparison = &voter.comparison;
-    comparison.is_asking().then_some(())?;
-    let reports = ask_for_logs(&voter.context, &voter.log).await?;
+    if !comparison.is_asking() {
+        return;
+    }
+    let Ok(reports) = ask_for_logs(&voter.context, &voter.log).await else { return };
     let logs = || reports.answers.iter().filter_map(|(_, log)| log.as_ref());
     if was_replaced_by_announcement(&voter) || logs().any(|log| was_replaced_in(&voter, log)) {
         give_up_log(&voter);
-        return None;
+        return;
     }
     let own = voter.log.state().end();
     for (node, log) in reports.newer_than(own) {
-        if continue_from(&voter, node, log).await.is_some() {
+        if continue_from(&voter, node, log)
+            .await
+            .or_debug("a newer copy of the log is not used")
+            .is_some()
+        {
             break;
         }
     }
@@ -187,16 +202,16 @@ pub(crate) async fn at_start(voter: Arc<Voter>) -> Option<()> {
         voter.propose_best_effort(Command::Tick).await;
     }
     comparison.end_start();
-    Some(())
 }
 
 /// Starts an election in a term above `term`, also if this voter leads.
-pub(crate) async fn campaign_above(voter: &Voter, term: u64) -> Option<()> {
+pub(crate) async fn campaign_above(voter: &Voter, term: u64) {
     let own = voter.raft.metrics().borrow().clone();
+    // Either call fails only if the voter has stopped, which `group/repair.rs` notices.
     if own.state.is_leader() || term > own.current_term {
-        voter.raft.append_entries(foreign_append(voter, term)).await.ok()?;
+        let _ = voter.raft.append_entries(foreign_append(voter, term)).await;
     }
-    voter.raft.trigger().elect().await.ok()
+    let _ = voter.raft.trigger().elect().await;
 }
 
 /// openraft cannot skip terms, but it follows a leader of a later one.
@@ -211,23 +226,28 @@ fn foreign_append(voter: &Voter, above: u64) -> AppendEntriesRequest<crate::prot
 }
 
 /// Replaces the log by the newer copy on `node`.
-async fn continue_from(voter: &Voter, node: NodeKey, newer: &LogReport) -> Option<()> {
+async fn continue_from(voter: &Voter, node: NodeKey, newer: &LogReport) -> io::Result<()> {
     let group = &voter.log.owner.group;
     let position = LogPosition::new(group, newer.end.last);
-    let table = fetch_copy(&voter.context, group.scope(), node, position).await?;
+    let table = fetch_copy(&voter.context, group.scope(), node, position)
+        .await
+        .map_err(io::Error::other)?;
     let bytes = blocking(move || table.freeze().encode()).await;
     let last_membership = newer.members.clone().unwrap_or_else(|| voter.log.state().members());
     let snapshot_id = format!("{:?}", newer.end.last);
     let meta = Meta { last_log_id: newer.end.last, last_membership, snapshot_id };
     let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) };
     let installed = voter.raft.install_full_snapshot(foreign_vote(voter, newer.term), snapshot);
-    installed.await.or_warn("the newer copy of the log cannot be stored")?;
-    let from = voter.context.name_of(node).await.ok()?;
+    if let Err(error) = installed.await {
+        tracing::warn!(target: "knhk_mesh", %error, "the newer copy of the log cannot be stored");
+        return Err(io::Error::other(error));
+    }
+    let from = voter.context.name_of(node).await.map_err(io::Error::other)?;
     tracing::warn!(
         target: "knhk_mesh", %from,
         "the log of claims and tasks had lost its end, and continues from a newer copy"
     );
-    Some(())
+    Ok(())
 }
 
 fn has_all_of(voter: &Voter, other: &LogReport) -> bool {
@@ -238,9 +258,8 @@ fn has_all_of(voter: &Voter, other: &LogReport) -> bool {
 /// Whether `other` names further voters in an entry that this log has lost. Of two voters that
 /// both have started alone, this holds for one.
 fn was_replaced_in(voter: &Voter, other: &LogReport) -> bool {
-    let (Some(members), own) = (&other.members, voter.comparison.members_at_start) else {
-        return false;
-    };
+    let Some(members) = &other.members else { return false };
+    let own = voter.comparison.members_at_start;
     let is_later = match other.started_alone {
         Some(theirs) => Some(theirs) > own,
         None => other.leads || *members.log_id() > own,
@@ -252,7 +271,8 @@ fn was_replaced_in(voter: &Voter, other: &LogReport) -> bool {
 
 /// The same, according to the announcement of the group.
 fn was_replaced_by_announcement(voter: &Voter) -> bool {
-    let (owner, own) = (&voter.log.owner, voter.comparison.members_at_start.unwrap_or_default());
+    let owner = &voter.log.owner;
+    let own = voter.comparison.members_at_start.unwrap_or_default();
     voter.context.announced(&owner.group.region).is_some_and(|known| {
         known.group == owner.group
             && known.voters.iter().any(|(id, _)| *id != owner.id)
@@ -271,8 +291,9 @@ pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), Req
     if node == voter.context.me || voter.comparison.allows(node) {
         return Ok(());
     }
-    let (group, own) = (&voter.log.owner.group, voter.log.state().end());
-    let log = ask_for_log(&voter.context, node, (group, own)).await?;
+    let group = &voter.log.owner.group;
+    let own = voter.log.state().end();
+    let log = ask_for_log(&voter.context, node, group, own).await?;
     if let Some(log) = log.as_ref().filter(|log| !has_all_of(voter, log)) {
         if was_replaced_in(voter, log) {
             give_up_log(voter);

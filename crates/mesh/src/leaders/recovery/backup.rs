@@ -64,7 +64,8 @@ async fn known_leases(voters: &Voters, scope: Scope) -> Option<SavedClaims> {
         let table = voters.last_table(of).await.or_warn("the log of claims cannot be read");
         if let Some(table) = table.filter(|table| table.decides(region)) {
             let taken = table.changed_ms().unwrap_or(voters.context.clock.now().0);
-            let (leases, tasks) = (table.leases_of(region), table.tasks_of(region));
+            let leases = table.leases_of(region);
+            let tasks = table.tasks_of(region);
             return Some(SavedClaims { taken, leases, tasks });
         }
     }

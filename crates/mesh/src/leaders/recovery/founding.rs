@@ -70,7 +70,8 @@ pub(crate) async fn found(
     }
     let (source, as_of_ms) = fall_back_on_backup(voters, &mut table, &group.region, holder).await?;
     let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
-    let (founded_ms, last_added_ms) = (context.clock.now().0, table.tasks.last_added_ms());
+    let founded_ms = context.clock.now().0;
+    let last_added_ms = table.tasks.last_added_ms();
     let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
     let region = (scope == Scope::Region).then_some(&group.region[..]);
     let parts = table.successor_commands(region, epoch, context.unique_random());
@@ -91,7 +92,8 @@ async fn fall_back_on_backup(
     region: &str,
     holder: NodeKey,
 ) -> Result<(RecoverySource, u64), FoundError> {
-    let (was_open, is_copy) = (table.is_open, table.decides(region));
+    let was_open = table.is_open;
+    let is_copy = table.decides(region);
     Ok(match add_backup_to(voters, table).await? {
         _ if is_copy => (RecoverySource::Copy(voters.context.name_of(holder).await?), 0),
         Some(taken) if !was_open => (RecoverySource::Backup, taken),

@@ -32,7 +32,8 @@ pub(crate) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> 
     });
     let mut asked = JoinSet::new();
     for (node, reads_version_2) in nodes.await? {
-        let (context, region) = (Arc::clone(context), region.clone());
+        let context = Arc::clone(context);
+        let region = region.clone();
         let seat = voters.iter().find(|voter| voter.1 == node).map(|voter| voter.0);
         asked.spawn(async move {
             let has_leader = if reads_version_2 {

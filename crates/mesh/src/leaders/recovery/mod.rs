@@ -165,21 +165,28 @@ impl Recoveries {
 
     /// A copied folder does not vote, because it may lack the end of its log. If it is that of a
     /// single voter, and a member has that end, it goes on like one whose disk went back.
-    pub(crate) async fn resume_copy(self: Arc<Self>, closed: Log) -> Option<()> {
-        let (scope, own) = (closed.owner.group.scope(), closed.state().end());
-        let is_single = closed.state().members().voter_ids().eq([closed.owner.id]);
-        is_single.then_some(())?;
-        let reports = ask_for_logs(&self.context, &closed).await?;
-        reports.newer_than(own).first()?;
+    pub(crate) async fn resume_copy(self: Arc<Self>, closed: Log) {
+        let scope = closed.owner.group.scope();
+        let own = closed.state().end();
+        if !closed.state().members().voter_ids().eq([closed.owner.id]) {
+            return;
+        }
+        let reports = ask_for_logs(&self.context, &closed).await;
+        if !reports.is_ok_and(|reports| !reports.newer_than(own).is_empty()) {
+            return;
+        }
+        let voters = &self.voters;
         let _alone = self.running.lock().await;
-        let mut tasks = self.voters.tasks[scope as usize].lock().await;
-        let is_unchanged = matches!(self.voters.log_fault(scope), Some(LogFault::Copy));
-        (is_unchanged && !self.voters.is_stopping.load(Relaxed)).then_some(())?;
-        let what = "the copied log of claims cannot be opened";
-        let log =
-            Log::open_as_original(self.voters.folder.as_ref()?, scope).await.or_warn(what)??;
-        self.voters.set_log_fault(scope, None);
-        self.voters.resume(log, true, &mut tasks).await;
-        Some(())
+        let mut tasks = voters.tasks[scope as usize].lock().await;
+        let is_unchanged = matches!(voters.log_fault(scope), Some(LogFault::Copy));
+        if is_unchanged
+            && !voters.is_stopping.load(Relaxed)
+            && let Some(folder) = &voters.folder
+            && let opened = Log::open_as_original(folder, scope).await
+            && let Some(Some(log)) = opened.or_warn("the copied log of claims cannot be opened")
+        {
+            voters.set_log_fault(scope, None);
+            voters.resume(log, true, &mut tasks).await;
+        }
     }
 }

@@ -39,11 +39,14 @@ pub(crate) enum Stage {
 }
 
 /// Other recoveries of the scope wait until this is dropped.
-pub(crate) struct Turn<'a>(&'a Recoveries, Scope);
+pub(crate) struct Turn<'a> {
+    recoveries: &'a Recoveries,
+    scope: Scope,
+}
 
 impl Turn<'_> {
     fn set(&self, stage: Stage) -> Stage {
-        std::mem::replace(&mut self.0.stages.lock()[self.1 as usize], stage)
+        std::mem::replace(&mut self.recoveries.stages.lock()[self.scope as usize], stage)
     }
 }
 
@@ -78,7 +81,7 @@ impl Recoveries {
     ) -> Result<Option<(Turn<'_>, Offers)>, Stopped> {
         let context = &self.context;
         loop {
-            let turn = Turn(self, scope);
+            let turn = Turn { recoveries: self, scope };
             turn.set(Stage::Asking);
             let offers = self.ask_for_offers(scope).await.ok_or(Stopped)?;
             if self.context.announcements.last_epoch() > epoch
@@ -97,16 +100,19 @@ impl Recoveries {
     async fn ask_for_offers(&self, scope: Scope) -> Option<Offers> {
         let context = &self.context;
         let region = context.region_of(scope).to_owned();
-        let (mut voters, mut learners) = (Vec::new(), Vec::new());
+        let mut voters = Vec::new();
+        let mut learners = Vec::new();
         if let Some(known) = context.announced(&region) {
             voters.extend(known.voters.iter().map(|(_, node)| *node));
             learners = [known.trailer.learners.in_sync, known.trailer.learners.behind].concat();
         }
         let unreached = voters.iter().chain(&learners).copied().filter(|node| *node != context.me);
         let mut offers = Offers { unreached: unreached.collect(), ..Offers::default() };
-        let (me, of_region) = (context.me, region.clone());
+        let me = context.me;
+        let of_region = region.clone();
         let nodes = context.handle.read(move |view| {
-            let (node, registry) = (view.node, view.node.registry());
+            let node = view.node;
+            let registry = view.node.registry();
             let peers = registry.all().filter_map(|peer| registry.get(peer));
             let peers = peers.filter(|peer| of_region.is_empty() || peer.region == of_region);
             let is_here = |key: &NodeKey| reaches(view, *key) == Some(true);
@@ -121,7 +127,8 @@ impl Recoveries {
                 .collect::<Vec<_>>()
         });
         let asked = JoinSet::from_iter(nodes.await?.into_iter().map(|(node, is_here)| {
-            let (handle, request) = (context.handle.clone(), typed::recover(region.clone()));
+            let handle = context.handle.clone();
+            let request = typed::recover(region.clone());
             let limit = context.settings.failover * if is_here { 10 } else { 2 };
             async move { (node, handle.ask(node, request, limit).await) }
         }));
@@ -150,7 +157,7 @@ impl Recoveries {
             return Ok(own.map(|own| (own, self.context.me)));
         };
         drop(own);
-        if let Some(table) = fetch_copy(&self.context, scope, node, position).await {
+        if let Ok(table) = fetch_copy(&self.context, scope, node, position).await {
             return Ok(Some((LogCopy { position, table }, node)));
         }
         Err(FoundError::CopyNotFetched { member: self.context.name_of(node).await? })
@@ -179,7 +186,8 @@ impl Recoveries {
             true => None,
             false => self.voters.own_copy(scope).await.inspect_err(|error| tracing::warn!(target: "knhk_mesh", %error, "the log of claims cannot be read"))?,
         };
-        let (copy, announced) = (copy.map(|copy| copy.position), self.context.announced(region));
+        let copy = copy.map(|copy| copy.position);
+        let announced = self.context.announced(region);
         Ok(Answer::Offer(Box::new(Offer { goes_first, copy, announced })))
     }
 

@@ -38,9 +38,11 @@ pub enum RecoverySource {
 
 impl Recovery {
     pub(crate) fn of(table: &Table, source: RecoverySource, unreached: Vec<String>) -> Self {
-        let (mut tasks, mut done_tasks) = (0, 0);
+        let mut tasks = 0;
+        let mut done_tasks = 0;
         for (_, counts) in table.queues() {
-            (tasks, done_tasks) = (tasks + counts.total(), done_tasks + counts.done);
+            tasks += counts.total();
+            done_tasks += counts.done;
         }
         let (held_claims, done_claims) = table.held_and_done();
         Recovery {

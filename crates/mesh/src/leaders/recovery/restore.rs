@@ -9,7 +9,7 @@ use knhk_mesh_core::node::Phase;
 use tokio::time::sleep;
 
 use crate::dropped::Dropped;
-use crate::error::VersionError;
+use crate::error::{Stopped, VersionError};
 use crate::fs::blocking;
 use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
@@ -41,7 +41,7 @@ async fn restore_claims(
     voters: &Voters,
     client: &Client,
     saved: Option<&SavedClaims>,
-) -> Option<()> {
+) -> Result<(), Stopped> {
     let context = &voters.context;
     for scope in Scope::ALL {
         while client.leases(context.region_of(scope), "").await.is_err() {
@@ -52,21 +52,23 @@ async fn restore_claims(
         }
         if let Some(saved) = saved {
             let (left, terms) = merge_backup(client, context.region_of(scope), saved).await?;
-            voters
-                .superseded
-                .unmerged
-                .add(context, left, terms)
-                .await
-                .or_warn("unmerged tasks cannot be listed")?;
+            let listed = voters.superseded.unmerged.add(context, left, terms).await;
+            if listed.or_warn("unmerged tasks cannot be listed").is_none() {
+                // The note stays, so the next start tries again.
+                return Ok(());
+            }
         }
     }
-    while context.handle.phase().await? == Phase::Recovering {
+    while context.handle.phase().await.ok_or(Stopped)? == Phase::Recovering {
         sleep(POLL_EVERY).await;
     }
-    let file = voters.folder.as_ref()?.join(restored::FILE);
-    // If this fails, the next start finds nothing to restore, and tries again.
-    let removed = blocking(move || std::fs::remove_file(file)).await;
-    removed.or_warn("the file `restored` cannot be deleted")
+    if let Some(folder) = &voters.folder {
+        let file = folder.join(restored::FILE);
+        // If this fails, the next start finds nothing to restore, and tries again.
+        let removed = blocking(move || std::fs::remove_file(file)).await;
+        removed.or_warn("the file `restored` cannot be deleted");
+    }
+    Ok(())
 }
 
 /// Gives the leaders of `region` what only `saved` has, if they began with something older.
@@ -75,16 +77,12 @@ async fn merge_backup(
     client: &Client,
     region: &str,
     saved: &SavedClaims,
-) -> Option<(Items, MergeTerms)> {
+) -> Result<(Items, MergeTerms), Stopped> {
     // The leader of the backup's group may answer already for the one that it has recovered.
     let known = loop {
         let group = client.answering_group(region).await;
-        match client
-            .context
-            .announcements
-            .deciding(region)
-            .filter(|known| Some(&known.group) == group.as_ref())
-        {
+        let known = client.context.announcements.deciding(region);
+        match known.filter(|known| Some(&known.group) == group.as_ref()) {
             Some(known) => break known,
             None => client.pause_before_retry(POLL_EVERY).await,
         }
@@ -100,13 +98,13 @@ async fn merge_backup(
         // A group cannot be older than what it began with, unless its founder's clock was slow.
         let founded_ms = Some(origin.founded_ms).filter(|founded| *founded >= origin.as_of_ms);
         if is_source || !(origin.as_of_ms..=founded_ms.unwrap_or(u64::MAX)).contains(&saved.taken) {
-            return Some(Default::default());
+            return Ok(Default::default());
         }
         let began = tokio::time::Instant::now();
         loop {
             match merge_saved(client, region, saved, &origin).await {
-                Ok(left) => return Some(left),
-                Err(ClaimError::Stopped(_)) => return None,
+                Ok(left) => return Ok(left),
+                Err(ClaimError::Stopped(stopped)) => return Err(stopped),
                 Err(ClaimError::Version(VersionError::MeshNotSeen { .. }))
                     if began.elapsed() < VERSION_WAIT => {}
                 Err(error) if error.is_transient() => {}
@@ -116,7 +114,7 @@ async fn merge_backup(
         }
         loop {
             match merge_tasks(client, region, saved, &origin).await {
-                Err(ClaimError::Stopped(_)) => return None,
+                Err(ClaimError::Stopped(stopped)) => return Err(stopped),
                 Err(ClaimError::Version(VersionError::MeshNotSeen { .. })) => {}
                 Err(error) if error.is_transient() => {}
                 result => {
@@ -130,7 +128,7 @@ async fn merge_backup(
     while repeat_done(client, region, saved).await.is_err() {
         client.pause_before_retry(4 * POLL_EVERY).await;
     }
-    Some(Default::default())
+    Ok(Default::default())
 }
 
 /// The merge of protocol version 4. A restore is a deliberate act, so it adds unfinished tasks.

@@ -15,6 +15,7 @@ use crate::leaders::merge::superseded::{Saved, all_items, items_in, regions_in, 
 use crate::leaders::merge::unmerged::Items;
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::ClaimError;
+use crate::protocol::merge::MergeTerms;
 
 /// How often a merge is tried again while no leader answers, and the list is looked for.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -38,21 +39,29 @@ pub(crate) async fn review_superseded(voters: &Voters, client: &Client) {
     }
 }
 
-/// Merges `copy`, and lists what is left. Returns `None` if that has to be tried again.
-async fn merge_copy(voters: &Voters, client: &Client, scope: Scope, copy: &LogCopy) -> Option<()> {
-    let context = &voters.context;
+/// Merges `copy`. Returns what is left, and the terms of the merge. After an error, it has to be
+/// tried again.
+async fn merge_copy(
+    client: &Client,
+    scope: Scope,
+    copy: &LogCopy,
+) -> Result<(Items, MergeTerms), ClaimError> {
+    let context = &client.context;
     let known = context.announced(context.region_of(scope));
     let group = known.as_ref().map(|known| (known.group.epoch, known.group.random));
     let origin = known.and_then(|known| known.trailer.origin);
     let origin = origin.filter(|_| group > Some(copy.position.group));
     let source = origin.and_then(|origin| origin.source);
     let is_covered = source.is_some_and(|source| source.covers(&copy.position));
-    let (terms, mut left) = (terms_of(copy, origin), Items::new());
+    let terms = terms_of(copy, origin);
+    let mut left = Items::new();
     if context.is_retired().await {
         // No leader answers it any more.
         left.extend(all_items(context, scope, copy).into_iter().filter(|_| !is_covered));
     } else if !(is_covered && copy.table.head() == 0) {
-        (group >= Some(copy.position.group)).then_some(())?;
+        if group < Some(copy.position.group) {
+            return Err(ClaimError::NoLeaders);
+        }
         for region in &regions_in(context, scope, copy) {
             // A leader takes the claims of a region only from its members.
             if !region.is_empty() && region != context.region_of(Scope::Region) {
@@ -69,10 +78,10 @@ async fn merge_copy(voters: &Voters, client: &Client, scope: Scope, copy: &LogCo
                 Ok(None) => break,
                 Err(ClaimError::Version(_)) => {
                     let origin = origin.unwrap_or_default();
-                    left.extend(missing_items(client, region, &copy.table, &origin).await.ok()?);
+                    left.extend(missing_items(client, region, &copy.table, &origin).await?);
                 }
                 Err(error) if error.is_transient() || matches!(error, ClaimError::Stopped(_)) => {
-                    return Err(error).or_debug("a superseded log is not merged yet");
+                    return Err(error);
                 }
                 Err(error) => {
                     tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");
@@ -81,19 +90,19 @@ async fn merge_copy(voters: &Voters, client: &Client, scope: Scope, copy: &LogCo
             }
         }
     }
-    voters
-        .superseded
-        .unmerged
-        .add(context, left, terms)
-        .await
-        .or_warn("unmerged tasks cannot be listed")
+    Ok((left, terms))
 }
 
 async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize) {
     let Voters { context, superseded, .. } = voters;
     let Some(Saved { copy, is_merged }) = superseded.get(scope, slot) else { return };
     if !is_merged {
-        if merge_copy(voters, client, scope, &copy).await.is_none() {
+        let merged = merge_copy(client, scope, &copy).await;
+        let Some((left, terms)) = merged.or_debug("a superseded log is not merged yet") else {
+            return;
+        };
+        let listed = superseded.unmerged.add(context, left, terms).await;
+        if listed.or_warn("unmerged tasks cannot be listed").is_none() {
             return;
         }
         superseded.count_merge();

@@ -16,7 +16,10 @@ enum GroupSigner {
     /// The mesh has no operator.
     Nobody,
     Operator(Arc<Keypair>),
-    Admin(Arc<Keypair>, Pass),
+    Admin {
+        key: Arc<Keypair>,
+        pass: Pass,
+    },
 }
 
 /// Fails if [`sign_group`] would.
@@ -36,7 +39,7 @@ pub(crate) async fn sign_group(
     match group_signer(context, given).await? {
         GroupSigner::Nobody => {}
         GroupSigner::Operator(key) => group.sign(&context.node.mesh, &key),
-        GroupSigner::Admin(key, pass) => group.sign_as_admin(&context.node.mesh, &key, &pass),
+        GroupSigner::Admin { key, pass } => group.sign_as_admin(&context.node.mesh, &key, &pass),
     }
     if context.announcements.accepts(group) { Ok(()) } else { Err(FoundError::NoOperatorKey) }
 }
@@ -58,7 +61,7 @@ async fn group_signer(
         (Some(key), _) if key.node_id() == operator => Ok(GroupSigner::Operator(key)),
         (None, Some(pass)) if is_admin => {
             all_accept_admins?;
-            Ok(GroupSigner::Admin(Arc::clone(&trust.keypair), pass))
+            Ok(GroupSigner::Admin { key: Arc::clone(&trust.keypair), pass })
         }
         _ => Err(FoundError::NoOperatorKey),
     }

@@ -45,7 +45,8 @@ impl Source {
 
 /// The sources of a task and of its result; `None` if a signature is wrong.
 fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
-    let (context, details) = (&voter.context, &task.details);
+    let context = &voter.context;
+    let details = &task.details;
     let verify = |node: NodeKey, leaf, signature| {
         context.verifier.verify(&context.node.mesh, &NodeId(node), leaf, signature).then_some(())
     };
@@ -99,7 +100,8 @@ pub(crate) async fn screen_merge(
         _ => Some(Vec::new()),
     });
     let sources: std::sync::Arc<[Option<Vec<Source>>]> = sources.collect();
-    let (all, name) = (sources.clone(), queue.text.clone());
+    let all = sources.clone();
+    let name = queue.text.clone();
     let are_known = move |own: &Node| {
         all.iter().flatten().flatten().all(|source| source.is_accepted(own, &name).is_some())
     };
@@ -139,7 +141,7 @@ mod tests {
         queue.add(NewTask::new("body")).await.unwrap();
         queue.take().await.unwrap().finish("result").await.unwrap();
         let name = Name { region: String::new(), text: "q".into() };
-        let genuine = client.page(&name, (None, 0), true).await.unwrap().remove(0);
+        let genuine = client.page(&name, None, 0, true).await.unwrap().remove(0);
         queue.clear().await.unwrap();
         let (mut forged, mut unsigned) = (genuine.clone(), genuine.clone());
         forged.result = Some("other".into());

@@ -30,9 +30,12 @@ pub(crate) async fn keep_in_region(
     if !op.adds_tasks() {
         return Ok(());
     }
-    let (members, region, sender) = (voter.members(), name.region.clone(), from.node.0);
+    let members = voter.members();
+    let region = name.region.clone();
+    let sender = from.node.0;
     let read = voter.context.handle.read(move |view| {
-        let (node, registry) = (view.node, view.node.registry());
+        let node = view.node;
+        let registry = view.node.registry();
         let peers = registry.all().filter_map(|peer| registry.get(peer));
         let mut there = peers.filter(|peer| peer.region == region).map(|peer| peer.id);
         let may_found = |id: NodeId| {

@@ -159,7 +159,8 @@ impl Workers {
         take: &mut TakeRequest,
         now: Instant,
     ) -> Option<Pause> {
-        let (key, queue) = (worker_key(holder, take.worker), tasks.queue(name));
+        let key = worker_key(holder, take.worker);
+        let queue = tasks.queue(name);
         let leaves = take.until_empty && tasks.counts(name).is_empty();
         self.expire(tasks, now);
         if let Some(worker) = self.register(name, key, holder, now) {
@@ -171,7 +172,8 @@ impl Workers {
             worker.is_selective = !take.authors.is_empty();
             worker.is_disconnected = false;
         }
-        (take.others, take.is_failing) = (Vec::new(), false);
+        take.others = Vec::new();
+        take.is_failing = false;
         let view = View { workers: self.queues.get(name)?, queue, now };
         let is_repeated = queue.is_some_and(|queue| queue.is_holder(holder));
         let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
@@ -205,7 +207,8 @@ impl Workers {
         let own_nonce = self.find(name, key).map(|worker| worker.holder.nonce);
         let pause = self.on_take(tasks, name, holder, take, now);
         if let Some(worker) = self.find(name, key) {
-            (worker.holder.nonce, worker.prefetched_at) = (own_nonce.unwrap_or(0), Some(now));
+            worker.holder.nonce = own_nonce.unwrap_or(0);
+            worker.prefetched_at = Some(now);
         }
         pause.is_none()
     }
@@ -252,18 +255,18 @@ impl Workers {
             if self.count >= MAX_WORKERS || *of_node >= MAX_PER_NODE {
                 return None;
             }
-            (self.count, *of_node) = (self.count + 1, *of_node + 1);
+            self.count += 1;
+            *of_node += 1;
             let holder = holder.clone();
-            let (present_until, arrived_at) = (now, now);
-            let (has_succeeded, is_selective, streak, prefetched_at) = Default::default();
+
             let worker = Worker {
                 holder,
-                present_until,
-                arrived_at,
-                has_succeeded,
-                is_selective,
-                streak,
-                prefetched_at,
+                present_until: now,
+                arrived_at: now,
+                has_succeeded: false,
+                is_selective: false,
+                streak: None,
+                prefetched_at: None,
                 is_disconnected: false,
             };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
@@ -341,7 +344,8 @@ impl Workers {
         match report.ending {
             Ending::Stop => worker.present_until = now,
             Ending::Success => {
-                (worker.has_succeeded, worker.streak) = (true, None);
+                worker.has_succeeded = true;
+                worker.streak = None;
                 for other in &earlier {
                     let streak = workers.get_mut(other).and_then(|worker| worker.streak.as_mut());
                     streak.into_iter().for_each(|streak| streak.done_elsewhere += 1);
@@ -419,7 +423,8 @@ impl Worker {
         if std::mem::replace(&mut streak.last_fence, fence) != fence {
             streak.failures = streak.failures.saturating_add(1);
             if streak.failures >= limit && streak.pause_left(now).is_zero() {
-                (streak.paused_at, streak.pauses) = (now, streak.pauses.saturating_add(1));
+                streak.paused_at = now;
+                streak.pauses = streak.pauses.saturating_add(1);
             }
         }
     }

@@ -47,7 +47,8 @@ impl VoterView {
 /// of them.
 fn obstacle(
     voters: &[VoterView],
-    (own_disk, is_offline): (Option<Obstacle>, bool),
+    own_disk: Option<Obstacle>,
+    is_offline: bool,
     recover: impl Fn(&VoterView) -> String,
 ) -> Obstacle {
     use SeatState::{Copy, Disk, Lost, Votes};
@@ -181,7 +182,7 @@ impl Diagnostics {
             format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
         };
         let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
-        let mut obstacle = obstacle(&voters, (self.own_disk(scope), is_offline), recover);
+        let mut obstacle = obstacle(&voters, self.own_disk(scope), is_offline, recover);
         let is_voter = |node: &NodeId| known.as_ref().is_some_and(|known| known.names(node.0));
         let doubts = view.trust().doubts().recent();
         let is_clock =
@@ -196,7 +197,7 @@ impl Diagnostics {
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.
     pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
-        let Some(LogFault::Disk(_, why)) = self.voters.log_fault(scope) else {
+        let Some(LogFault::Disk { why, .. }) = self.voters.log_fault(scope) else {
             let time = in_words(self.voters.voter(scope)?.stalled_for()?);
             let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
             let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
@@ -208,7 +209,7 @@ impl Diagnostics {
 
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
         match (self.voters.log_fault(scope), self.voters.voter(scope)) {
-            (Some(LogFault::Disk(..)), _) => SeatState::Disk,
+            (Some(LogFault::Disk { .. }), _) => SeatState::Disk,
             (_, Some(voter)) if voter.log.owner.id == id && voter.has_lost_seat() => {
                 SeatState::Lost
             }

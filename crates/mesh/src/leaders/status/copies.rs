@@ -51,7 +51,8 @@ impl Diagnostics {
             names
         };
         let known = self.context.announced(self.context.region_of(scope))?;
-        let (subject, learners) = (subject(&known), &known.trailer.learners);
+        let subject = subject(&known);
+        let learners = &known.trailer.learners;
         let is_confirmed = self.is_confirmed(view, &known);
         let is_current = |node: &NodeKey| is_confirmed && reaches(view, *node) != Some(false);
         let voters = known.voters.iter().map(|(_, node)| *node);
@@ -135,7 +136,8 @@ fn subject(known: &Announcement) -> String {
 
 /// Returns `None` if no other member may keep a copy.
 fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
-    let (node, region) = (view.node, &known.group.region);
+    let node = view.node;
+    let region = &known.group.region;
     let is_in_scope = |id: &NodeId| {
         region.is_empty() || node.member(id).is_some_and(|member| member.region == *region)
     };

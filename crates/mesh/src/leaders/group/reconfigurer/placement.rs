@@ -9,7 +9,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use tokio::time::Instant;
 
-use super::{REPLACE_AFTER, Reconfigurer};
+use super::{ChangeError, REPLACE_AFTER, Reconfigurer};
 use crate::leaders::group::choice::{Candidate, State};
 use crate::leaders::raft::learners::COPIES;
 use crate::protocol::{NodeKey, VoterId};
@@ -33,13 +33,14 @@ pub(crate) struct Placement {
 
 impl Reconfigurer {
     /// Adds, confirms and removes learners, after the voters have been chosen among `all`.
-    pub(crate) async fn place_learners(&mut self, all: &[Candidate]) -> Option<()> {
+    pub(super) async fn place_learners(&mut self, all: &[Candidate]) -> Result<(), ChangeError> {
         let voter = Arc::clone(&self.voter);
-        let (own, members) = (voter.log.owner.id, voter.members());
+        let own = voter.log.owner.id;
+        let members = voter.members();
         if !members.voter_ids().eq([own]) {
             self.placement = Placement::default();
             *voter.learners.overdue.lock() = None;
-            return Some(());
+            return Ok(());
         }
         let others = members.nodes().filter(|(id, _)| **id != own);
         let present: BTreeMap<VoterId, NodeKey> = others.map(|(id, node)| (*id, *node)).collect();
@@ -65,7 +66,7 @@ impl Reconfigurer {
         if wanted.keys().any(|id| !present.contains_key(id)) {
             self.change(ChangeMembers::AddNodes(wanted)).await?;
         }
-        Some(())
+        Ok(())
     }
 
     /// The members that could be learners now, the best first.
@@ -74,7 +75,8 @@ impl Reconfigurer {
         all: &'a [Candidate],
         present: &BTreeMap<VoterId, NodeKey>,
     ) -> Vec<&'a Candidate> {
-        let (context, asked) = (&self.voter.context, &mut self.placement.asked);
+        let context = &self.voter.context;
+        let asked = &mut self.placement.asked;
         asked.retain(|_, (at, _)| at.elapsed() < FAILURE_PENALTY);
         let is_learner = |c: &Candidate| present.values().any(|node| *node == c.node);
         // Members without a link are not dialled, because any number of them may be asleep.

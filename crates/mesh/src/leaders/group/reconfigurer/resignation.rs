@@ -12,9 +12,10 @@ use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
 /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
 /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
 /// and the last one gets the votes of those before it.
-pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) -> Option<()> {
+pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) {
     let context = &voter.context;
-    let (vote, failover) = (voter.leads()?, context.settings.failover);
+    let Some(vote) = voter.leads() else { return };
+    let failover = context.settings.failover;
     let seats = voter.seats();
     let majority = seats.len() / 2 + 1;
     let is_successor =
@@ -24,7 +25,7 @@ pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) -> Option<()> {
         successors.retain(|(_, node)| reads_version_2(view.node, *node));
         successors
     });
-    let mut successors = successors.await?;
+    let Some(mut successors) = successors.await else { return };
     successors.sort_by_key(|(_, node)| absent.contains(node));
     // Voters of an older release elect a leader when the heartbeats end, as after a crash.
     successors.truncate(if successors.len() < majority { 0 } else { majority });
@@ -35,11 +36,13 @@ pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) -> Option<()> {
     voter.pause_leading(vote);
     let wait = voter.raft.wait(Some(failover / 2));
     let last = || voter.log.state().last_log_id();
-    let have_all = wait.metrics(|now| successors.iter().all(|v| has_entry(now, v.0, last())), "");
+    let have_all =
+        wait.metrics(|now| successors.iter().all(|(id, _)| has_entry(now, *id, last())), "");
     // A successor that lags only makes the election slower.
     let _ = have_all.await;
     for (id, node) in successors {
-        let (successor, campaign) = (Remote::new(&context.handle, id, node), Rpc::Campaign(vote));
+        let successor = Remote::new(&context.handle, id, node);
+        let campaign = Rpc::Campaign(vote);
         // If it does not campaign, the election follows after the usual silence.
         let _ = successor.ask(typed::yes_or_no(campaign), failover / 2).await;
     }
@@ -47,5 +50,6 @@ pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) -> Option<()> {
     let region = &voter.log.owner.group.region;
     let succeeded =
         groups.wait_for(|all| all.get(region).is_some_and(|new| new.term.0 > vote.leader_id.term));
-    timeout(2 * failover, succeeded).await.ok()?.ok().map(drop)
+    // Without a successor by then, this voter leads again.
+    let _ = timeout(2 * failover, succeeded).await;
 }

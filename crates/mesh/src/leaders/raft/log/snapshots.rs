@@ -27,6 +27,14 @@ const MIN_BYTES: usize = 16 << 20;
 /// The overhead that is charged for each entry.
 const BYTES_PER_ENTRY: usize = 512;
 
+/// The newest snapshot of a log.
+#[derive(Clone, Default)]
+pub(crate) struct LastSnapshot {
+    pub(crate) meta: Meta,
+    /// The encoded table.
+    pub(crate) table: Arc<Vec<u8>>,
+}
+
 /// How much the log has grown since its last snapshot.
 #[derive(Default)]
 pub(crate) struct Growth {
@@ -41,7 +49,7 @@ impl State {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
         *bytes += length + BYTES_PER_ENTRY;
-        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.1.len()
+        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.table.len()
     }
 }
 
@@ -60,7 +68,8 @@ pub(crate) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Resul
 /// Removes some of what the snapshot that ends at `index` has replaced, and the parts of snapshots
 /// that were not completed. Returns whether more may be left.
 fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<bool, redb::Error> {
-    let (mut rows, mut parts) = (transaction.open_table(ROWS)?, transaction.open_table(PARTS)?);
+    let mut rows = transaction.open_table(ROWS)?;
+    let mut parts = transaction.open_table(PARTS)?;
     let mut entries = Vec::new();
     for row in rows.range(..index.map_or(0, |last| last + 1))?.take(ENTRIES_PER_COMMIT) {
         entries.push(row?.0.value());
@@ -85,7 +94,7 @@ impl Log {
     /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
     pub(crate) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
         let _alone = self.writing_snapshot.lock().await;
-        let kept = self.state().snapshot.0.last_log_id;
+        let kept = self.state().snapshot.meta.last_log_id;
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
         let index = last.index.min(OWNER - 1);
         let before = kept.map(|id| id.index.min(OWNER - 1));
@@ -107,7 +116,7 @@ impl Log {
             Ok(())
         })
         .await?;
-        self.state().snapshot = (meta.clone(), table);
+        self.state().snapshot = LastSnapshot { meta: meta.clone(), table };
         self.remove_replaced(Some(index)).await
     }
 

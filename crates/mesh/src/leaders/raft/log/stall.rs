@@ -44,7 +44,8 @@ impl Writes {
 
     /// For how long the disk has not answered, if that is a stall.
     pub(crate) fn stalled_for(&self, failover: Duration) -> Option<Duration> {
-        let (state, unit) = (self.state.lock(), failover.max(MIN_UNIT));
+        let state = self.state.lock();
+        let unit = failover.max(MIN_UNIT);
         let limit = (3 * state.slowest).clamp(MIN_FAILOVERS * unit, MAX_FAILOVERS * unit);
         Some(state.waiting_since?.elapsed()).filter(|waited| *waited >= limit)
     }

@@ -153,7 +153,8 @@ impl Voter {
 
     /// A slow commit is awaited while this voter can commit. Then its client is told at once.
     async fn until_commit_is_overdue(&self) {
-        let (began, settings) = (Instant::now(), self.context.settings);
+        let began = Instant::now();
+        let settings = self.context.settings;
         loop {
             sleep(settings.failover / 8).await;
             if !self.has_quorum() || began.elapsed() >= settings.longest_wait() {
