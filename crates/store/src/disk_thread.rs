@@ -15,8 +15,8 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use knhk_mesh_core::error::StoreFault;
 use knhk_mesh_core::identity::Incarnation;
 use knhk_mesh_core::messages::Persist;
 use knhk_mesh_core::messages::sink::PersistId;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Answer;
@@ -83,13 +84,9 @@ enum Work {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for work, at most until `timer`.
     fn next(&self, timer: Option<Instant>) -> Work {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             if let Some((last, changes)) = state.waiting.take() {
                 return Work::Commit(last, changes);
@@ -100,16 +97,11 @@ impl Queue {
             if state.closing {
                 return Work::End;
             }
-            state = match timer {
-                None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
-                Some(at) => {
-                    let left = at.saturating_duration_since(Instant::now());
-                    if left.is_zero() {
-                        return Work::Timer;
-                    }
-                    self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
-                }
-            };
+            match timer {
+                None => self.wake.wait(&mut state),
+                Some(at) if at <= Instant::now() => return Work::Timer,
+                Some(at) => _ = self.wake.wait_until(&mut state, at),
+            }
         }
     }
 }
@@ -136,7 +128,7 @@ impl DiskThread {
     }
 
     pub(super) fn persist(&self, batch: Persist, needs_sync: bool) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         let (last, changes) = state.waiting.get_or_insert((batch.id, Changes::default()));
         *last = batch.id;
         changes.needs_sync |= needs_sync;
@@ -155,11 +147,11 @@ impl DiskThread {
     }
 
     pub(super) fn failure(&self) -> Option<StoreFault> {
-        self.queue.lock().failure.clone()
+        self.queue.state.lock().failure.clone()
     }
 
     pub(super) fn back_up(&self, to: PathBuf, reply: Reply) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         if state.backups.len() >= MAX_BACKUPS {
             return drop(reply.send(Err(BackupError::Busy)));
         }
@@ -168,7 +160,7 @@ impl DiskThread {
     }
 
     pub(super) fn close(&self) {
-        self.queue.lock().closing = true;
+        self.queue.state.lock().closing = true;
         self.queue.wake.notify_one();
     }
 }
@@ -239,7 +231,7 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
             },
             Disk::Failed { kept, .. } => {
                 kept.add(changes.incarnation, changes.records);
-                let failure = self.queue.lock().failure.clone();
+                let failure = self.queue.state.lock().failure.clone();
                 Err(failure.unwrap_or_else(|| StoreFault("the disk failed".into())))
             }
         };
@@ -248,7 +240,8 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
     }
 
     fn compact(&mut self) {
-        (self.freed, self.compact_at) = (0, None);
+        self.freed = 0;
+        self.compact_at = None;
         if let Disk::Good(file) = &mut self.disk
             && let Err(error) = file.compact_if_sparse()
         {
@@ -259,7 +252,7 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
     /// Closes the file. The failure is visible in the store's health before any batch is answered.
     fn fail(&mut self, mut kept: Changes, fault: StoreFault) -> StoreFault {
         kept.needs_sync = true;
-        self.queue.lock().failure = Some(fault.clone());
+        self.queue.state.lock().failure = Some(fault.clone());
         let retry = Instant::now() + MIN_RETRY_DELAY;
         self.disk = Disk::Failed { kept, retry };
         fault
@@ -276,12 +269,12 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
         match stored {
             Ok(file) => {
                 self.disk = Disk::Good(Box::new(file));
-                self.queue.lock().failure = None;
+                self.queue.state.lock().failure = None;
             }
             Err(reason) => {
                 *retry =
                     Instant::now() + (10 * begun.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                self.queue.lock().failure = Some(StoreFault(reason));
+                self.queue.state.lock().failure = Some(StoreFault(reason));
             }
         }
     }

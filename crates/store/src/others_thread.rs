@@ -13,11 +13,12 @@
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId};
+use parking_lot::{Condvar, Mutex};
 use ring::hmac;
 use tokio::sync::mpsc;
 
@@ -121,20 +122,16 @@ impl Work {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for [`WRITE_INTERVAL`], or until there is urgent work.
     fn pause(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_idle = false;
-        drop(self.wake.wait_timeout_while(state, WRITE_INTERVAL, |state| !state.work.is_urgent()));
+        self.wake.wait_while_for(&mut state, |state| !state.work.is_urgent(), WRITE_INTERVAL);
     }
 
     /// Waits for work. Returns without any at `retry`.
     fn next(&self, retry: Option<Instant>) -> Work {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             let State { work, waiting_bytes, .. } = &mut *state;
             let has_work = work.is_urgent() || !work.merged.is_empty();
@@ -144,12 +141,10 @@ impl Queue {
                 return take(work);
             }
             state.is_idle = true;
-            state = match left {
-                None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
-                Some(left) => {
-                    self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
-                }
-            };
+            match left {
+                None => self.wake.wait(&mut state),
+                Some(left) => _ = self.wake.wait_for(&mut state, left),
+            }
         }
     }
 }
@@ -168,7 +163,7 @@ impl OthersThread {
         let (log, found) = Log::open(folder, key.clone())?;
         let topics = topics::open(folder, key.clone());
         let queue = Arc::new(Queue::default());
-        queue.lock().status =
+        queue.state.lock().status =
             OthersFile { bytes: log.bytes, damaged: found.damaged, failure: None };
         let (sender, requests) = mpsc::channel(1);
         let worker = Worker {
@@ -190,7 +185,7 @@ impl OthersThread {
 
     /// Queues a message for the file.
     pub fn keep(&self, message: &[u8]) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         if state.waiting_bytes + message.len() > MAX_QUEUED_BYTES {
             state.work.incomplete = true;
             return;
@@ -209,13 +204,13 @@ impl OthersThread {
     /// larger.
     pub fn note_live(&self, records: usize, bytes: usize) {
         let live = (bytes + records * BYTES_PER_RECORD) as u64;
-        self.queue.lock().work.limit = Some(2 * live + SMALL_MARGIN);
+        self.queue.state.lock().work.limit = Some(2 * live + SMALL_MARGIN);
         self.queue.wake.notify_one();
     }
 
     /// Clears the file.
     pub fn drop_kept(&self) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         state.work.merged.clear();
         state.work.outdated = true;
         self.queue.wake.notify_one();
@@ -228,20 +223,21 @@ impl OthersThread {
 
     /// Answers a request with a chunk of the live records. An empty chunk is the last one.
     pub fn answer(&self, live: Vec<Bytes>) {
-        self.queue.lock().work.live = Some(live);
+        self.queue.state.lock().work.live = Some(live);
         self.queue.wake.notify_one();
     }
 
     /// The size and the health of the file.
     pub fn status(&self) -> OthersFile {
-        self.queue.lock().status.clone()
+        self.queue.state.lock().status.clone()
     }
 
     /// Like [`OthersThread::close`], and also saves these topic messages.
     pub async fn close_with(self, saved: Vec<Bytes>) {
         {
-            let work = &mut self.queue.lock().work;
-            (work.topics, work.closing) = (Some(saved), true);
+            let work = &mut self.queue.state.lock().work;
+            work.topics = Some(saved);
+            work.closing = true;
         }
         self.close().await;
     }
@@ -253,7 +249,7 @@ impl OthersThread {
     }
 
     fn end(&self) {
-        self.queue.lock().work.closing = true;
+        self.queue.state.lock().work.closing = true;
         self.queue.wake.notify_one();
     }
 }
@@ -312,7 +308,7 @@ impl Worker {
                 self.fail(&error);
             }
             let bytes = self.log.as_ref().map_or(0, |log| log.bytes);
-            self.queue.lock().status.bytes = bytes;
+            self.queue.state.lock().status.bytes = bytes;
             self.queue.pause();
         }
     }
@@ -336,7 +332,7 @@ impl Worker {
 
     fn fail(&mut self, error: &io::Error) {
         self.compact_later();
-        self.queue.lock().status.failure = Some(error.to_string());
+        self.queue.state.lock().status.failure = Some(error.to_string());
     }
 
     /// Advances the compaction by one step, or starts it if it is due.
@@ -361,7 +357,7 @@ impl Worker {
         self.limit = 2 * next.uncompressed + MARGIN;
         self.log = self.next.take();
         self.retry = None;
-        self.queue.lock().status.failure = None;
+        self.queue.state.lock().status.failure = None;
         Ok(())
     }
 
@@ -542,7 +538,8 @@ mod tests {
         others.note_live(0, 0);
         let mut others = Some(others);
         assert_eq!(next_request(&mut others).await, Some(Request::First));
-        let (others, next) = (others.unwrap(), folder.path().join("others.next"));
+        let others = others.unwrap();
+        let next = folder.path().join("others.next");
         assert!(next.exists());
         others.keep(&vec![0; MAX_QUEUED_BYTES + 1]);
         others.answer(Vec::new());

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use redb::StorageBackend;
 
 const PAGE: u64 = 4_096;
@@ -50,10 +50,6 @@ impl Overlay {
             written: BTreeMap::new(),
         })))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Content {
@@ -77,18 +73,19 @@ impl Content {
 
 /// The intersection of a page with `len` bytes at `offset`, as a range in each of the two.
 fn overlap(page: u64, offset: u64, len: usize) -> (Range<usize>, Range<usize>) {
-    let (start, end) = (offset.max(page * PAGE), (offset + len as u64).min((page + 1) * PAGE));
+    let start = offset.max(page * PAGE);
+    let end = (offset + len as u64).min((page + 1) * PAGE);
     let from = |base: u64| (start - base) as usize..(end - base) as usize;
     (from(page * PAGE), from(offset))
 }
 
 impl StorageBackend for Overlay {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.lock().len)
+        Ok(self.0.lock().len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let content = self.lock();
+        let content = self.0.lock();
         let pages = content.pages(offset, out.len())?;
         content.read_file(offset, out)?;
         for (page, bytes) in content.written.range(pages) {
@@ -99,8 +96,9 @@ impl StorageBackend for Overlay {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut content = self.lock();
-        (content.len, content.visible) = (len, content.visible.min(len));
+        let mut content = self.0.lock();
+        content.len = len;
+        content.visible = content.visible.min(len);
         content.written.split_off(&len.div_ceil(PAGE));
         if let Some(last) = content.written.get_mut(&(len / PAGE)) {
             last[(len % PAGE) as usize..].fill(0);
@@ -113,7 +111,7 @@ impl StorageBackend for Overlay {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut content = self.lock();
+        let mut content = self.0.lock();
         for page in content.pages(offset, data.len())? {
             let mut bytes = content.written.remove(&page).unwrap_or_default();
             if bytes.is_empty() {
@@ -142,8 +140,8 @@ mod tests {
         let original = (0..20_000).map(|_| rng.next_u64() as u8).collect::<Vec<_>>();
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(&original).unwrap();
-        let (overlay, mut copy) =
-            (Overlay::over(Section::whole(file.as_file())).unwrap(), original.clone());
+        let overlay = Overlay::over(Section::whole(file.as_file())).unwrap();
+        let mut copy = original.clone();
         for step in 0..300 {
             if step % 10 == 9 {
                 copy.resize(1 + rng.below(30_000) as usize, 0);

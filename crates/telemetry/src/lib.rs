@@ -18,7 +18,7 @@ mod settings;
 mod table;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::config_file::Topology;
@@ -26,6 +26,7 @@ use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::{Mesh, Stopped};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, watch};
@@ -34,7 +35,7 @@ use tokio::task::JoinSet;
 use export::Exporter;
 use recorder::Recorder;
 pub use region::Notice;
-use region::{Region, Regions, lock, unix_nanos};
+use region::{Region, Regions, unix_nanos};
 use registry::TelemetrySignal;
 pub use registry::{Event, Value};
 pub use settings::Otlp;
@@ -57,6 +58,10 @@ pub struct Telemetry {
     stop: watch::Sender<()>,
     notices: broadcast::Sender<Notice>,
 }
+
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Telemetry {}
+impl std::panic::RefUnwindSafe for Telemetry {}
 
 /// The address for `/metrics` is in use or not allowed.
 #[derive(Debug, thiserror::Error)]
@@ -129,7 +134,7 @@ impl Telemetry {
         self.stop.send_replace(());
         // A slow collector must not keep the process alive.
         let _ = tokio::time::timeout(FINAL_EXPORT_TIMEOUT, self.stop.closed()).await;
-        lock(&self.tasks).abort_all();
+        self.tasks.lock().abort_all();
     }
 
     fn recorder(&self, node: &Node, now: Now) -> Recorder {
@@ -163,10 +168,10 @@ impl Telemetry {
             for (signal, collector) in TelemetrySignal::ALL.into_iter().zip(collectors) {
                 let Some(to) = collector else { continue };
                 let exporter = Exporter::new(signal, to, region.clone(), self.notices.clone());
-                lock(&self.tasks).spawn_on(exporter.run(self.stop.subscribe()), &self.runtime);
+                self.tasks.lock().spawn_on(exporter.run(self.stop.subscribe()), &self.runtime);
             }
             region
         };
-        lock(&self.regions).entry(name.clone()).or_insert_with(start).clone()
+        self.regions.lock().entry(name.clone()).or_insert_with(start).clone()
     }
 }

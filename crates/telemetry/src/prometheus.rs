@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::region::{Regions, lock};
+use crate::region::Regions;
 use crate::registry::{Instrument, Metric, Series};
 use crate::table::{Point, Table};
 
@@ -84,7 +84,7 @@ fn answer(
 }
 
 pub(crate) fn page(regions: &Regions) -> String {
-    let regions = lock(regions).clone();
+    let regions = regions.lock().clone();
     render(regions.iter().map(|(name, region)| (&name[..], region.metrics())).collect())
 }
 

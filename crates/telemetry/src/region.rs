@@ -1,10 +1,11 @@
 //! Buffers the signals of this process's nodes until they are exported, one buffer per region.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use knhk_mesh::identity::NodeId;
+use parking_lot::Mutex;
 
 use crate::registry::{Entity, Event, Span, TelemetrySignal, metric};
 use crate::settings::{Batching, Sampler};
@@ -58,7 +59,7 @@ impl State {
 
 impl Region {
     pub(crate) fn metrics(&self) -> Table {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut all = state.totals.clone();
         state.gauges.values().for_each(|node| all.merge(node));
         if let Some(is_up) = state.is_up() {
@@ -68,7 +69,7 @@ impl Region {
     }
 
     pub(crate) fn add_span(&self, span: FinishedSpan) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.spans.len() < self.batches[TelemetrySignal::Spans as usize].queue_capacity {
             state.spans.push_back(span);
         } else {
@@ -77,7 +78,7 @@ impl Region {
     }
 
     pub(crate) fn add_event(&self, event: Event) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.events.len() < self.batches[TelemetrySignal::Events as usize].queue_capacity {
             state.events.push_back((crate::unix_nanos(), event));
         } else {
@@ -98,10 +99,6 @@ pub enum Notice {
     CollectorUp(String),
     /// A node emitted an event.
     Event(Event),
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn unix_nanos() -> u64 {

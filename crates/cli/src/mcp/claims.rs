@@ -1,12 +1,13 @@
 //! The tools `claim` and `release`. A session renews its claims, and frees them when it ends.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh_gateway::claims::Verb;
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -17,7 +18,6 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool};
-use super::undo::lock;
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry, Renew};
 use crate::failure::{Code, Failure};
@@ -91,13 +91,14 @@ impl Entry {
 
 async fn claim(Call { session, id, owner, .. }: Call, Claim { name }: Claim) -> Answer {
     let claims = &session.claims;
-    if claims.lock().iter().filter(|held| !held.is_of(&name, &owner)).count() >= MAX_CLAIMS {
+    if claims.entries.lock().iter().filter(|held| !held.is_of(&name, &owner)).count() >= MAX_CLAIMS
+    {
         let message = format!("an agent can have {MAX_CLAIMS} claims");
         return Err(Failure::new(Code::QuotaExceeded, &message, "release one first"));
     }
     // With the same nonce, the leaders grant a claim again to the one who has it.
     let is_kept = |held: &&Entry| held.is_of(&name, &owner) && held.ending.is_none();
-    let nonce = claims.lock().iter().find(is_kept).map(|held| held.claimant.nonce);
+    let nonce = claims.entries.lock().iter().find(is_kept).map(|held| held.claimant.nonce);
     let is_new = nonce.is_none();
     let nonce = nonce.unwrap_or_else(|| claims.next_nonce(&owner));
     let claimant = Claimant::new(session.link.clone(), name.clone(), nonce, session.ttl);
@@ -109,7 +110,7 @@ async fn claim(Call { session, id, owner, .. }: Call, Claim { name }: Claim) -> 
     }
     let (fence, deadline) = match claimant.act_retrying(Verb::Take).await {
         Err(why) if why.is_any(&[Code::Taken, Code::Done]) => {
-            claims.lock().retain(|held| !held.is_of(&name, &owner));
+            claims.entries.lock().retain(|held| !held.is_of(&name, &owner));
             let error = why.to_json();
             let mut answer =
                 json!({ "claimed": false, "holder": error["holder"], "state": error["state"] });
@@ -122,7 +123,7 @@ async fn claim(Call { session, id, owner, .. }: Call, Claim { name }: Claim) -> 
     };
     let lease = hold(&session, &claimant, deadline);
     let mut answer = json!({ "claimed": true, "fence": fence });
-    if claims.lock().iter().any(|held| held.is_of(&name, &owner) && held.fence != fence) {
+    if claims.entries.lock().iter().any(|held| held.is_of(&name, &owner) && held.fence != fence) {
         answer["help"] = "You had lost this claim, so others may have had it.".into();
     }
     claims.insert(Entry { owner, claimant, fence, lease, ending: None });
@@ -130,9 +131,12 @@ async fn claim(Call { session, id, owner, .. }: Call, Claim { name }: Claim) -> 
 }
 
 fn hold(session: &Arc<Session>, claimant: &Claimant, deadline: Deadline) -> Held {
-    let (renewer, name, nonce) = (Arc::clone(session), claimant.name.clone(), claimant.nonce);
+    let renewer = Arc::clone(session);
+    let name = claimant.name.clone();
+    let nonce = claimant.nonce;
     let renew: Renew = Box::new(move || {
-        let (session, name) = (Arc::clone(&renewer), name.clone());
+        let session = Arc::clone(&renewer);
+        let name = name.clone();
         boxed(async move { session.claims.renew(&name, nonce).await })
     });
     // A late renewal can save the claim, until the agent has been told of the loss.
@@ -160,7 +164,7 @@ async fn release(Call { session, owner, .. }: Call, Release { name, done }: Rele
     let verb = if done { Verb::Done } else { Verb::Release };
     session.claims.nonce.fetch_add(1, Ordering::Relaxed);
     let claimant = {
-        let mut all = session.claims.lock();
+        let mut all = session.claims.entries.lock();
         // A conversation can also end what its subagents hold, in case one was interrupted.
         let may_end = |held: &&mut Entry| {
             held.claimant.name == name && (held.owner == owner || !owner.is_subagent())
@@ -186,10 +190,6 @@ impl Claims {
         Claims { nonce: random_nonce().into(), entries: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Entry>> {
-        lock(&self.entries)
-    }
-
     /// Each subagent has other nonces, so the leaders treat it as another holder.
     fn next_nonce(&self, owner: &Owner) -> u64 {
         let nonce = self.nonce.load(Ordering::Relaxed);
@@ -197,18 +197,18 @@ impl Claims {
     }
 
     fn insert(&self, entry: Entry) {
-        let mut all = self.lock();
+        let mut all = self.entries.lock();
         let Claimant { name, nonce, .. } = &entry.claimant;
         all.retain(|held| !held.is_of(name, &entry.owner) && !held.is(name, *nonce));
         all.push(entry);
     }
 
     pub(super) fn forget(&self, name: &str, nonce: u64) {
-        self.lock().retain(|held| !held.is(name, nonce));
+        self.entries.lock().retain(|held| !held.is(name, nonce));
     }
 
     fn names(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<String> {
-        let all = self.lock();
+        let all = self.entries.lock();
         let mut names: Vec<_> =
             all.iter().filter(|held| wanted(held)).map(|held| held.claimant.name.clone()).collect();
         names.sort();
@@ -228,11 +228,11 @@ impl Claims {
             let grant = Grant { owner: owner.clone(), nonce: claimant.nonce, fence: *fence };
             Holding::Claim { name: claimant.name.clone(), grant }
         };
-        self.lock().iter().filter(|held| !held.lease.is_lost()).map(holding).collect()
+        self.entries.lock().iter().filter(|held| !held.lease.is_lost()).map(holding).collect()
     }
 
     pub(super) fn pass_to_parent(&self, subagent: &Owner) {
-        let mut all = self.lock();
+        let mut all = self.entries.lock();
         all.retain(|held| held.owner != *subagent || !held.lease.is_lost());
         for held in all.iter_mut().filter(|held| held.owner == *subagent) {
             held.owner = Owner::default();
@@ -242,7 +242,7 @@ impl Claims {
     /// The claims of `owner` that others may have by now. From now on, they are not renewed.
     pub(super) fn report_lost(&self, owner: &Owner) -> Vec<String> {
         let is_expired = |held: &&mut Entry| held.owner == *owner && held.lease.is_expired();
-        for held in self.lock().iter_mut().filter(is_expired) {
+        for held in self.entries.lock().iter_mut().filter(is_expired) {
             held.lease.abandon();
         }
         self.names(|held| held.owner == *owner && held.lease.is_lost())
@@ -251,7 +251,7 @@ impl Claims {
     /// Asks once to extend a claim, or repeats its release if that has failed.
     async fn renew(&self, name: &str, nonce: u64) -> Renewal {
         let of = |held: &Entry| (held.claimant.clone(), held.fence, held.ending);
-        let held = self.lock().iter().find(|held| held.is(name, nonce)).map(of);
+        let held = self.entries.lock().iter().find(|held| held.is(name, nonce)).map(of);
         let Some((claimant, fence, ending)) = held else { return Renewal::Refused };
         if let Some(verb) = ending {
             // When the claim has ended, `Refused` stops the renewals.
@@ -280,12 +280,12 @@ impl Claims {
 
     /// Stops all renewals, and releases nothing.
     pub(super) fn forget_all(&self) {
-        self.lock().clear();
+        self.entries.lock().clear();
     }
 
     pub(super) async fn release_all(&self) {
         self.nonce.fetch_add(1, Ordering::Relaxed);
-        let all = std::mem::take(&mut *self.lock());
+        let all = std::mem::take(&mut *self.entries.lock());
         for Entry { claimant, ending, .. } in all {
             // If this fails, the claim expires after its time.
             let _ = claimant.act_retrying(ending.unwrap_or(Verb::Release)).await;

@@ -1,16 +1,16 @@
 //! The sessions of one `mcp` process: one for each conversation of its client (ADR 0105).
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use knhk_mesh::Rights;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::caller::{Caller, Owner};
 use super::session::Session;
-use super::undo::lock;
 use super::{Mcp, SHUTDOWN_TIMEOUT};
 use crate::control::sessions::{EVENT_INTERVAL, Event, Events};
 use crate::control::waking;
@@ -48,7 +48,7 @@ impl Conversations {
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Session>> {
-        lock(&self.sessions).clone()
+        self.sessions.lock().clone()
     }
 
     /// The session of `caller`, which is opened if there is none. If a hook has announced the call,
@@ -78,14 +78,15 @@ impl Conversations {
             None => {
                 let client = self.client.get().map_or("agent", String::as_str);
                 let taken: Vec<_> = all.iter().map(|session| session.name.clone()).collect();
-                let (options, input) = (&self.options, self.input.clone());
+                let options = &self.options;
+                let input = self.input.clone();
                 let session = Session::open(options, &self.rights, client, input, &taken).await?;
                 if hooks.events.is_none() {
                     // If this fails, it is as if the client had no hooks.
                     hooks.events = Events::open(&session.registry, client).ok();
                     waking::watch_codex(client, &session.link);
                 }
-                lock(&self.sessions).push(Arc::clone(&session));
+                self.sessions.lock().push(Arc::clone(&session));
                 session
             }
         };
@@ -130,7 +131,7 @@ impl Conversations {
     async fn end(&self, conversation: &str) {
         let all = self.all();
         if let Some(ended) = all.iter().find(|one| one.conversation() == Some(conversation)) {
-            lock(&self.sessions).retain(|session| !Arc::ptr_eq(session, ended));
+            self.sessions.lock().retain(|session| !Arc::ptr_eq(session, ended));
             ended.close(SHUTDOWN_TIMEOUT).await;
         } else if let Some(session) = all.iter().find(|one| one.conversation().is_none()) {
             // Claude Code goes on with a new conversation, under the same name.

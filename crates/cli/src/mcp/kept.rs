@@ -8,17 +8,17 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::storage::text_file;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::caller::Owner;
 use super::session::Session;
 use super::topics::{self, Cursor};
-use super::undo::lock;
 use super::{claims, paths, tasks};
 use crate::control::sessions;
 use crate::failure::{Failure, Local};
@@ -91,7 +91,7 @@ impl Kept {
         let end = Instant::now() + within;
         let _lock = self.lock_beside("merge", end).await?;
         let stored = self.read().map_err(|error| self.failure(&error))?;
-        let before = lock(&self.merged).clone();
+        let before = self.merged.lock().clone();
         for ended in before.difference(&stored) {
             forget(session, ended);
         }
@@ -100,7 +100,7 @@ impl Kept {
         if all != stored {
             self.write(&all).map_err(|error| self.failure(&error))?;
         }
-        lock(&self.merged).clone_from(&own);
+        self.merged.lock().clone_from(&own);
         for holding in Vec::from_iter(all.difference(&own).filter(|_| adopts).cloned()) {
             timeout_at(end, adopt(session, holding.clone())).await.unwrap_or_else(|_| {
                 let message = "the leaders have not confirmed what you hold";
@@ -108,7 +108,7 @@ impl Kept {
                 Err(Failure::new(Local::Timeout, &message, help))
             })?;
             // One that turned out to be lost leaves the file at the next merge.
-            lock(&self.merged).insert(holding);
+            self.merged.lock().insert(holding);
         }
         Ok(())
     }
@@ -150,7 +150,7 @@ fn forget(session: &Session, holding: &Holding) {
         Holding::Paths { paths, grant, .. } => session.paths.forget(paths, grant),
         // The newer position is adopted.
         Holding::Cursor { topic, cursor } => {
-            lock(&session.cursors).retain(|other, own| other != topic || own != cursor);
+            session.cursors.lock().retain(|other, own| other != topic || own != cursor);
         }
     }
 }
@@ -163,7 +163,7 @@ async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> 
             paths::adopt(session, project, paths, grant).await
         }
         Holding::Cursor { topic, cursor } => {
-            lock(&session.cursors).insert(topic, cursor);
+            session.cursors.lock().insert(topic, cursor);
             Ok(())
         }
     }

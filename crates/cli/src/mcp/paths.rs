@@ -2,12 +2,12 @@
 //! session renews, and frees when it ends.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -19,7 +19,6 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool};
-use super::undo::lock;
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::project::Project;
@@ -84,7 +83,8 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
     let Call { session, id, owner, may_be_subagent } = call;
     let project = session.paths.project().await?;
     let own = || session.paths.held(|other| *other == owner);
-    let (paths, before) = (project.inside(&paths)?, own());
+    let paths = project.inside(&paths)?;
+    let before = own();
     let freed = without(&project.name, before.clone(), &paths);
     // After a cancellation, the agent believes that it still has its old paths, so they are
     // reserved again.
@@ -153,7 +153,7 @@ async fn replace(session: &Session, owner: &Owner, paths: Vec<String>) -> Result
         let (fence, deadline) = claimant.act_retrying(Verb::Take).await?;
         held = Some(Reservation::new(claimant, fence, deadline));
     }
-    let before = lock(&session.paths.owners).insert(owner.clone(), Slot { nonce, held });
+    let before = session.paths.owners.lock().insert(owner.clone(), Slot { nonce, held });
     // If this fails, the edit hook takes the paths of subagents for those of their parent.
     let _ = sessions::set_subagent_paths(
         &session.registry,
@@ -191,7 +191,7 @@ pub(super) async fn adopt(
     if !still_holds(renewed.map(|(now, _)| now == fence))? {
         held.lease.abandon();
     }
-    lock(&session.paths.owners).insert(owner, Slot { nonce, held: Some(held) });
+    session.paths.owners.lock().insert(owner, Slot { nonce, held: Some(held) });
     Ok(())
 }
 
@@ -201,7 +201,7 @@ impl Paths {
     }
 
     fn nonce(&self, owner: &Owner) -> Result<u64, Failure> {
-        let mut owners = lock(&self.owners);
+        let mut owners = self.owners.lock();
         if owner.is_subagent() && !owners.contains_key(owner) && owners.len() >= MAX_OWNERS {
             owners.retain(|other, slot| {
                 !other.is_subagent() || slot.held.as_ref().is_some_and(|held| !held.is_lost())
@@ -221,7 +221,7 @@ impl Paths {
 
     /// Maps the reservations, and keeps the results that are not `None`.
     fn select<T>(&self, map: impl Fn(&Owner, &Reservation) -> Option<T>) -> Vec<T> {
-        let owners = lock(&self.owners);
+        let owners = self.owners.lock();
         owners.iter().filter_map(|(owner, slot)| map(owner, slot.held.as_ref()?)).collect()
     }
 
@@ -253,13 +253,14 @@ impl Paths {
     pub(super) fn kept(&self) -> Vec<Holding> {
         self.select(|owner, Reservation { claimant, fence, lease }| {
             let grant = Grant { owner: owner.clone(), nonce: claimant.nonce, fence: *fence };
-            let (project, paths) = (claimant.name.clone(), claimant.paths.clone());
+            let project = claimant.name.clone();
+            let paths = claimant.paths.clone();
             (!lease.is_lost()).then_some(Holding::Paths { project, paths, grant })
         })
     }
 
     pub(super) fn forget(&self, paths: &[String], grant: &Grant) {
-        if let Some(slot) = lock(&self.owners).get_mut(&grant.owner) {
+        if let Some(slot) = self.owners.lock().get_mut(&grant.owner) {
             slot.held.take_if(|held| held.claimant.paths == paths && held.fence == grant.fence);
         }
     }
@@ -277,7 +278,7 @@ impl Paths {
     /// Frees the paths of `subagent`. If it goes on all the same, it is told that it has lost them.
     pub(super) async fn take_from(&self, subagent: &Owner) {
         let _guard = self.changing.lock().await;
-        let claimant = lock(&self.owners).get_mut(subagent).and_then(|slot| {
+        let claimant = self.owners.lock().get_mut(subagent).and_then(|slot| {
             let held = slot.held.as_mut()?;
             held.lease.abandon();
             Some(held.claimant.clone())
@@ -295,7 +296,7 @@ impl Paths {
     }
 
     pub(super) async fn release_all(&self) {
-        let all = std::mem::take(&mut *lock(&self.owners));
+        let all = std::mem::take(&mut *self.owners.lock());
         for slot in all.into_values() {
             if let Some(claimant) = slot.held.map(|held| held.claimant) {
                 release(&claimant).await;

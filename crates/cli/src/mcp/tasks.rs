@@ -2,7 +2,6 @@
 //! it ends.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use knhk_mesh::tasks::Purpose;
@@ -10,6 +9,7 @@ use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::NewTask;
 use knhk_mesh_gateway::tasks::{Taken, Task, TaskAct, TaskVerb};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -21,7 +21,6 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
-use super::undo::lock;
 use crate::control::git_task::{GitTask, needs_worktree};
 use crate::control::lease::Held;
 use crate::control::payloads;
@@ -154,7 +153,8 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
         let mut task = NewTask::default();
         let stored = payloads::store(&session.link, &queue, Purpose::Body, text.into_bytes());
         (task.body, task.body_file) = stored.await?;
-        (task.id, task.after) = (Some(id).filter(|id| !id.is_empty()), after);
+        task.id = Some(id).filter(|id| !id.is_empty());
+        task.after = after;
         task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
         task.priority = priority;
         all.push(task);
@@ -165,7 +165,9 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
         let message = format!("the id {id} is in use with another text, so nothing was added");
         return Err(Failure::new(Code::Conflict, &message, "use another id"));
     }
-    let (mut ids, mut existed, mut differs) = (Vec::new(), Vec::new(), false);
+    let mut ids = Vec::new();
+    let mut existed = Vec::new();
+    let mut differs = false;
     let added = worker::add(&session.link, &queue, all, |part| {
         existed.extend(part.iter().filter(|added| !added.new).map(|added| added.id.clone()));
         differs |= part.iter().any(|added| added.differs);
@@ -246,7 +248,7 @@ async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer 
     }
     let lease = worker.hold(&task.id, task.fence);
     let held = Attempt { owner, id: task.id.clone(), worker, fence: task.fence, lease };
-    lock(&session.tasks.0).insert(format!("{queue}/{}", task.id), held);
+    session.tasks.0.lock().insert(format!("{queue}/{}", task.id), held);
     let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });
     shown["minutes"] = (task.limit_ms / 60_000).into();
     shown["untrusted"] = in_full(&session, task).await;
@@ -279,7 +281,7 @@ fn author(task: &Task) -> &str {
 async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
     let Finish { queue, id, result, error } = finish;
     let name = format!("{queue}/{id}");
-    let held = lock(&session.tasks.0).get(&name).map(|held| (held.worker.clone(), held.fence));
+    let held = session.tasks.0.lock().get(&name).map(|held| (held.worker.clone(), held.fence));
     let Some((worker, fence)) = held else {
         let message = format!("you do not hold the task {name:?}");
         return Err(Failure::new(Code::NotFound, &message, "whoami lists your tasks"));
@@ -296,7 +298,7 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
     let ended = link.call_retrying(worker.request(&id, act)).await;
     // After any other error, the agent still has the task, and can repeat the call.
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
-        lock(&session.tasks.0).retain(|_, held| held.fence != fence);
+        session.tasks.0.lock().retain(|_, held| held.fence != fence);
     }
     // Only the attempt has failed. The task waits again if it has attempts left.
     ended.map(|()| json!({ if has_failed { "attempt_failed" } else { "done" }: true }))
@@ -387,13 +389,13 @@ pub(super) async fn adopt(
         lease.abandon();
     }
     let name = format!("{queue}/{id}");
-    lock(&session.tasks.0).insert(name, Attempt { owner, id, worker, fence, lease });
+    session.tasks.0.lock().insert(name, Attempt { owner, id, worker, fence, lease });
     Ok(())
 }
 
 impl Tasks {
     fn names(&self, wanted: impl Fn(&Attempt) -> bool) -> Vec<String> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         all.iter().filter(|(_, held)| wanted(held)).map(|(name, _)| name.clone()).collect()
     }
 
@@ -406,15 +408,15 @@ impl Tasks {
             let grant = Grant { owner: owner.clone(), nonce: worker.nonce, fence: Some(*fence) };
             Holding::Task { queue: worker.queue.clone(), id: id.clone(), grant }
         };
-        lock(&self.0).values().filter(|held| !held.lease.is_lost()).map(holding).collect()
+        self.0.lock().values().filter(|held| !held.lease.is_lost()).map(holding).collect()
     }
 
     pub(super) fn forget(&self, nonce: u64) {
-        lock(&self.0).retain(|_, held| held.worker.nonce != nonce);
+        self.0.lock().retain(|_, held| held.worker.nonce != nonce);
     }
 
     pub(super) fn pass_to_parent(&self, subagent: &Owner) {
-        for held in lock(&self.0).values_mut().filter(|held| held.owner == *subagent) {
+        for held in self.0.lock().values_mut().filter(|held| held.owner == *subagent) {
             held.owner = Owner::default();
         }
     }
@@ -423,7 +425,7 @@ impl Tasks {
     pub(super) fn add_notices(&self, owner: &Owner, answer: &mut Json) {
         let lost = self.names(|held| held.owner == *owner && held.lease.is_lost());
         if self.names(|held| held.lease.is_lost()).len() > MAX_HELD {
-            lock(&self.0).retain(|_, held| !held.lease.is_lost());
+            self.0.lock().retain(|_, held| !held.lease.is_lost());
         }
         if !lost.is_empty() {
             let help =
@@ -433,7 +435,7 @@ impl Tasks {
     }
 
     pub(super) async fn give_all_back(&self) {
-        let all = std::mem::take(&mut *lock(&self.0));
+        let all = std::mem::take(&mut *self.0.lock());
         for held in all.into_values() {
             held.worker.give_back().await;
         }

@@ -1,11 +1,11 @@
 //! The tools `publish` and `read`.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use knhk_mesh_gateway::operations::{self, Subscribe};
 use knhk_mesh_gateway::{Heard, Message};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -16,7 +16,6 @@ use super::answer::{Answer, Page};
 use super::kept::Holding;
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
-use super::undo::lock;
 use crate::control::retry::Retry;
 use crate::failure::Failure;
 use crate::flags::millis;
@@ -72,7 +71,7 @@ pub(super) struct Cursor {
 }
 
 pub(super) fn kept(cursors: &Cursors) -> Vec<Holding> {
-    let all = lock(cursors).clone().into_iter();
+    let all = cursors.lock().clone().into_iter();
     all.map(|(topic, cursor)| Holding::Cursor { topic, cursor }).collect()
 }
 
@@ -83,12 +82,13 @@ async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -
 
 async fn read(Call { session, id, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
     let end = wait_deadline(&session, wait_seconds);
-    let known = lock(&session.cursors).get(&topic).cloned();
+    let known = session.cursors.lock().get(&topic).cloned();
     let new = Cursor { current: SystemTime::now(), last: BTreeMap::new() };
     let cursor = known.unwrap_or(new);
-    let (unread, before) = (topic.clone(), cursor.clone());
+    let unread = topic.clone();
+    let before = cursor.clone();
     session.undo.on_cancel(id, |session| async move {
-        lock(&session.cursors).entry(unread).and_modify(|cursor| *cursor = before);
+        session.cursors.lock().entry(unread).and_modify(|cursor| *cursor = before);
     });
     let mut retry = Retry::until(end);
     let (answer, cursor) = loop {
@@ -97,7 +97,7 @@ async fn read(Call { session, id, .. }: Call, Read { topic, wait_seconds }: Read
             Err(why) => retry.after(why).await?,
         }
     };
-    let mut cursors = lock(&session.cursors);
+    let mut cursors = session.cursors.lock();
     cursors.insert(topic, cursor);
     if cursors.len() > MAX_TOPICS {
         let oldest = cursors.values().map(|cursor| cursor.current).min();

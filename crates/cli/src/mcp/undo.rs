@@ -2,8 +2,9 @@
 //! the client then drops, and the agent must not hold a claim or a task that it does not know of.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde_json::Value as Json;
 
@@ -24,10 +25,6 @@ pub(super) struct Undo {
     late: Mutex<Vec<Json>>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Undo {
     /// Registers what to do if `call` is cancelled. A tool does this before it sends its request.
     pub(super) fn on_cancel<F: Future<Output = ()> + Send + 'static>(
@@ -35,7 +32,7 @@ impl Undo {
         call: RequestId,
         step: impl FnOnce(Arc<Session>) -> F + Send + 'static,
     ) {
-        let mut steps = lock(&self.steps);
+        let mut steps = self.steps.lock();
         if steps.len() == MAX_STEPS {
             steps.pop_front();
         }
@@ -49,21 +46,21 @@ impl Undo {
     }
 
     fn take(&self, call: &RequestId) -> Option<Step> {
-        let mut steps = lock(&self.steps);
+        let mut steps = self.steps.lock();
         let at = steps.iter().position(|(other, _)| other == call)?;
         steps.remove(at).map(|(_, step)| step)
     }
 
     /// Keeps the answer to a cancelled question for the next tool result.
     pub(super) fn add_late_answer(&self, answer: Json) {
-        let mut late = lock(&self.late);
+        let mut late = self.late.lock();
         late.push(answer);
         let dropped = late.len().saturating_sub(MAX_LATE_ANSWERS);
         late.drain(..dropped);
     }
 
     pub(super) fn add_notices(&self, answer: &mut Json) {
-        let late = std::mem::take(&mut *lock(&self.late));
+        let late = std::mem::take(&mut *self.late.lock());
         if !late.is_empty() {
             answer[LATE_ANSWERS_FIELD] = late.into();
         }

@@ -1,6 +1,6 @@
 //! A collector that keeps in memory what it receives over OTLP/gRPC.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use opentelemetry_proto::tonic::collector::logs::v1::{logs_service_server::*, *};
 use opentelemetry_proto::tonic::collector::metrics::v1::{metrics_service_server::*, *};
@@ -12,6 +12,7 @@ use opentelemetry_proto::tonic::metrics::v1::metric::Data;
 use opentelemetry_proto::tonic::metrics::v1::number_data_point::Value::AsDouble;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::Span;
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Server;
@@ -65,7 +66,7 @@ pub(super) fn attribute(all: &[KeyValue], key: &str) -> String {
 #[derive(Clone)]
 pub(super) struct Collector {
     pub(super) url: String,
-    received: Arc<Mutex<Received>>,
+    pub(super) received: Arc<Mutex<Received>>,
 }
 
 impl Collector {
@@ -89,10 +90,6 @@ impl Collector {
             .add_service(TraceServiceServer::new(self.clone()).accept_compressed(Gzip))
             .add_service(LogsServiceServer::new(self.clone()).accept_compressed(Gzip))
     }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, Received> {
-        self.received.lock().unwrap()
-    }
 }
 
 macro_rules! service {
@@ -101,19 +98,22 @@ macro_rules! service {
         impl $service for Collector {
             async fn export(&self, sent: Request<$request>) -> tonic::Result<Response<$response>> {
                 let token = sent.metadata().get("authorization").map(|it| it.to_str().unwrap());
-                if token != self.lock().token.as_deref() {
+                if token != self.received.lock().token.as_deref() {
                     let why = format!("{} is not valid", token.unwrap_or_default());
                     return Err(Status::unauthenticated(why));
                 }
-                let mode = self.lock().mode;
+                let mode = self.received.lock().mode;
                 match mode {
                     Mode::Works => {}
                     Mode::Refuses => return Err(Status::unavailable("too busy")),
                     Mode::Hangs => std::future::pending().await,
                 }
                 for one in sent.into_inner().$all {
-                    self.lock().resources.push(one.resource.unwrap());
-                    self.lock().$items.extend(one.$scopes.into_iter().flat_map(|s| s.$items));
+                    self.received.lock().resources.push(one.resource.unwrap());
+                    self.received
+                        .lock()
+                        .$items
+                        .extend(one.$scopes.into_iter().flat_map(|s| s.$items));
                 }
                 Ok(Response::new(Default::default()))
             }

@@ -20,11 +20,13 @@ fn by_both_protocols(test: impl Fn(&Secured) + Sync) {
 #[test]
 fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_none() {
     by_both_protocols(|secured| {
-        let (listening, collector) = (secured.listen(), &secured.collector);
+        let listening = secured.listen();
+        let collector = &secured.collector;
         let mut run = secured.command();
         run.env("OTEL_SERVICE_NAME", "fleet").env("OTEL_RESOURCE_ATTRIBUTES", "team=a%20b");
         let node = Node::start_with(&secured.folder.path("node"), &["--name", "ada"], &mut run);
-        let (own, mut guests) = (node.json(&["status"])["node"].clone(), Vec::new());
+        let own = node.json(&["status"])["node"].clone();
+        let mut guests = Vec::new();
         let mut cause_an_event_and_a_span = || {
             let folder = secured.folder.path(&format!("guest-{}", guests.len()));
             let guest = Node::start(&folder, &["--seeds", &node.address]);
@@ -37,7 +39,7 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
             guest
         };
         let seen = || {
-            let received = collector.lock();
+            let received = collector.received.lock();
             let events = received.log_records.iter();
             let joined = events.filter(|it| it.event_name == "mesh.peer.registered");
             let peers = joined.map(|it| attribute(&it.attributes, "mesh.peer.id"));
@@ -68,7 +70,7 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
         traces.dedup();
         assert_eq!(guests, peers);
         assert_eq!(traces, [1, 2, 3, 4]);
-        for resource in &collector.lock().resources {
+        for resource in &collector.received.lock().resources {
             let values = ["service.name", "team"].map(|key| attribute(&resource.attributes, key));
             assert_eq!(values, ["fleet", "a b"]);
         }
@@ -78,8 +80,9 @@ fn all_signals_arrive_over_tls_with_a_token_and_an_outage_of_ten_seconds_loses_n
 #[test]
 fn a_busy_collector_gets_a_request_again_and_a_refused_token_is_not_logged() {
     by_both_protocols(|secured| {
-        let (_listening, collector) = (secured.listen(), &secured.collector);
-        collector.lock().mode = Mode::Refuses;
+        let _listening = secured.listen();
+        let collector = &secured.collector;
+        collector.received.lock().mode = Mode::Refuses;
         let mut run = secured.command();
         run.env("OTEL_METRICS_EXPORTER", "none").env("OTEL_LOGS_EXPORTER", "none");
         let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
@@ -91,17 +94,17 @@ fn a_busy_collector_gets_a_request_again_and_a_refused_token_is_not_logged() {
         let why = || node.logged("collector not reached")["why"].as_str().unwrap().to_owned();
         write(1);
         assert!(why().ends_with("too busy"));
-        collector.lock().mode = Mode::Works;
+        collector.received.lock().mode = Mode::Works;
         node.logged("collector reached again");
 
-        let token = collector.lock().token.replace("another".into());
+        let token = collector.received.lock().token.replace("another".into());
         write(2);
         let why = why();
         assert!(why.ends_with("*** *** is not valid") && !why.contains(TOKEN), "{why}");
-        collector.lock().token = token;
+        collector.received.lock().token = token;
         write(3);
         node.logged("collector reached again");
-        let received = collector.lock();
+        let received = collector.received.lock();
         assert_eq!(Vec::from_iter(received.spans.iter().map(|span| span.trace_id[15])), [1, 3]);
         assert!(received.metrics.is_empty());
     });
@@ -110,8 +113,9 @@ fn a_busy_collector_gets_a_request_again_and_a_refused_token_is_not_logged() {
 #[test]
 fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
     let secured = Secured::new("http/protobuf");
-    let (_listening, collector) = (secured.listen(), &secured.collector);
-    collector.lock().missing_paths = vec!["/v1/metrics", "/v1/logs", "/v1/traces"];
+    let _listening = secured.listen();
+    let collector = &secured.collector;
+    collector.received.lock().missing_paths = vec!["/v1/metrics", "/v1/logs", "/v1/traces"];
     let command = || {
         let mut run = secured.command();
         run.env("OTEL_METRIC_EXPORT_INTERVAL", "200").env("OTEL_LOGS_EXPORTER", "none");
@@ -122,7 +126,7 @@ fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
     without_spans.env("OTEL_TRACES_EXPORTER", "none");
     let node = Node::start_with(&secured.folder.path("node"), &[], &mut without_spans);
     assert!(node.logged("collector not reached")["why"].as_str().unwrap().contains("404"));
-    collector.lock().missing_paths.pop();
+    collector.received.lock().missing_paths.pop();
     node.logged("collector reached again");
     // The first node may have logged its warning before that line.
     let other = Node::start_with(&secured.folder.path("other"), &[], &mut command());
@@ -133,19 +137,21 @@ fn a_receiver_of_traces_only_counts_as_reached_and_a_wrong_url_does_not() {
 #[test]
 fn a_collector_with_a_certificate_of_another_authority_gets_nothing() {
     by_both_protocols(|secured| {
-        let (_listening, other) = (secured.listen(), Secured::new("grpc"));
+        let _listening = secured.listen();
+        let other = Secured::new("grpc");
         let mut run = secured.command();
         run.env("OTEL_EXPORTER_OTLP_CERTIFICATE", other.folder.at("ca.crt"));
         let node = Node::start_with(&secured.folder.path("node"), &[], &mut run);
         let line = node.logged("collector not reached");
         assert!(line["why"].as_str().unwrap().contains("certificate"), "{line}");
-        assert!(secured.collector.lock().resources.is_empty());
+        assert!(secured.collector.received.lock().resources.is_empty());
     });
 }
 
 #[test]
 fn a_wrong_variable_is_told_and_no_file_or_output_has_the_headers() {
-    let (secured, folder) = (Secured::new("grpc"), Folder::new());
+    let secured = Secured::new("grpc");
+    let folder = Folder::new();
     let command = || {
         let mut command = secured.command();
         command.env("OTEL_EXPORTER_OTLP_TIMEOUT", "5s");

@@ -50,7 +50,7 @@ fn a_real_mesh_emits_the_signals_of_the_registry() {
     std::thread::sleep(Duration::from_secs(3));
     dev.signal(Signal::INT);
     dev.wait();
-    registry::check(&collector.lock());
+    registry::check(&collector.received.lock());
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
         agents
     });
     runtime.block_on(telemetry.stop());
-    let received = collector.lock();
+    let received = collector.received.lock();
     registry::check(&received);
     let by_id: HashMap<_, _> = received.spans.iter().map(|span| (&span.span_id, span)).collect();
     let mut forwarded = 0;
@@ -108,7 +108,7 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
 fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
     const MESSAGES: f64 = 20_000.0;
     let (collector, runtime) = Collector::start();
-    collector.lock().mode = Mode::Hangs;
+    collector.received.lock().mode = Mode::Hangs;
     let variables = [("OTEL_EXPORTER_OTLP_TIMEOUT", "3000")];
     let telemetry = runtime.block_on(start(&collector, "trace_sample_rate: 1", &variables));
     runtime.block_on(async {
@@ -124,9 +124,9 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
         "the queue waits, and one request is being sent"
     );
     until("an export timed out", || (sum(&telemetry.metrics(), "\"metrics\"") > 0.0).then_some(()));
-    collector.lock().mode = Mode::Works;
+    collector.received.lock().mode = Mode::Works;
     until("it is back", || (sum(&telemetry.metrics(), "collector_up") == 1.0).then_some(()));
-    let arrived = || collector.lock().spans.len() as f64;
+    let arrived = || collector.received.lock().spans.len() as f64;
     until("each span arrived or was counted", || (arrived() + dropped() >= MESSAGES).then_some(()));
     assert!(arrived() >= 8_192.0, "those that waited were not lost");
 }
@@ -134,7 +134,7 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
 #[test]
 fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
     let (collector, _runtime) = Collector::start();
-    collector.lock().mode = Mode::Refuses;
+    collector.received.lock().mode = Mode::Refuses;
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let folder = Folder::new();
     let mut run = command();
@@ -151,7 +151,7 @@ fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
     let line = node.logged("collector not reached");
     assert!(line["why"].as_str().unwrap().contains("too busy"), "{line}");
     assert!(get("/metrics").contains("mesh_telemetry_collector_up{mesh_region=\"local\"} 0"));
-    collector.lock().mode = Mode::Works;
+    collector.received.lock().mode = Mode::Works;
     node.logged("collector reached again");
     assert!(get("/dashboards/global_overview.json").contains("\"panels\""));
     assert!(get("/dashboards/regional_health.json").starts_with("HTTP/1.1 404"));

@@ -50,7 +50,8 @@ fn pem(kind: &str, der: &[u8]) -> String {
 
 /// Writes `ca.crt`, and a certificate and a key for `server` and for `client`.
 fn write_certificates(folder: &Folder) {
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::default();
+    let key = KeyPair::generate().unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "authority");
     folder.write("ca.crt", &pem("CERTIFICATE", params.self_signed(&key).unwrap().der()));
@@ -66,10 +67,11 @@ fn write_certificates(folder: &Folder) {
 
 impl Secured {
     pub(super) fn new(protocol: &'static str) -> Self {
-        let (folder, port) = (Folder::new(), socket(([127, 0, 0, 1], 0).into()));
+        let folder = Folder::new();
+        let port = socket(([127, 0, 0, 1], 0).into());
         write_certificates(&folder);
         let collector = Collector::at(format!("https://{}", port.local_addr().unwrap()));
-        collector.lock().token = Some(format!("Bearer {TOKEN}"));
+        collector.received.lock().token = Some(format!("Bearer {TOKEN}"));
         Secured { collector, folder, protocol, port }
     }
 
@@ -146,12 +148,12 @@ async fn answer_all(collector: Collector, stream: TcpStream, tls: TlsAcceptor) -
         let header = |name: &str| headers.get(name).unwrap().to_str().unwrap().to_owned();
         assert_eq!(header("content-type"), "application/x-protobuf");
         assert_eq!(header("content-encoding"), "gzip");
-        let (mut compressed, mut body) =
-            (vec![0; header("content-length").parse().unwrap()], vec![]);
+        let mut compressed = vec![0; header("content-length").parse().unwrap()];
+        let mut body = vec![];
         stream.read_exact(&mut compressed).await.ok()?;
         flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut body).unwrap();
         let result = match head.split(' ').nth(1).unwrap() {
-            path if collector.lock().missing_paths.contains(&path) => {
+            path if collector.received.lock().missing_paths.contains(&path) => {
                 Err(tonic::Status::not_found(""))
             }
             "/v1/metrics" => {

@@ -50,7 +50,8 @@ fn next_letter(node: &Node) -> Value {
 fn path(collector: &Collector, traceparent: &str) -> Vec<Span> {
     assert!(traceparent.starts_with(&format!("00-{TRACE}-")), "{traceparent}");
     until("the spans arrive", || {
-        let (received, mut path) = (collector.lock(), Vec::new());
+        let received = collector.received.lock();
+        let mut path = Vec::new();
         let mut id = traceparent[36..52].to_owned();
         while id != CALLER {
             let span = received.spans.iter().find(|span| HEXLOWER.encode(&span.span_id) == id)?;
@@ -68,7 +69,8 @@ fn names(path: &[Span]) -> Vec<&str> {
 
 #[test]
 fn a_trace_follows_a_message_and_a_question() {
-    let ((collector, _runtime), folder) = (Collector::start(), Folder::new());
+    let (collector, _runtime) = Collector::start();
+    let folder = Folder::new();
     let [ada, bob] = pair(&folder, Some(&collector));
     in_trace(&ada, "01", &["send", "bob", "hello"]);
     let spans = path(&collector, next_letter(&bob)["traceparent"].as_str().unwrap());
@@ -95,7 +97,8 @@ fn a_trace_follows_a_message_and_a_question() {
 
 #[test]
 fn a_trace_follows_a_task_into_the_command_of_work_and_queues_and_files_are_counted() {
-    let ((collector, _runtime), folder) = (Collector::start(), Folder::new());
+    let (collector, _runtime) = Collector::start();
+    let folder = Folder::new();
     let [ada, bob] = pair(&folder, Some(&collector));
     in_trace(&ada, "01", &["task", "add", "review", "a", "--id", "one"]);
     let script = format!("echo $TRACEPARENT >>{}; test $KNHK_ATTEMPT = 2", folder.at("seen"));
@@ -116,7 +119,7 @@ fn a_trace_follows_a_task_into_the_command_of_work_and_queues_and_files_are_coun
         ("mesh.file.actions", "put"),
         ("mesh.file.held", "enough"),
     ] {
-        until(metric, || collector.lock().has_point(metric, label, 1.0).then_some(()));
+        until(metric, || collector.received.lock().has_point(metric, label, 1.0).then_some(()));
     }
 }
 
@@ -143,7 +146,8 @@ fn a_task_begins_a_trace_and_the_attempt_of_a_silent_worker_ends_with_its_lease(
     paused.enable_time().start_paused(true).build().unwrap().block_on(async {
         let node = over(&Network::in_memory(1), 0).found().join().await.unwrap();
         telemetry.observe(&node).await.unwrap();
-        let (queue, lease) = (node.queue("review"), Duration::from_secs(5));
+        let queue = node.queue("review");
+        let lease = Duration::from_secs(5);
         queue.add(NewTask::new("a")).await.unwrap();
         // The second request is a repetition.
         let first = queue.take_as(1, lease, lease, false).await.unwrap();
@@ -152,7 +156,7 @@ fn a_task_begins_a_trace_and_the_attempt_of_a_silent_worker_ends_with_its_lease(
         tokio::time::sleep(4 * lease).await;
     });
     let named = |name: &str| {
-        Vec::from_iter(collector.lock().spans.iter().filter(|it| it.name == name).cloned())
+        Vec::from_iter(collector.received.lock().spans.iter().filter(|it| it.name == name).cloned())
     };
     let attempts =
         until("it arrives", || Some(named("mesh.task.attempt")).filter(|it| !it.is_empty()));
@@ -179,7 +183,7 @@ fn writes_that_wait_for_a_later_frame_keep_the_traces_of_their_callers() {
         tokio::task::JoinSet::from_iter(writes).join_all().await;
     });
     until("a span for each write", || {
-        let spans = &collector.lock().spans;
+        let spans = &collector.received.lock().spans;
         let has_span = |number: u128| spans.iter().any(|it| it.trace_id == number.to_be_bytes());
         (1..=WRITES).all(has_span).then_some(())
     });

@@ -3,12 +3,13 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::{SinkExt, StreamExt};
 use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use knhk_mesh::Stopped;
+use parking_lot::Mutex;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -31,10 +32,6 @@ struct Calls {
 pub(super) struct Long {
     out: mpsc::UnboundedSender<Message>,
     calls: Arc<Mutex<Calls>>,
-}
-
-fn lock(calls: &Mutex<Calls>) -> MutexGuard<'_, Calls> {
-    calls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Long {
@@ -86,7 +83,7 @@ impl Long {
     fn begin(&self, request: &Request) -> Result<Call, Error> {
         // The lock is held until the message is in the queue, because ids must be sent in
         // increasing order.
-        let mut calls = lock(&self.calls);
+        let mut calls = self.calls.lock();
         calls.last_id += 1;
         let id = calls.last_id;
         let mut head = format!("{id} {} {}\n", request.method, request.target);
@@ -125,7 +122,7 @@ async fn run_connection(
         while let Some(Ok(message)) = source.next().await {
             let message = message.into_data();
             let Some(id) = wire::split(&message).map(|parts| parts.id) else { continue };
-            if let Some(call) = lock(&calls).waiting.get(&id) {
+            if let Some(call) = calls.lock().waiting.get(&id) {
                 // The call may have been dropped just now.
                 let _ = call.send(message);
             }
@@ -137,7 +134,7 @@ async fn run_connection(
     }
     // Close the queue first, so that no new call can register after the waiting ones are failed.
     drop(queue);
-    lock(&calls).waiting.clear();
+    calls.lock().waiting.clear();
 }
 
 /// A request that the node may still be working on. Dropping it cancels the request.
@@ -179,7 +176,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        lock(&self.connection.calls).waiting.remove(&self.id);
+        self.connection.calls.lock().waiting.remove(&self.id);
         if !self.has_ended {
             self.connection.send_control(format!("{} CANCEL", self.id));
         }

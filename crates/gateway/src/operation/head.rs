@@ -1,10 +1,11 @@
 //! The status and headers that a handler adds to its answer: `ETag`, and `Link` for pagination.
 
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hyper::StatusCode;
 use knhk_mesh::{MailId, Version};
+use parking_lot::{Mutex, MutexGuard};
 use percent_encoding::percent_decode_str;
 
 use super::Route;
@@ -46,7 +47,7 @@ impl HeadBuilder {
     }
 
     fn parts(&self) -> Option<MutexGuard<'_, Parts>> {
-        Some(self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.0.as_ref()?.lock())
     }
 
     pub(super) fn finish(self) -> Head {

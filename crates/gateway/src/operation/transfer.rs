@@ -1,10 +1,11 @@
 //! Streamed request and response bodies, for files that are too large to hold in memory.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt;
 use hyper::body::Bytes;
+use parking_lot::Mutex;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 
@@ -41,6 +42,10 @@ pub struct Upload {
     stream: Arc<Mutex<Unread>>,
 }
 
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Upload {}
+impl std::panic::RefUnwindSafe for Upload {}
+
 impl<T: Into<Bytes>> From<T> for Upload {
     fn from(bytes: T) -> Self {
         Upload { bytes: bytes.into(), stream: Arc::default() }
@@ -49,7 +54,7 @@ impl<T: Into<Bytes>> From<T> for Upload {
 
 impl Upload {
     pub(crate) fn into_body(self) -> axum::body::Body {
-        let stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner).0.take();
+        let stream = self.stream.lock().0.take();
         stream.unwrap_or_else(|| self.bytes.into())
     }
 }

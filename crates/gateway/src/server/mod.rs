@@ -13,7 +13,7 @@ mod page;
 mod unix_socket;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -26,6 +26,7 @@ use hyper::service::{Service, service_fn};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -79,10 +80,6 @@ struct State {
 }
 
 impl Connection {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Looks up the agent token of a request. Any other token is for the loopback port to check.
     fn authenticate(&self, served: &Served, headers: &HeaderMap) -> Result<Origin, Error> {
         let token = served.tokens.find(http::bearer(headers))?;
@@ -95,7 +92,7 @@ impl Connection {
 
     /// Exchanges the short permit for a persistent one.
     fn make_persistent(&self, served: &Served) -> Result<(), Error> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_short {
             *state = State { _permit: served.connection_permit()?, is_short: false, upgrade: None };
         }
@@ -134,7 +131,8 @@ async fn serve_connections(
         let state = Arc::new(Mutex::new(State { _permit: permit, is_short: true, upgrade: None }));
         let (token, latest) = watch::channel(None);
         let connection = Connection { is_from_owner, token, state };
-        let (router, served) = (router.clone(), served.clone());
+        let router = router.clone();
+        let served = served.clone();
         connections.spawn(async move {
             tokio::select! {
                 // Nothing is sent after a revocation, not even to a client that reads slowly.
@@ -185,7 +183,7 @@ async fn serve_one(
     if Box::pin(requests).await.is_err() {
         return;
     }
-    let Some((upgrade, origin)) = connection.state().upgrade.take() else { return };
+    let Some((upgrade, origin)) = connection.state.lock().upgrade.take() else { return };
     if let Ok(stream) = upgrade.await {
         long::serve(TokioIo::new(stream), served, origin).await;
     }

@@ -1,11 +1,12 @@
 //! The agents that clients attach to a node. The server keeps their handles.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{AgentError, AgentState, Attached, Mesh, Stopped};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -39,7 +40,7 @@ struct Entry {
     /// The programs that have attached this name, each with its last renewal and its TTL.
     programs: BTreeMap<u64, (Instant, Duration)>,
     /// The timer that marks the agent asleep when its TTL expires. Dropping the entry cancels it.
-    _timer: JoinSet<Option<()>>,
+    _timer: JoinSet<()>,
 }
 
 impl Host {
@@ -50,7 +51,7 @@ impl Host {
 
     /// The display name of `node`, from a short-lived cache.
     pub(crate) async fn name_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
-        let cache = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.names.lock();
         let is_fresh = |(at, _): &&(Instant, Names)| at.elapsed() < NAME_CACHE_TTL;
         if let Some(name) = cache().as_ref().filter(is_fresh).and_then(|(_, all)| all.get(&node)) {
             return Ok(Some(name.clone()));
@@ -61,17 +62,13 @@ impl Host {
         Ok(name)
     }
 
-    fn agents(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.agents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn attach(
         self: &Arc<Self>,
         name: &str,
         program: Option<u64>,
         request: Attach,
     ) -> Result<knhk_mesh::Agent, AgentError> {
-        let mut agents = self.agents();
+        let mut agents = self.agents.lock();
         let before = agents.get(name).map(|entry| entry.declared.clone()).unwrap_or_default();
         let mut declared = knhk_mesh::Agent {
             name: name.into(),
@@ -130,7 +127,7 @@ impl Host {
     /// Returns the agent as it is afterwards, or `None` if no client has attached it. It stays if
     /// only one of several programs leaves it.
     pub(crate) fn detach(&self, name: &str, program: Option<u64>) -> Option<knhk_mesh::Agent> {
-        let mut agents = self.agents();
+        let mut agents = self.agents.lock();
         let Entry { programs, declared, .. } = agents.get_mut(name)?;
         programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
         if program.is_some() && !programs.is_empty() {
@@ -142,17 +139,14 @@ impl Host {
     }
 }
 
-async fn fall_asleep(
-    host: Weak<Host>,
-    name: String,
-    renewed: Instant,
-    ttl: Duration,
-) -> Option<()> {
+async fn fall_asleep(host: Weak<Host>, name: String, renewed: Instant, ttl: Duration) {
     tokio::time::sleep(ttl).await;
-    let host = host.upgrade()?;
-    let mut agents = host.agents();
+    let Some(host) = host.upgrade() else { return };
+    let mut agents = host.agents.lock();
     // The agent may have been renewed while this task waited for the lock.
-    let entry = agents.get_mut(&name).filter(|entry| entry.renewed == renewed)?;
-    entry.is_asleep = true;
-    entry.handle.set_state(AgentState::Asleep, &entry.declared.note).ok()
+    if let Some(entry) = agents.get_mut(&name).filter(|entry| entry.renewed == renewed) {
+        entry.is_asleep = true;
+        // The note was accepted when the agent was attached.
+        let _ = entry.handle.set_state(AgentState::Asleep, &entry.declared.note);
+    }
 }

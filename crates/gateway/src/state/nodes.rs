@@ -1,14 +1,19 @@
 //! The nodes of this process by their numbers. `knhk-mesh chaos kill` removes a node for a while.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use knhk_mesh::Mesh;
+use parking_lot::RwLock;
 
 use super::Host;
 
 /// The nodes of this process. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Nodes(Arc<RwLock<Vec<Option<Arc<Host>>>>>);
+
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Nodes {}
+impl std::panic::RefUnwindSafe for Nodes {}
 
 impl Nodes {
     /// Numbers the nodes from 0.
@@ -17,15 +22,11 @@ impl Nodes {
         Nodes(Arc::new(RwLock::new(nodes.into_iter().map(Host::new).map(Some).collect())))
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Vec<Option<Arc<Host>>>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The number of nodes, killed ones included.
     #[allow(clippy::len_without_is_empty, reason = "a process has at least one node")]
     #[must_use]
     pub fn len(&self) -> usize {
-        self.read().len()
+        self.0.read().len()
     }
 
     /// Node `i`, if it runs.
@@ -35,13 +36,13 @@ impl Nodes {
     }
 
     pub(crate) fn host(&self, i: usize) -> Option<Arc<Host>> {
-        self.read().get(i).cloned().flatten()
+        self.0.read().get(i).cloned().flatten()
     }
 
     /// The running nodes with their numbers, in order.
     #[must_use]
     pub fn running(&self) -> Vec<(usize, Mesh)> {
-        let nodes = self.read();
+        let nodes = self.0.read();
         nodes
             .iter()
             .enumerate()
@@ -51,7 +52,7 @@ impl Nodes {
 
     /// Replaces or removes node `i`, and returns the previous one.
     pub fn replace(&self, i: usize, node: Option<Mesh>) -> Option<Mesh> {
-        let mut nodes = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.0.write();
         std::mem::replace(nodes.get_mut(i)?, node.map(Host::new)).map(|host| host.node.clone())
     }
 }

@@ -5,11 +5,11 @@
 //! from here.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{Address, MailState, Mesh};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// When this many agents are remembered, the set is cleared.
@@ -35,12 +35,8 @@ pub(crate) struct Unknown {
 }
 
 impl SeenAgents {
-    fn all(&self) -> MutexGuard<'_, BTreeSet<(NodeId, String)>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn add(&self, node: NodeId, agent: &str) {
-        let mut all = self.all();
+        let mut all = self.all.lock();
         if all.len() >= MAX_SEEN {
             all.clear();
         }
@@ -51,10 +47,10 @@ impl SeenAgents {
     /// one was, or if `mesh` cannot tell.
     pub(crate) async fn check(&self, mesh: &Mesh, address: &str, to: &Address) -> Option<Unknown> {
         let (agent, name) = address.rsplit_once('@')?;
-        if name.starts_with("nearest:") || self.all().contains(&(to.node, agent.into())) {
+        if name.starts_with("nearest:") || self.all.lock().contains(&(to.node, agent.into())) {
             return None;
         }
-        let checked = || self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let checked = || self.checked.lock();
         if let Some((at, cached)) = checked().get(address)
             && at.elapsed() < CHECK_CACHE_TTL
         {
@@ -85,7 +81,8 @@ impl SeenAgents {
         }
         let from_here = (node, String::new())..;
         known_agents.extend(
-            self.all()
+            self.all
+                .lock()
                 .range(from_here)
                 .map_while(|(at, agent)| (*at == node).then(|| agent.clone())),
         );

@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use knhk_mesh::Rights;
 use knhk_mesh::storage::text_file::{self, Condition};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -116,8 +117,10 @@ impl AgentToken {
         let Line { hash, agent, rights, created_ms, until_ms, session } =
             serde_json::from_str(line).ok()?;
         let rights: Option<Vec<_>> = rights.iter().map(|right| right.parse().ok()).collect();
-        let (rights, is_revoked) = (Rights::only(rights?).ok()?, watch::Sender::new(false));
-        let (is_session, is_unused) = (session, false.into());
+        let rights = Rights::only(rights?).ok()?;
+        let is_revoked = watch::Sender::new(false);
+        let is_session = session;
+        let is_unused = false.into();
         Some(AgentToken {
             hash,
             agent,
@@ -165,10 +168,6 @@ pub(crate) struct Tokens {
     problem: Option<Error>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Tokens {
     pub(crate) fn load(file: &Path) -> Self {
         let unreadable = |why: String| {
@@ -204,7 +203,7 @@ impl Tokens {
             let help = "`knhk-mesh token list` at the node says what to do";
             return Err(Error::with_code(Code::Unauthorized, message, help));
         }
-        let token = lock(&self.by_hash).get(&hash_of(secret)).cloned().ok_or_else(unknown)?;
+        let token = self.by_hash.lock().get(&hash_of(secret)).cloned().ok_or_else(unknown)?;
         token.check().map(|()| Some(token))
     }
 
@@ -212,13 +211,13 @@ impl Tokens {
     /// session which has ended.
     pub(super) fn count(&self) -> usize {
         let is_replaceable = |it: &AgentToken| it.is_session && it.is_revoked.receiver_count() == 0;
-        lock(&self.by_hash).values().filter(|it| it.check().is_ok() && !is_replaceable(it)).count()
+        self.by_hash.lock().values().filter(|it| it.check().is_ok() && !is_replaceable(it)).count()
     }
 
     /// The valid tokens, the oldest first.
     pub(crate) fn list(&self) -> Result<Vec<Arc<AgentToken>>, Error> {
         self.check_file()?;
-        let mut all: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let mut all: Vec<_> = self.by_hash.lock().values().cloned().collect();
         all.retain(|token| token.check().is_ok());
         all.sort_by(|a, b| (a.created_ms, &a.hash).cmp(&(b.created_ms, &b.hash)));
         Ok(all)
@@ -233,7 +232,7 @@ impl Tokens {
         ttl_ms: Option<u64>,
         is_session: bool,
     ) -> Result<(String, Arc<AgentToken>), Error> {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let mut kept = self.list()?;
         let is_full = kept.len() >= MAX_TOKENS;
         let is_left_behind = |old: &Arc<AgentToken>| {
@@ -271,8 +270,8 @@ impl Tokens {
     /// They end at once even if the disk fails, and then stay known for a retry.
     pub(crate) fn revoke(&self, name: &str) -> Result<Vec<Arc<AgentToken>>, Error> {
         self.check_file()?;
-        let file = lock(&self.file);
-        let mut found: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let file = self.file.lock();
+        let mut found: Vec<_> = self.by_hash.lock().values().cloned().collect();
         let is_id = found.iter().any(|token| token.id() == name);
         found.retain(|token| if is_id { token.id() == name } else { token.agent == name });
         if found.is_empty() {
@@ -295,7 +294,7 @@ impl Tokens {
         mut all: Vec<Arc<AgentToken>>,
         help: &str,
     ) -> Result<(), Error> {
-        let mut expired: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let mut expired: Vec<_> = self.by_hash.lock().values().cloned().collect();
         expired.retain(|token| {
             token.has_expired()
                 && !*token.is_revoked.borrow()
@@ -309,7 +308,7 @@ impl Tokens {
                 Error::with_code(Code::DiskFailed, format!("{}: {why}", file.display()), help)
             })?;
         }
-        *lock(&self.by_hash) = all.into_iter().map(|token| (token.hash.clone(), token)).collect();
+        *self.by_hash.lock() = all.into_iter().map(|token| (token.hash.clone(), token)).collect();
         Ok(())
     }
 }
@@ -341,7 +340,8 @@ mod tests {
     async fn a_session_replaces_the_token_of_one_that_has_disconnected() {
         let tokens = Tokens::default();
         let create = || tokens.create("coder".into(), Rights::none(), None, true).unwrap();
-        let ((starting, _), (dead, token)) = (create(), create());
+        let (starting, _) = create();
+        let (dead, token) = create();
         // A connection waits for this for as long as it is open.
         assert!(token.ended().now_or_never().is_none());
         create();
@@ -354,7 +354,7 @@ mod tests {
         let tokens = Tokens::default();
         let create = |ttl_ms| tokens.create("coder".into(), Rights::none(), ttl_ms, false).unwrap();
         let (secret, expired) = create(Some(0));
-        let is_kept = || lock(&tokens.by_hash).contains_key(&expired.hash);
+        let is_kept = || tokens.by_hash.lock().contains_key(&expired.hash);
         (1..MAX_TOKENS).for_each(|_| drop(create(None)));
         assert!(is_kept() && tokens.find(&secret).is_err());
         create(None);

@@ -2,9 +2,9 @@
 //! their process has died, long before their leases run out.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use knhk_mesh::tasks::Queue;
+use parking_lot::Mutex;
 
 /// Limit on the workers that are tracked. Further ones are listed until their leases end.
 const MAX_WORKERS: usize = 1_024;
@@ -18,7 +18,7 @@ pub(crate) struct ConnectedWorkers(Mutex<HashMap<WorkerKey, Queue>>);
 
 impl ConnectedWorkers {
     pub(crate) fn add(&self, key: WorkerKey, queue: &Queue) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() < MAX_WORKERS {
             all.entry(key).or_insert_with(|| queue.clone());
         }
@@ -27,7 +27,7 @@ impl ConnectedWorkers {
 
 impl Drop for ConnectedWorkers {
     fn drop(&mut self) {
-        let all = std::mem::take(self.0.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let all = std::mem::take(self.0.get_mut());
         if let Ok(runtime) = tokio::runtime::Handle::try_current()
             && !all.is_empty()
         {

@@ -107,25 +107,25 @@ impl Search {
 
     /// Counts the matching agents in the index of the node `of`. Adds them if the index lists them,
     /// and otherwise notes that the node has to be asked.
-    fn read_index(&mut self, node: &Node, of: NodeId, is_off: bool) -> Option<()> {
-        let index = node.agent_index(&of)?;
-        let (counts, agents) = read_index(index, self.filter.skill.as_deref().unwrap_or(""))?;
+    fn read_index(&mut self, node: &Node, of: NodeId, is_off: bool) {
+        let Some(index) = node.agent_index(&of) else { return };
+        let skill = self.filter.skill.as_deref().unwrap_or("");
+        let Some((counts, agents)) = read_index(index, skill) else { return };
         let shown =
             |state| if is_off && state != AgentState::Gone { AgentState::Asleep } else { state };
         let states = AgentState::ALL.into_iter().filter(|state| self.filter.wants(shown(*state)));
         let count: usize = states.map(|state| counts[state as usize] as usize).sum();
         self.total += count as u64;
         if count == 0 || self.missing() == 0 {
-            return None;
+            return;
         }
         if !agents.is_empty() {
-            let agents = listed_in(agents)?;
+            let Some(agents) = listed_in(agents) else { return };
             self.add(of, agents.map(|agent| Agent { state: shown(agent.state), ..agent }));
-        } else if !is_off {
-            let is_linked = node.has_link(node.peer(&of)?);
+        } else if !is_off && let Some(peer) = node.peer(&of) {
+            let is_linked = node.has_link(peer);
             if is_linked { &mut self.linked } else { &mut self.unlinked }.push((of, count));
         }
-        Some(())
     }
 }
 
@@ -153,7 +153,7 @@ pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter)
     let search = handle.read(move |view| {
         let mut search = Search { filter, ..Search::default() };
         if search.filter.includes(&view.node.settings().region) {
-            let own = own.lock();
+            let own = own.table.lock();
             let me = view.node.id();
             search.total = own.count(&search.filter);
             search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();

@@ -28,7 +28,7 @@ pub(crate) async fn names_at(
     let attached = Filter { limit: MAX_AGENTS, ..Filter::default() };
     let agents = if node == me {
         let gone = Filter { state: Some(AgentState::Gone), ..attached.clone() };
-        let own = own.lock();
+        let own = own.table.lock();
         Some(own.list(&attached, "").chain(own.list(&gone, "")).collect())
     } else if let Some(listed) =
         handle.read(move |view| in_index(view.node, node)).await.ok_or(Stopped)?

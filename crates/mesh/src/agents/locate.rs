@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use knhk_mesh_core::frame::Slot;
@@ -113,7 +112,7 @@ impl Agents {
     /// The state of the agent `name` at this node.
     pub(crate) fn standing(&self, view: &NodeView<'_>, name: &str) -> Option<Standing> {
         let standing = view.agent_standing(name);
-        standing.or_else(|| self.lock().state(name).map(Standing::Attached))
+        standing.or_else(|| self.table.lock().state(name).map(Standing::Attached))
     }
 
     /// Looks for the agent `name` at `nodes`, which may include this one.
@@ -123,7 +122,8 @@ impl Agents {
         (name, goal): (&str, Goal),
         nodes: &[NodeId],
     ) -> Located {
-        let (me, store) = (view.node.id(), view.node.store(Scope::Mesh));
+        let me = view.node.id();
+        let store = view.node.store(Scope::Mesh);
         let own = nodes.contains(&me).then(|| self.standing(view, name)).flatten();
         let own = own.map(|standing| (me, standing));
         // The agent of a reader is found only by an address that names its node.
@@ -135,7 +135,7 @@ impl Agents {
         others()
             .for_each(|node| (node, index(node).map(|record| record.head.hlc.0)).hash(&mut hasher));
         let indexes = hasher.finish();
-        let cache = self.located.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.located.lock();
         if let Some((at, locations)) = cache.results.get(&goal.cache_key(name))
             && cache.indexes == indexes
             && at.elapsed() < CACHE_TTL
@@ -213,7 +213,7 @@ impl Search {
         let locations = self.goal.select(self.own, &others, &self.limited);
         // Misses are not cached, because the agent may appear at any moment.
         if self.goal != Goal::Best || !locations.is_empty() {
-            let mut cache = agents.located.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = agents.located.lock();
             if cache.indexes != self.indexes || cache.results.len() >= MAX_CACHED {
                 *cache = Cache { indexes: self.indexes, ..Cache::default() };
             }

@@ -11,7 +11,7 @@ mod locate;
 mod table;
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::admission::MissingRight;
@@ -19,6 +19,7 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::summary::Aggregate;
 use knhk_mesh_core::token_bucket::TokenBucket;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -113,32 +114,28 @@ impl Agents {
     pub(crate) async fn page(&self, filter: &Filter, after: &str) -> Vec<Agent> {
         let _turn = self.answering.lock().await;
         sleep(Duration::from_millis(1)).await;
-        self.lock().page(filter, after)
+        self.table.lock().page(filter, after)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.lock().len()
+        self.table.lock().len()
     }
 
     pub(crate) fn quotas(&self) -> [crate::health::Quota; 3] {
-        self.lock().quotas()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().quotas()
     }
 
     pub(crate) fn change<R>(&self, change: impl FnOnce(&mut Table) -> R) -> R {
-        let result = change(&mut self.lock());
+        let result = change(&mut self.table.lock());
         self.changed.notify_one();
         result
     }
 
     /// Publishes the index and the summary whenever they change, within their rate limits. Runs
     /// until the node stops.
-    pub(crate) async fn publish(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+    pub(crate) async fn publish(self: Arc<Self>, handle: NodeHandle) {
         // The disk may hold the index of an earlier process.
-        self.lock().index_changed = true;
+        self.table.lock().index_changed = true;
         let mut numbers_at = Instant::now();
         let mut rate = TokenBucket::new(Instant::now());
         let mut price = Duration::ZERO;
@@ -146,7 +143,7 @@ impl Agents {
             sleep(COALESCE).await;
             let now = Instant::now();
             let (index, summary, waits) = {
-                let mut table = self.lock();
+                let mut table = self.table.lock();
                 let index = rate.ready_at(now, INDEX_BURST * price) == now
                     && take(&mut table.index_changed);
                 let summary = numbers_at <= now && take(&mut table.numbers_changed);
@@ -161,12 +158,14 @@ impl Agents {
                 }
                 continue;
             }
-            let (is_new, members) = handle.announce_agents(index, summary).await?;
+            let Some((is_new, members)) = handle.announce_agents(index, summary).await else {
+                return;
+            };
             price = INDEX_EVERY * members as u32;
             match is_new {
                 Some(true) => rate.charge(now, price),
                 Some(false) => {}
-                None => self.lock().index_changed = true,
+                None => self.table.lock().index_changed = true,
             }
         }
     }

@@ -138,7 +138,8 @@ impl Mesh {
         let seconds = trust.now().0.saturating_add(within) / 1_000;
         let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
         let for_many = grant.uses.is_none();
-        let (mesh, inviter) = (self.mesh_id(), self.node_id());
+        let mesh = self.mesh_id();
+        let inviter = self.node_id();
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
         let has_group_of_admin = self.inner.leaders.context.has_group_of_admin();
         if !rights.is_all() {
@@ -150,7 +151,7 @@ impl Mesh {
         {
             made.require_version_3(role == Role::Admin);
         }
-        role.add_to(&mut trust.lock().invitations, &made, grant, rights);
+        role.add_to(&mut trust.state.lock().invitations, &made, grant, rights);
         trust.save_invitations().await?;
         Ok(made)
     }
@@ -210,7 +211,7 @@ impl Mesh {
     /// [`AdmissionError`]; they may be open again after a restart.
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
-        let ended = trust.lock().invitations.end_all();
+        let ended = trust.state.lock().invitations.end_all();
         trust.save_invitations().await?;
         Ok(ended)
     }

@@ -74,9 +74,8 @@ impl Mesh {
     /// Reports the cause and remedy of a failed backup as a problem of this node; `None` clears it.
     #[doc(hidden)]
     pub fn report_backups(&self, failure: Option<(String, String)>) {
-        if let Ok(mut problem) = self.inner.monitor.backups.lock() {
-            *problem = failure.map(|(why, remedy)| Problem::BackupFailed { why, remedy });
-        }
+        *self.inner.monitor.backups.lock() =
+            failure.map(|(why, remedy)| Problem::BackupFailed { why, remedy });
     }
 
     /// Whether this node is a member, who else is here or asleep, and what is wrong. The problems

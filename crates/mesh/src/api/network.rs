@@ -55,7 +55,7 @@ impl Mesh {
         let seeds: Vec<_> = seeds.into_iter().map(|seed| seed.to_string()).collect();
         self.inner.discovery.via.set_seeds(&seeds);
         let resolver = SeedResolver::start(self.inner.handle.clone(), self.local_addr(), seeds);
-        *self.inner.seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = resolver;
+        *self.inner.seeds.lock() = resolver;
         if self.inner.owner.has_stopped() { Err(Stopped) } else { Ok(()) }
     }
 
@@ -81,7 +81,7 @@ impl Mesh {
     #[must_use]
     pub fn seen_at(&self) -> Vec<SocketAddr> {
         let own = if_addrs::get_if_addrs().unwrap_or_default();
-        let mut seen = self.inner.discovery.learned.lock().seen.clone();
+        let mut seen = self.inner.discovery.learned.findings.lock().seen.clone();
         seen.retain(|seen| own.iter().all(|interface| interface.ip() != seen.ip()));
         seen
     }
@@ -89,7 +89,7 @@ impl Mesh {
     /// The advertised names that this machine could not look up the last time, and why.
     #[must_use]
     pub fn unknown_names(&self) -> Vec<(Host, String)> {
-        self.inner.discovery.learned.lock().unknown.clone()
+        self.inner.discovery.learned.findings.lock().unknown.clone()
     }
 
     /// Dials `hosts` now, and again while this node misses members. The newest sixteen are kept,

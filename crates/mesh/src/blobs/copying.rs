@@ -44,7 +44,8 @@ impl Blobs {
         asker: Option<NodeId>,
         share: Option<Share>,
     ) -> Option<watch::Receiver<Reply>> {
-        let (store, all) = (self.store.clone()?, &mut self.lock().copying);
+        let store = self.store.clone()?;
+        let all = &mut self.state.lock().copying;
         if let Some(copying) = all.get(&content) {
             return Some(copying.state.clone());
         }
@@ -72,7 +73,7 @@ impl Blobs {
                     sleep(FAILURE_TTL).await;
                 }
             }
-            blobs.lock().copying.remove(&content);
+            blobs.state.lock().copying.remove(&content);
             if content.of_task {
                 blobs.task_content_added.notify_one();
             }
@@ -101,7 +102,8 @@ impl Blobs {
             begun = begin().await;
         }
         let Some(mut part) = begun? else { return Ok(()) };
-        let (mut missing, mut done) = (Vec::new(), 0);
+        let mut missing = Vec::new();
+        let mut done = 0;
         for first in (0..content.ranges()).step_by(RANGES_PER_CHECK as usize) {
             let end = content.ranges().min(first + RANGES_PER_CHECK);
             let found;
@@ -111,7 +113,8 @@ impl Blobs {
             progress.send_replace(Reply::Copying(done));
         }
         let mut download = Download::new(Arc::clone(self), (content, asker), missing.into_iter());
-        let (begun, before) = (Instant::now(), done);
+        let begun = Instant::now();
+        let before = done;
         // The deadline keeps a slow copy from blocking others. The partial copy stays for the next
         // try.
         let too_slow = |_| FileError::Unavailable("its holders are too slow".into());

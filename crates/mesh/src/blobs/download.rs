@@ -2,11 +2,12 @@
 //! if it is there, or else from the first holder whose bytes pass verification.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -84,7 +85,8 @@ impl Download {
         while self.running.len() < self.read_ahead
             && let Some(index) = self.indexes.next()
         {
-            let (source, begun) = (Arc::clone(&self.source), Instant::now());
+            let source = Arc::clone(&self.source);
+            let begun = Instant::now();
             let fetch = async move { (source.range(index).await, begun.elapsed()) };
             self.running.push_back(tokio::spawn(boxed(fetch)));
         }
@@ -92,7 +94,7 @@ impl Download {
         let fetched = first.await;
         self.running.pop_front();
         let (range, took) = fetched.map_err(|_| Stopped)?;
-        let is_slow = self.source.lock().is_slow(took);
+        let is_slow = self.source.state.lock().is_slow(took);
         self.read_ahead = if is_slow { self.read_ahead / 2 } else { self.read_ahead + 1 }
             .clamp(1, MAX_READ_AHEAD);
         range.map(Some)
@@ -106,21 +108,18 @@ impl Drop for Download {
 }
 
 impl Source {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn range(&self, index: u32) -> Result<Range, FileError> {
-        let (deadline, mut round) = (Instant::now() + GIVE_UP_AFTER, 0);
+        let deadline = Instant::now() + GIVE_UP_AFTER;
+        let mut round = 0;
         loop {
             if let Some(range) = self.read_local(index).await {
                 return Ok(range);
             }
-            if round > 0 || self.lock().holders.is_empty() {
+            if round > 0 || self.state.lock().holders.is_empty() {
                 self.find_holders().await?;
             }
             let mut errors = Vec::new();
-            let holders = self.lock().holders.clone();
+            let holders = self.state.lock().holders.clone();
             for holder in holders {
                 match self.ask(&holder, index).await {
                     Ok(range) => return Ok(range),
@@ -150,11 +149,11 @@ impl Source {
         let content = self.content;
         let mut others =
             self.blobs.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
-        let known: Vec<_> = self.lock().holders.iter().map(|holder| holder.id).collect();
+        let known: Vec<_> = self.state.lock().holders.iter().map(|holder| holder.id).collect();
         others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
         for other in others.into_iter().take_while(|_| Instant::now() < until) {
             if let Ok(range) = self.ask(&other, index).await {
-                let holders = &mut self.lock().holders;
+                let holders = &mut self.state.lock().holders;
                 holders.retain(|holder| holder.id != other.id);
                 holders.insert(0, other);
                 return Ok(Some(range));
@@ -164,7 +163,8 @@ impl Source {
     }
 
     async fn read_local(&self, index: u32) -> Option<Range> {
-        let (store, content) = (self.blobs.store.clone()?, self.content);
+        let store = self.blobs.store.clone()?;
+        let content = self.content;
         let was_whole = store.item(&content)?.is_whole;
         let range = blocking(move || store.read(&content, index)).await;
         if was_whole && range.is_none() {
@@ -175,15 +175,16 @@ impl Source {
 
     /// Refreshes the list of holders. Known ones keep their order.
     async fn find_holders(&self) -> Result<(), Stopped> {
-        let (content, hint) = (self.content, self.hint);
+        let content = self.content;
+        let hint = self.hint;
         let found = self.blobs.handle.read(move |view| {
-            let (announcements, mut all) =
-                (catalogue::holders(view, &content), peers_for(view, &content));
+            let announcements = catalogue::holders(view, &content);
+            let mut all = peers_for(view, &content);
             all.retain(|peer| announcements.contains(&peer.id) || Some(peer.id) == hint);
             all
         });
         let mut found = found.await.ok_or(Stopped)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // A holder that has just withdrawn a damaged copy still has most of its ranges.
         let has_withdrawn = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);
         let former: Vec<_> = state.holders.iter().filter(has_withdrawn).cloned().collect();
@@ -196,12 +197,13 @@ impl Source {
     }
 
     async fn ask(&self, holder: &Peer, index: u32) -> Result<Range, FetchError> {
-        let (begun, timeout) = (Instant::now(), self.lock().timeout);
+        let begun = Instant::now();
+        let timeout = self.state.lock().timeout;
         let fetched = match self.link(holder).await {
             Ok(link) => self.blobs.fetch(&link, (self.content, index), timeout).await,
             Err(error) => Err(error),
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if begun.elapsed() >= timeout {
             state.timeout = MAX_TIMEOUT.min(2 * timeout);
         }
@@ -218,12 +220,12 @@ impl Source {
         let is_fresh = |(link, at): &(Link, Instant)| {
             link.node() == holder.id && link.ended().is_none() && at.elapsed() < LINK_CACHE_TTL
         };
-        let cached = self.lock().link.clone().filter(is_fresh);
+        let cached = self.state.lock().link.clone().filter(is_fresh);
         if let Some((link, _)) = cached {
             return Ok(link);
         }
         let link = self.blobs.link(holder.id).await?;
-        self.lock().link = Some((link.clone(), Instant::now()));
+        self.state.lock().link = Some((link.clone(), Instant::now()));
         Ok(link)
     }
 }

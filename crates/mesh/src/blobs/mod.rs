@@ -22,10 +22,11 @@ mod task_contents;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -79,9 +80,10 @@ impl Blobs {
         transport: &Transport,
         shared: &Shared,
         (folder, quota): (Option<PathBuf>, u64),
-    ) -> impl Future<Output = (Arc<Self>, JoinSet<Option<()>>)> + use<> {
+    ) -> impl Future<Output = (Arc<Self>, JoinSet<()>)> + use<> {
         let (exchange, requests) = transport.exchange();
-        let (handle, changed) = (handle.clone(), Arc::clone(&shared.catalogue_changed));
+        let handle = handle.clone();
+        let changed = Arc::clone(&shared.catalogue_changed);
         async move {
             let store = match folder {
                 Some(folder) => Some(blocking(move || BlobStore::open(&folder, quota)).await),
@@ -104,17 +106,13 @@ impl Blobs {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many files here have enough copies, and how many have too few.
     pub(crate) fn replication_counts(&self) -> (usize, usize) {
-        self.lock().replication_counts
+        self.state.lock().replication_counts
     }
 
     /// How many bytes another node has of the copy that it is making for this one.
     pub(crate) fn progress(&self, content: &Content) -> Option<u64> {
-        self.lock().progress.get(content).copied()
+        self.state.lock().progress.get(content).copied()
     }
 }

@@ -98,9 +98,10 @@ struct Repair {
 }
 
 /// Runs until the node stops.
-pub(super) async fn run(blobs: Arc<Blobs>) -> Option<()> {
+pub(super) async fn run(blobs: Arc<Blobs>) {
+    let Some(store) = blobs.store.clone() else { return };
     let mut repair = Repair {
-        store: blobs.store.clone()?,
+        store,
         blobs,
         absent_since: HashMap::new(),
         here: BTreeSet::new(),
@@ -111,7 +112,7 @@ pub(super) async fn run(blobs: Arc<Blobs>) -> Option<()> {
         next_audit: Instant::now() + AUDIT_INTERVAL,
     };
     loop {
-        let (has_work, scan_time) = repair.round().await.ok()?;
+        let Ok((has_work, scan_time)) = repair.round().await else { return };
         sleep((scan_time * SLEEP_FACTOR).clamp(MIN_ROUND_INTERVAL, 2 * ROUND_INTERVAL)).await;
         tokio::select! {
             () = repair.blobs.changed.notified() => {}
@@ -131,7 +132,8 @@ impl Blobs {
     /// `error`. Returns whether that has freed any space.
     pub(crate) async fn evict_hidden(&self, size: u64, error: &FileError) -> bool {
         let Some(store) = self.store.clone() else { return false };
-        let (used, (_, epoch)) = (store.used(), store.items());
+        let used = store.used();
+        let (_, epoch) = store.items();
         let Ok((_, hidden)) = self.sweep_and_list_hidden().await else { return false };
         let all: u64 = hidden.iter().map(|content| content.size).sum();
         let (mut bytes, count) = match error {
@@ -175,7 +177,8 @@ impl Blobs {
         });
         let is_caught_up = is_caught_up.await.ok_or(Stopped)?;
         let mut names: BTreeMap<Content, String> = self.names().await?;
-        let (mut named, mut unnamed) = (Vec::new(), Vec::new());
+        let mut named = Vec::new();
+        let mut unnamed = Vec::new();
         for (content, item) in items {
             if let Some(name) = names.remove(&content) {
                 store.note_name(&content);
@@ -189,7 +192,8 @@ impl Blobs {
             return Ok((named, Vec::new()));
         }
         let restorable = self.handle.read(catalogue::restorable).await.ok_or(Stopped)?;
-        let (mut hidden, mut gone) = (Vec::new(), Vec::new());
+        let mut hidden = Vec::new();
+        let mut gone = Vec::new();
         for (content, may_go) in unnamed {
             if restorable.contains_key(&content) {
                 store.note_name(&content);
@@ -224,7 +228,7 @@ impl Repair {
         let has_work = !(items.is_empty() && view.own_announcements.is_empty());
         self.note_members(&view);
         self.retry_at.retain(|content, at| items.contains_key(content) && Instant::now() < *at);
-        self.blobs.lock().confirmed.retain(|(content, _), _| items.contains_key(content));
+        self.blobs.state.lock().confirmed.retain(|(content, _), _| items.contains_key(content));
         while let Some(ended) = self.replications.try_join_next() {
             let Ok((content, has_enough_copies)) = ended else { continue };
             self.replicating.remove(&content);
@@ -247,7 +251,7 @@ impl Repair {
         self.next_audit = Instant::now() + AUDIT_INTERVAL;
         let store = Arc::clone(&self.store);
         blocking(move || store.look_for_losses()).await;
-        let confirmed = &mut self.blobs.lock().confirmed;
+        let confirmed = &mut self.blobs.state.lock().confirmed;
         let oldest = confirmed.iter().min_by_key(|(_, at)| **at).map(|(copy, _)| *copy);
         oldest.and_then(|copy| confirmed.remove(&copy));
     }
@@ -279,7 +283,7 @@ impl Repair {
         };
         let whole = || named.iter().filter(|(_, item, _)| item.is_whole);
         let enough = whole().filter(|(content, ..)| has_enough(content)).count();
-        self.blobs.lock().replication_counts = (enough, whole().count() - enough);
+        self.blobs.state.lock().replication_counts = (enough, whole().count() - enough);
     }
 
     async fn announce(&self, view: &Snapshot, named: &[(Content, Item, String)]) {
@@ -316,7 +320,7 @@ impl Repair {
             view.announcements.contains(&(content, peer.id))
                 && match self.absent_since.get(&peer.id) {
                     Some(since) => since.elapsed() < ABSENCE_GRACE,
-                    None => self.blobs.lock().confirmed.contains_key(&(content, peer.id)),
+                    None => self.blobs.state.lock().confirmed.contains_key(&(content, peer.id)),
                 }
         };
         let wanted = COPIES - usize::from(view.is_lasting);
@@ -325,7 +329,8 @@ impl Repair {
             && self.replications.len() < MAX_QUEUED
             && self.replicating.insert(content)
         {
-            let (blobs, permits) = (Arc::clone(&self.blobs), Arc::clone(&self.permits));
+            let blobs = Arc::clone(&self.blobs);
+            let permits = Arc::clone(&self.permits);
             self.replications.spawn(async move {
                 let _permit = permits.acquire().await;
                 // The file may have been removed while it was queued.

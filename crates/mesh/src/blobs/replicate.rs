@@ -48,7 +48,7 @@ struct ProgressGuard<'a>(&'a Blobs, Content);
 
 impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().progress.remove(&self.1);
+        self.0.state.lock().progress.remove(&self.1);
     }
 }
 
@@ -63,8 +63,8 @@ impl Blobs {
     ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
         Box::pin(async move {
             let found = self.handle.read(move |view| {
-                let (announcements, mut all) =
-                    (catalogue::holders(view, &content), peers_for(view, &content));
+                let announcements = catalogue::holders(view, &content);
+                let mut all = peers_for(view, &content);
                 all.retain(|peer| peer.is_lasting);
                 all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
                 all
@@ -77,7 +77,7 @@ impl Blobs {
                 match self.confirm(&peer, content, name).await {
                     Ok(()) => {
                         if !content.of_task {
-                            self.lock().confirmed.insert((content, peer.id), Instant::now());
+                            self.state.lock().confirmed.insert((content, peer.id), Instant::now());
                         }
                         replicated.holders.push(peer.id);
                     }
@@ -100,7 +100,9 @@ impl Blobs {
         }
         let _progress = ProgressGuard(self, content);
         let begun = Instant::now();
-        let (mut copied, mut unanswered, mut deadline) = (0, 0, begun + STALL_TIMEOUT);
+        let mut copied = 0;
+        let mut unanswered = 0;
+        let mut deadline = begun + STALL_TIMEOUT;
         let link = loop {
             let link = self.link(peer.id).await.map_err(|error| error.to_string())?;
             let reply =
@@ -111,8 +113,9 @@ impl Blobs {
                 Some(Reply::Declined(why)) => return Err(why.to_string()),
                 _ if Instant::now() >= deadline => return Err("makes too little progress".into()),
                 Some(Reply::Copying(done)) if copied < done && done <= content.ranges() => {
-                    (copied, deadline) = (done, copy_deadline(begun, done));
-                    self.lock().progress.insert(content, content.bytes_before(done));
+                    copied = done;
+                    deadline = copy_deadline(begun, done);
+                    self.state.lock().progress.insert(content, content.bytes_before(done));
                 }
                 None if unanswered >= MAX_UNANSWERED => return Err(FetchError::Silent.to_string()),
                 Some(Reply::Later) if !content.of_task && !self.has_name(content, name).await => {
@@ -136,7 +139,8 @@ impl Blobs {
 
     /// Whether the peer's proof of a range matches the local copy; `None` if either is missing.
     async fn proves(&self, link: &Link, content: Content, index: u32) -> Option<bool> {
-        let (store, mut nonce) = (self.store.clone()?, [0; 32]);
+        let store = self.store.clone()?;
+        let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).ok()?;
         let own = blocking(move || {
             store.read(&content, index).map(|range| possession_proof(&nonce, &range.bytes))

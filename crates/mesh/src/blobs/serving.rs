@@ -28,15 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Blobs {
     /// Runs until it is dropped.
-    pub(super) async fn serve(
-        self: Arc<Self>,
-        mut requests: mpsc::UnboundedReceiver<Asked>,
-    ) -> Option<()> {
-        let (mut answering, readers) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_DISK_READERS)));
-        loop {
-            let asked = requests.recv().await?;
+    pub(super) async fn serve(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Asked>) {
+        let mut answering = JoinSet::new();
+        let readers = Arc::new(Semaphore::new(MAX_DISK_READERS));
+        while let Some(asked) = requests.recv().await {
             while answering.try_join_next().is_some() {}
-            let (blobs, readers) = (Arc::clone(&self), Arc::clone(&readers));
+            let blobs = Arc::clone(&self);
+            let readers = Arc::clone(&readers);
             answering.spawn(boxed(async move {
                 let reply = blobs.answer(&asked, &readers).await.unwrap_or(Reply::Missing);
                 if matches!(reply, Reply::Missing | Reply::Later) {
@@ -48,7 +46,8 @@ impl Blobs {
     }
 
     async fn answer(self: &Arc<Self>, asked: &Asked, readers: &Semaphore) -> Option<Reply> {
-        let (peer, content) = (asked.peer(), asked.content);
+        let peer = asked.peer();
+        let content = asked.content;
         if !self.allows(peer, content.scope).await? {
             return None;
         }
@@ -59,7 +58,7 @@ impl Blobs {
         let store = self.store.clone()?;
         let was_whole = store.item(&content)?.is_whole;
         let now = Instant::now();
-        let ready_at = self.lock().read_rates.charge(peer, store.quota, now);
+        let ready_at = self.state.lock().read_rates.charge(peer, store.quota, now);
         if ready_at > now {
             sleep_until(ready_at).await;
         }
@@ -85,11 +84,11 @@ impl Blobs {
     /// Whether `peer` may read the files of `scope`.
     async fn allows(&self, peer: NodeId, scope: Scope) -> Option<bool> {
         let now = Instant::now();
-        if self.lock().allowed.get(&(peer, scope)).is_some_and(|until| now < *until) {
+        if self.state.lock().allowed.get(&(peer, scope)).is_some_and(|until| now < *until) {
             return Some(true);
         }
         let is_allowed = self.handle.read_now(move |view| is_in(view, &peer, scope)).await?;
-        let allowed = &mut self.lock().allowed;
+        let allowed = &mut self.state.lock().allowed;
         allowed.retain(|_, until| now < *until);
         allowed.extend(is_allowed.then_some(((peer, scope), now + ACCESS_CACHE_TTL)));
         Some(is_allowed)
@@ -122,7 +121,7 @@ impl Blobs {
         if !may_store {
             return Some(Reply::Declined(Declined::Quota));
         }
-        self.note_shares(store).await?;
+        self.note_shares(store).await.ok()?;
         let Some(mut state) = self.begin_copy(content, Some(asker), share) else {
             return Some(Reply::Later);
         };
@@ -147,7 +146,8 @@ mod tests {
         let ada = ada.join().await.unwrap();
         let hash = ada.region().put_file("f", &b"x"[..], None).await.unwrap().file.hash;
         let ask = async |node: &Mesh, scope| {
-            let (blobs, content) = (&node.inner.blobs, Content::new(scope, hash, 1).unwrap());
+            let blobs = &node.inner.blobs;
+            let content = Content::new(scope, hash, 1).unwrap();
             let link = blobs.link(ada.node_id()).await.unwrap();
             blobs.exchange.ask(&link, content, Ask::Range(0), Duration::from_secs(60)).await
         };

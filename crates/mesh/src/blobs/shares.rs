@@ -11,6 +11,7 @@ use knhk_mesh_core::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 use super::{Blobs, catalogue};
+use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::protocol::files::{Content, MAX_FILE_SIZE, RANGE};
 use crate::storage::blob_store::{BlobStore, FILE_QUOTA, FileError, Share};
@@ -79,11 +80,11 @@ impl Blobs {
     }
 
     /// Counts the files that were here before this process against the shares of their authors.
-    pub(super) async fn note_shares(&self, store: &BlobStore) -> Option<()> {
+    pub(super) async fn note_shares(&self, store: &BlobStore) -> Result<(), Stopped> {
         {
-            let noted = &mut self.lock().shares_noted;
+            let noted = &mut self.state.lock().shares_noted;
             if noted.is_some_and(|at| at.elapsed() < SCAN_INTERVAL) {
-                return Some(());
+                return Ok(());
             }
             *noted = Some(Instant::now());
         }
@@ -92,10 +93,10 @@ impl Blobs {
             all.filter_map(|named| Some((named.content, share_of(view.node, named.entry.author)?)))
                 .collect::<Vec<(Content, Share)>>()
         });
-        for (content, share) in shares.await? {
+        for (content, share) in shares.await.ok_or(Stopped)? {
             store.note_share(&content, share);
         }
-        Some(())
+        Ok(())
     }
 }
 
@@ -105,7 +106,8 @@ mod tests {
 
     #[test]
     fn a_peer_reads_the_whole_quota_at_once_and_then_at_the_rate_and_others_do_not_wait() {
-        let (mut rates, now) = (ReadRates::default(), Instant::now());
+        let mut rates = ReadRates::default();
+        let now = Instant::now();
         let mut wait = |peer| rates.charge(NodeId([peer; 32]), FILE_QUOTA, now) - now;
         assert!((0..FILE_QUOTA / RANGE).all(|_| wait(1).is_zero()));
         assert_eq!((0..RANGES_PER_SECOND).map(|_| wait(1)).max(), Some(Duration::from_secs(1)));

@@ -96,7 +96,7 @@ impl Candidates {
 impl Blobs {
     /// Protects a content until [`Blobs::end_upload`].
     pub(crate) fn begin_upload(&self, content: Content) {
-        let contents = &mut self.lock().tasks.contents;
+        let contents = &mut self.state.lock().tasks.contents;
         let uploads = &mut contents.entry(content).or_default().uploads;
         let count = uploads.map_or(1, |(count, _)| count.saturating_add(1));
         *uploads = Some((count, Instant::now() + UPLOAD_GRACE));
@@ -105,7 +105,7 @@ impl Blobs {
 
     /// Ends the protection of one upload, after the leaders have accepted or refused its request.
     pub(crate) fn end_upload(&self, content: &Content) {
-        if let Some(tracked) = self.lock().tasks.contents.get_mut(content) {
+        if let Some(tracked) = self.state.lock().tasks.contents.get_mut(content) {
             let left = tracked.uploads.map(|(count, until)| (count - 1, until));
             tracked.uploads = left.filter(|(count, _)| *count > 0);
         }
@@ -116,9 +116,10 @@ impl Blobs {
         // asker repeats its request until the copy is complete.
         let is_here = self.store.as_ref().is_some_and(|store| store.item(&content).is_some());
         if content.of_task && is_here {
-            let contents = &mut self.lock().tasks.contents;
+            let contents = &mut self.state.lock().tasks.contents;
             let tracked = contents.entry(content).or_default();
-            (tracked.copy_until, tracked.found_until) = (Some(Instant::now() + COPY_GRACE), None);
+            tracked.copy_until = Some(Instant::now() + COPY_GRACE);
+            tracked.found_until = None;
             tracked.other = Some((asker, Instant::now()));
         }
     }
@@ -130,7 +131,8 @@ impl Blobs {
         content: Content,
         in_sync: Vec<NodeId>,
     ) -> Result<bool, Stopped> {
-        let other = self.lock().tasks.contents.get(&content).and_then(|tracked| tracked.other);
+        let other =
+            self.state.lock().tasks.contents.get(&content).and_then(|tracked| tracked.other);
         if other.is_some_and(|(_, at)| at.elapsed() < CONFIRMATION_TTL) {
             return Ok(true);
         }
@@ -140,7 +142,7 @@ impl Blobs {
         let Some(holder) = holders.first().filter(|_| holders.len() >= wanted) else {
             return self.copy_task_content(content, wanted).await;
         };
-        if let Some(tracked) = self.lock().tasks.contents.get_mut(&content) {
+        if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
             tracked.other = Some((*holder, Instant::now()));
         }
         Ok(true)
@@ -161,7 +163,8 @@ impl Blobs {
         peers.retain(|peer| nodes.contains(&peer.id));
         let confirm = async |peer: Peer| self.confirm(&peer, content, "").await.map(|()| peer.id);
         let mut asked = FuturesUnordered::from_iter(peers.into_iter().map(&confirm));
-        let (began, mut holders) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut holders = Vec::new();
         while holders.is_empty()
             && let Some(answer) = asked.next().await
         {
@@ -185,7 +188,7 @@ impl Blobs {
             return Some(true);
         }
         let share = self.handle.read(move |view| share_of(view.node, owner)).await?;
-        self.note_shares(store).await?;
+        self.note_shares(store).await.ok()?;
         let mut state = self.begin_copy(content, None, share)?;
         let ended = state.wait_for(|state| !matches!(state, Reply::Copying(_))).await;
         Some(*ended.ok()? == Reply::Kept)
@@ -193,7 +196,7 @@ impl Blobs {
 
     async fn copy_task_content(&self, content: Content, wanted: usize) -> Result<bool, Stopped> {
         let holder = self.replicate(content, "", wanted).await?.holders.first().copied();
-        if let Some(tracked) = self.lock().tasks.contents.get_mut(&content) {
+        if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
             tracked.other = holder.map(|holder| (holder, Instant::now()));
         }
         Ok(holder.is_some())
@@ -203,8 +206,9 @@ impl Blobs {
     pub(crate) fn task_candidates(&self, scope: Scope, digest: u64) -> Candidates {
         let (mut contents, epoch) =
             self.store.as_ref().map(|store| store.task_contents()).unwrap_or_default();
-        let (now, mut unprotected) = (Instant::now(), BTreeSet::new());
-        let all = &mut self.lock().tasks.contents;
+        let now = Instant::now();
+        let mut unprotected = BTreeSet::new();
+        let all = &mut self.state.lock().tasks.contents;
         contents.retain(|content| {
             let found = || Tracked { found_until: Some(now + STARTUP_GRACE), ..Tracked::default() };
             let tracked = all.entry(*content).or_insert_with(found);
@@ -222,10 +226,12 @@ impl Blobs {
         let Candidates { contents, unprotected, epoch } = candidates;
         let mut unused = Vec::new();
         {
-            let (all, now) = (&mut self.lock().tasks.contents, Instant::now());
+            let all = &mut self.state.lock().tasks.contents;
+            let now = Instant::now();
             for (content, (is_in_use, digest)) in contents.into_iter().zip(answers) {
                 let Some(tracked) = all.get_mut(&content) else { continue };
-                (tracked.is_in_use, tracked.digest) = (Some(is_in_use), digest);
+                tracked.is_in_use = Some(is_in_use);
+                tracked.digest = digest;
                 if is_in_use {
                     tracked.found_until = None;
                 } else if unprotected.contains(&content) && !tracked.is_protected(now) {
@@ -250,7 +256,7 @@ impl Blobs {
         let lasting = lasting.await.ok_or(Stopped)?;
         let has_target = lasting.each_ref().map(|peers| peers.iter().any(|peer| peer.is_here));
         let others = &lasting[Scope::Mesh as usize];
-        let Tracker { contents, absent_since, .. } = &mut self.lock().tasks;
+        let Tracker { contents, absent_since, .. } = &mut self.state.lock().tasks;
         let since = |id| absent_since.get(&id).copied().unwrap_or_else(Instant::now);
         let absent = others.iter().filter(|peer| !peer.is_here);
         *absent_since = absent.map(|peer| (peer.id, since(peer.id))).collect();
@@ -269,13 +275,18 @@ impl Blobs {
     pub(crate) async fn replicate_task_contents(self: &Arc<Self>) -> Result<(), Stopped> {
         let Some(store) = &self.store else { return Ok(()) };
         let mut under_replicated = self.under_replicated_task_contents().await?;
-        let failed = self.lock().tasks.failed;
+        let failed = self.state.lock().tasks.failed;
         if failed.is_some_and(|(_, retry_at)| Instant::now() < retry_at) {
             return Ok(());
         }
         for content in store.incomplete_task_contents() {
-            let is_in_use =
-                self.lock().tasks.contents.get(&content).and_then(|tracked| tracked.is_in_use);
+            let is_in_use = self
+                .state
+                .lock()
+                .tasks
+                .contents
+                .get(&content)
+                .and_then(|tracked| tracked.is_in_use);
             if is_in_use == Some(true) && self.begin_copy(content, None, None).is_none() {
                 break;
             }
@@ -288,7 +299,7 @@ impl Blobs {
         let end = Instant::now() + ROUND_TIME_LIMIT;
         for content in under_replicated.into_iter().take_while(|_| Instant::now() < end) {
             if store.is_whole(&content) && !self.copy_task_content(content, 1).await? {
-                self.lock().tasks.failed = Some((content, Instant::now() + RETRY_DELAY));
+                self.state.lock().tasks.failed = Some((content, Instant::now() + RETRY_DELAY));
                 break;
             }
         }
@@ -302,8 +313,13 @@ impl Blobs {
         let mut unconfirmed = 0;
         // A known holder is asked too, because it may be leaving as well.
         for content in store.task_contents().0 {
-            let is_in_use =
-                self.lock().tasks.contents.get(&content).and_then(|tracked| tracked.is_in_use);
+            let is_in_use = self
+                .state
+                .lock()
+                .tasks
+                .contents
+                .get(&content)
+                .and_then(|tracked| tracked.is_in_use);
             if is_in_use != Some(false) && store.is_whole(&content) {
                 unconfirmed += usize::from(!self.copy_task_content(content, 1).await?);
             }

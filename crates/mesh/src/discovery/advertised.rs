@@ -32,12 +32,11 @@ impl Advertised {
     }
 
     /// Resolves the names periodically, for ever. Returns at once if there are none.
-    pub(crate) async fn follow(mut self) -> Option<()> {
+    pub(crate) async fn follow(mut self) {
         while self.hosts.iter().any(|(host, _)| host.ip().is_none()) {
             tokio::time::sleep(RESOLVE_EVERY).await;
             self.refresh().await;
         }
-        None
     }
 
     async fn refresh(&mut self) {
@@ -64,7 +63,7 @@ impl Advertised {
             }
         }
         ranked.sort_by_key(|(earlier, at, _)| (*earlier, *at));
-        let mut learned = self.learned.lock();
+        let mut learned = self.learned.findings.lock();
         learned.advertised = ranked.into_iter().map(|(_, _, address)| address).collect();
         learned.has_names = self.hosts.iter().any(|(host, _)| host.ip().is_none());
         learned.unknown = unknown;

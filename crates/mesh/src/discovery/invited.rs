@@ -1,9 +1,10 @@
 //! Dials invited machines that have a public address. They cannot reach an inviter behind a router,
 //! so they redeem their invitation over its connection.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -31,7 +32,7 @@ pub(crate) struct Invited {
 
 impl Invited {
     pub(crate) fn add(&self, new: Vec<Host>) {
-        let mut hosts = self.hosts();
+        let mut hosts = self.hosts.lock();
         hosts.retain(|(host, _)| !new.contains(host));
         hosts.splice(..0, new.into_iter().map(|host| (host, Instant::now())));
         hosts.truncate(MAX_HOSTS);
@@ -39,9 +40,9 @@ impl Invited {
     }
 
     /// Dials each host until there is a link at its address. Ends when the node stops.
-    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) -> Option<()> {
+    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) {
         loop {
-            let hosts = self.hosts().clone();
+            let hosts = self.hosts.lock().clone();
             if hosts.is_empty() {
                 self.added.notified().await;
                 continue;
@@ -50,20 +51,16 @@ impl Invited {
                 let (host, added) = &entry;
                 let found = names.look_up(host).await.or_debug("a host is not found");
                 let found = found.unwrap_or_default();
-                let links = handle.links().await?;
+                let Some(links) = handle.links().await else { return };
                 let is_linked = links.iter().any(|link| found.contains(&link.address));
                 if added.elapsed() >= if is_linked { STALE_LINK } else { DIAL_FOR } {
-                    self.hosts().retain(|other| *other != entry);
-                } else if !is_linked {
-                    handle.dial(found).await?;
+                    self.hosts.lock().retain(|other| *other != entry);
+                } else if !is_linked && handle.dial(found).await.is_none() {
+                    return;
                 }
             }
             // A new host ends the pause.
             let _ = timeout(PAUSE, self.added.notified()).await;
         }
-    }
-
-    fn hosts(&self) -> MutexGuard<'_, Vec<(Host, Instant)>> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -38,13 +38,13 @@ fn address_of(link: &Link) -> Option<SocketAddr> {
 }
 
 /// Keeps `learned` up to date, for a node that listens on `port`. Ends when the node stops.
-pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> Option<()> {
+pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) {
     let mut answers: Vec<(Link, Instant, Option<SocketAddr>)> = Vec::new();
     let mut moves = 0;
     loop {
         sleep(CHECK_EVERY).await;
-        let links = handle.read_now(links_to_ask).await?;
-        let has_moved = std::mem::replace(&mut moves, learned.lock().moves) != moves;
+        let Some(links) = handle.read_now(links_to_ask).await else { return };
+        let has_moved = std::mem::replace(&mut moves, learned.findings.lock().moves) != moves;
         let is_up = |link: &Link| links.iter().any(|up| up.id() == link.id());
         answers.retain(|(link, at, _)| !has_moved && is_up(link) && at.elapsed() < ANSWER_TTL);
         for link in &links {
@@ -57,7 +57,7 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) -> O
             }
         }
         let reported: Vec<SocketAddr> = answers.iter().filter_map(|(.., seen)| *seen).collect();
-        let before = learned.lock().seen.clone();
+        let before = learned.findings.lock().seen.clone();
         let seen = [true, false].into_iter().filter_map(|ipv4| choose(&reported, &before, ipv4));
         let seen: Vec<SocketAddr> = seen.collect();
         if seen != before && learned.set_seen(seen, moves) {

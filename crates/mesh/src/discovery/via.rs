@@ -3,13 +3,15 @@
 //! problem is reported if they never answer. The names of seeds are looked up at the same times,
 //! because a reverse proxy lets a dial over TCP through only under its name.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::host::Host;
 use crate::node_task::{Connectivity, NodeHandle};
 use crate::transport::Names;
@@ -41,7 +43,7 @@ impl Via {
     /// Replaces the seeds, and has their names looked up now.
     pub(crate) fn set_seeds(&self, seeds: &[String]) {
         let hosts = seeds.iter().filter_map(|seed| seed.parse::<Host>().ok());
-        let mut names = self.seeds();
+        let mut names = self.seeds.lock();
         *names = hosts.filter(|host| host.ip().is_none()).collect();
         if !names.is_empty() {
             self.added.notify_one();
@@ -50,7 +52,7 @@ impl Via {
 
     /// Adds hosts, and has all hosts dialled now.
     pub(crate) fn add(&self, hosts: Vec<Host>) {
-        let mut hints = self.hints();
+        let mut hints = self.hints.lock();
         hints.retain(|hint| !hosts.contains(hint));
         hints.splice(..0, hosts.into_iter().take(MAX_HINTS));
         hints.truncate(MAX_HINTS);
@@ -58,26 +60,27 @@ impl Via {
     }
 
     /// Dials the hosts whenever that is due. Ends when the node stops.
-    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) -> Option<()> {
+    pub(crate) async fn follow(self: Arc<Self>, handle: NodeHandle, names: Names) {
         let mut dialled: Option<Instant> = None;
         loop {
-            let hosts = [self.given.clone(), self.hints().clone()].concat();
-            let seeds = self.seeds().clone();
+            let hosts = [self.given.clone(), self.hints.lock().clone()].concat();
+            let seeds = self.seeds.lock().clone();
             if hosts.is_empty() && seeds.is_empty() {
                 self.added.notified().await;
                 continue;
             }
             let is_due = match dialled {
                 None => true,
-                Some(at) => match handle.connectivity().await? {
-                    Connectivity::CutOff => true,
-                    Connectivity::Partial => at.elapsed() >= PAUSE_WHILE_PARTIAL,
-                    Connectivity::Full => false,
+                Some(at) => match handle.connectivity().await {
+                    None => return,
+                    Some(Connectivity::CutOff) => true,
+                    Some(Connectivity::Partial) => at.elapsed() >= PAUSE_WHILE_PARTIAL,
+                    Some(Connectivity::Full) => false,
                 },
             };
             if is_due {
                 dialled = Some(Instant::now());
-                dial(&handle, &names, hosts).await?;
+                let Ok(()) = dial(&handle, &names, hosts).await else { return };
                 for seed in seeds {
                     names.look_up(&seed).await.or_debug("a seed is not found");
                 }
@@ -87,17 +90,9 @@ impl Via {
             }
         }
     }
-
-    fn seeds(&self) -> MutexGuard<'_, Vec<Host>> {
-        self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn hints(&self) -> MutexGuard<'_, Vec<Host>> {
-        self.hints.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-async fn dial(handle: &NodeHandle, names: &Names, mut hosts: Vec<Host>) -> Option<()> {
+async fn dial(handle: &NodeHandle, names: &Names, mut hosts: Vec<Host>) -> Result<(), Stopped> {
     // Addresses do not wait for a slow resolver.
     hosts.sort_by_key(|host| host.ip().is_none());
     for host in hosts {
@@ -105,7 +100,7 @@ async fn dial(handle: &NodeHandle, names: &Names, mut hosts: Vec<Host>) -> Optio
             Some(address) => vec![address],
             None => names.look_up(&host).await.or_debug("a host is not found").unwrap_or_default(),
         };
-        handle.dial(found).await?;
+        handle.dial(found).await.ok_or(Stopped)?;
     }
-    Some(())
+    Ok(())
 }

@@ -51,7 +51,7 @@ fn replace_symptoms(
 ) {
     let trust = view.trust();
     let (mut doubts, is_confirmed) = {
-        let doubts = trust.doubts();
+        let doubts = trust.doubts.lock();
         (doubts.recent(), doubts.is_clock_confirmed)
     };
     // Any stranger can dial this node, and anybody can show the old certificates of a member.

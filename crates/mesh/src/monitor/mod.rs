@@ -19,12 +19,13 @@ mod writes;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::{Phase, SlotUse, Status};
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -147,12 +148,14 @@ impl Monitor {
     }
 
     /// Reports the health and the work to the observer, until the node stops.
-    pub(crate) async fn report_to_observer(self: Arc<Self>, handle: NodeHandle) -> Option<()> {
+    pub(crate) async fn report_to_observer(self: Arc<Self>, handle: NodeHandle) {
         loop {
             self.spans.expire_attempts();
             let work = self.work();
-            let health = self.recent_health(&handle).await?;
-            handle.observe_health(health, work).await?;
+            let Some(health) = self.recent_health(&handle).await else { return };
+            if handle.observe_health(health, work).await.is_none() {
+                return;
+            }
             sleep(REPORT_EVERY).await;
         }
     }
@@ -213,7 +216,7 @@ impl Monitor {
                 .cloned()
                 .map(Problem::Ends),
         );
-        problems.extend(self.backups.lock().ok().and_then(|problem| problem.clone()));
+        problems.extend(self.backups.lock().clone());
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(view, status, &self.leaders, &names, &mut problems);

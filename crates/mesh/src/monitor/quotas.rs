@@ -1,7 +1,5 @@
 //! Measures how full each quota is.
 
-use std::sync::PoisonError;
-
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::Outbox;
@@ -55,7 +53,7 @@ pub(super) fn all(
     all.extend(monitor.disk.quotas());
     let (retired, limit) = view.node.retired_by_this_node();
     all.extend((retired > 0).then(|| Quota::new(QuotaKind::Retirements, retired, limit)));
-    let gauges = monitor.gauges.lock().unwrap_or_else(PoisonError::into_inner);
+    let gauges = monitor.gauges.lock();
     all.extend(gauges.iter().map(|(kind, measure)| {
         let (used, limit) = measure();
         Quota::new(*kind, used, limit)

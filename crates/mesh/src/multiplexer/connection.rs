@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::messages::Lane;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -60,19 +61,15 @@ struct State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.lock());
+        change(&mut self.state.lock());
         self.changed.notify_waiters();
     }
 
     async fn until<T>(&self, mut ready: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
-            if let Some(result) = ready(&mut self.lock()) {
+            if let Some(result) = ready(&mut self.state.lock()) {
                 return result;
             }
             changed.await;
@@ -80,7 +77,7 @@ impl Shared {
     }
 
     pub(super) fn error(&self) -> Option<StreamError> {
-        self.lock().error
+        self.state.lock().error
     }
 
     pub(super) async fn ended(&self) -> StreamError {
@@ -94,7 +91,8 @@ impl Shared {
 
     pub(super) fn receive(&self, kind: Kind, segment: &[u8]) {
         self.change(|state| {
-            (state.has_heard, state.silent_ticks) = (true, 0);
+            state.has_heard = true;
+            state.silent_ticks = 0;
             match kind {
                 Kind::Open { from_agent, to_agent } => {
                     let is_valid =
@@ -126,8 +124,8 @@ pub(super) struct Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.shared.end(StreamError::Stopped);
-        self.streams.lock().open.remove(&(self.side, self.id));
-        if !self.shared.lock().is_reset_by_peer {
+        self.streams.table.lock().open.remove(&(self.side, self.id));
+        if !self.shared.state.lock().is_reset_by_peer {
             self.notify(Kind::Reset(match self.shared.error() {
                 // To the peer, these would say something about the wrong node.
                 None | Some(StreamError::Stopped | StreamError::NodeAbsent) => StreamError::Lost,
@@ -145,7 +143,7 @@ impl Connection {
         shared: Arc<Shared>,
         link: Option<Link>,
     ) -> Self {
-        shared.lock().link = link;
+        shared.state.lock().link = link;
         Connection { streams: Arc::clone(streams), side, id, shared }
     }
 
@@ -157,7 +155,7 @@ impl Connection {
     }
 
     fn link(&self) -> Option<Link> {
-        self.shared.lock().link.clone()
+        self.shared.state.lock().link.clone()
     }
 
     fn header(&self, kind: Kind) -> Header {
@@ -177,7 +175,8 @@ impl Connection {
     }
 
     pub(super) async fn open(self, open: Kind, io: DuplexStream) {
-        let (link, open) = (self.link(), self.header(open).encode(&[]));
+        let link = self.link();
+        let open = self.header(open).encode(&[]);
         if timeout(OPEN_TIMEOUT, self.send(link.as_ref(), Lane::Control, open)).await.is_err() {
             return self.shared.end(StreamError::Full);
         }
@@ -195,11 +194,12 @@ impl Connection {
         let opened =
             self.shared.until(|state| state.error.map(Err).or_else(|| state.agents.take().map(Ok)));
         let (agent, to) = timeout(OPEN_TIMEOUT, opened).await.map_err(|_| StreamError::Lost)??;
-        let (node, name) = (self.side.0, to.clone());
+        let node = self.side.0;
+        let name = to.clone();
         let allowed = self.streams.handle.read_now(move |view| may_call(view, &node, &name));
         allowed.await.ok_or(StreamError::Stopped)??;
         let (stream, io) = self.pipe();
-        let listener = self.streams.lock().listeners.get(&to).cloned();
+        let listener = self.streams.table.lock().listeners.get(&to).cloned();
         let handed = listener.and_then(|it| it.send(Accepted { node, agent, stream }).ok());
         handed.map(|()| io).ok_or(StreamError::NoListener)
     }
@@ -241,8 +241,11 @@ impl Connection {
     async fn transmit(&self, reader: &mut ReadHalf<DuplexStream>) -> StreamError {
         let mut buffer = vec![0; SEGMENT_BYTES];
         // The messages from number `first` on, and how many of them `link` has taken.
-        let (mut unacknowledged, mut first, mut sent) = (VecDeque::<Bytes>::new(), 0, 0_usize);
-        let (mut link, mut has_ended) = (self.link(), false);
+        let mut unacknowledged = VecDeque::<Bytes>::new();
+        let mut first = 0;
+        let mut sent = 0_usize;
+        let mut link = self.link();
+        let mut has_ended = false;
         loop {
             let link_id = link.as_ref().map(Link::id);
             let replaced = self.shared.until(|state| {
@@ -252,27 +255,29 @@ impl Connection {
             let freed = self.shared.until(move |state| {
                 Some(state.acknowledged.saturating_sub(first).min(count)).filter(|it| *it > 0)
             });
-            let (next, to) = (unacknowledged.get(sent).cloned(), link.clone());
+            let next = unacknowledged.get(sent).cloned();
+            let to = link.clone();
             let may_read = next.is_none() && count < WINDOW && !has_ended;
             let sending = async move {
                 let Some(message) = next else { return pending().await };
                 self.send(to.as_ref(), Lane::Bulk, message).await;
             };
             tokio::select! {
-                biased;
-                new = replaced => (link, sent) = (Some(new), 0),
-                freed = freed => {
-                    unacknowledged.drain(..freed as usize);
-                    (first, sent) = (first + freed, sent.saturating_sub(freed as usize));
-                }
-                () = sending => sent += 1,
-                read = reader.read(&mut buffer), if may_read => {
-                    let segment = &buffer[..read.unwrap_or(0)];
-                    has_ended = segment.is_empty();
-                    let header = self.header(Kind::Data(first + count));
-                    unacknowledged.push_back(header.encode(segment));
-                }
-            }
+                            biased;
+                            new = replaced => (link, sent) = (Some(new), 0),
+                            freed = freed => {
+                                unacknowledged.drain(..freed as usize);
+            first += freed;
+            sent = sent.saturating_sub(freed as usize);
+                            }
+                            () = sending => sent += 1,
+                            read = reader.read(&mut buffer), if may_read => {
+                                let segment = &buffer[..read.unwrap_or(0)];
+                                has_ended = segment.is_empty();
+                                let header = self.header(Kind::Data(first + count));
+                                unacknowledged.push_back(header.encode(segment));
+                            }
+                        }
         }
     }
 
@@ -284,14 +289,14 @@ impl Connection {
                 Some(link) => drop(timeout(TICK, link.closed()).await),
                 None => sleep(TICK).await,
             }
-            let is_established = self.shared.lock().has_heard;
+            let is_established = self.shared.state.lock().has_heard;
             match route(&self.streams, node, is_established).await {
                 Ok(Some(link)) => self.shared.change(|state| state.link = Some(link)),
                 Ok(None) => {}
                 Err(why) => return why,
             }
             let (taken, silent_ticks) = {
-                let mut state = self.shared.lock();
+                let mut state = self.shared.state.lock();
                 state.silent_ticks += 1;
                 (state.taken, state.silent_ticks)
             };
@@ -368,9 +373,9 @@ mod tests {
     #[test]
     fn only_segments_within_the_window_are_kept() {
         let shared = Shared::default();
-        shared.lock().taken = 5;
+        shared.state.lock().taken = 5;
         (0..1_000).rev().chain([u64::MAX]).for_each(|at| shared.receive(Kind::Data(at), b"x"));
-        let kept: Vec<u64> = shared.lock().received.keys().copied().collect();
+        let kept: Vec<u64> = shared.state.lock().received.keys().copied().collect();
         assert_eq!(kept, Vec::from_iter(5..5 + WINDOW));
     }
 
@@ -379,7 +384,7 @@ mod tests {
         for from_agent in ["boss@ada", "a\r\nb: c", "a, b"] {
             let shared = Shared::default();
             shared.receive(Kind::Open { from_agent: from_agent.into(), to_agent: "a".into() }, &[]);
-            assert_eq!(shared.lock().agents, None);
+            assert_eq!(shared.state.lock().agents, None);
         }
     }
 }

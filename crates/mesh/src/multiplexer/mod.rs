@@ -9,11 +9,12 @@
 mod connection;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Lane;
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
@@ -45,6 +46,10 @@ pub struct Status {
     shared: Arc<Shared>,
     is_opener: bool,
 }
+
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Status {}
+impl std::panic::RefUnwindSafe for Status {}
 
 impl Status {
     /// Why the stream has ended; `None` while it is open.
@@ -110,7 +115,7 @@ pub(crate) struct Streams {
 impl Streams {
     /// The open streams and their limit: with one peer or with all, whichever is fuller.
     pub(crate) fn fullest(&self) -> (usize, usize) {
-        let table = self.table.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let table = self.table.lock();
         let sides = Vec::from_iter(table.open.keys().map(|(side, _)| side));
         let most = sides.chunk_by(|a, b| a == b).map(<[_]>::len).max().unwrap_or(0);
         match most * MAX_STREAMS > sides.len() * MAX_PER_PEER {
@@ -135,14 +140,10 @@ impl Streams {
         streams
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Receives the streams to `agent` from now on, in place of an earlier listener.
     pub(crate) fn listen(&self, agent: &str) -> mpsc::UnboundedReceiver<Accepted> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let listeners = &mut self.lock().listeners;
+        let listeners = &mut self.table.lock().listeners;
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(agent.into(), sender);
         receiver
@@ -157,7 +158,7 @@ impl Streams {
     ) -> Result<Stream, StreamError> {
         let link = connection::dial(self, node).await?;
         let (id, shared) = {
-            let mut table = self.lock();
+            let mut table = self.table.lock();
             let id = table.next_id;
             table.next_id = id.wrapping_add(1);
             (id, table.insert((node, true), id)?)
@@ -174,13 +175,13 @@ impl Streams {
             return;
         };
         let side = (link.map_or(self.node, Link::node), !is_from_opener);
-        let known = self.lock().open.get(&(side, id)).cloned();
+        let known = self.table.lock().open.get(&(side, id)).cloned();
         let shared = match (known, &kind) {
             (Some(shared), _) => Ok(shared),
             (None, Kind::Reset(_)) => return,
             // A segment may overtake the `Open` of its stream.
             (None, Kind::Open { .. } | Kind::Data(_)) if is_from_opener => {
-                let inserted = self.lock().insert(side, id);
+                let inserted = self.table.lock().insert(side, id);
                 inserted.inspect(|shared| {
                     let new = Connection::new(self, side, id, Arc::clone(shared), link.cloned());
                     tokio::spawn(boxed(new.accept()));

@@ -2,11 +2,12 @@
 //! those at which peers see it. They change when the machine moves to another network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::peer_registry::PeerInfo;
 use knhk_mesh_core::time::WallMs;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::host::{Host, is_private};
@@ -26,7 +27,9 @@ const ROUTE_PROBES: [IpAddr; 2] = [
 
 /// What the tasks of [`crate::discovery`] have learned about the node's addresses.
 #[derive(Clone, Default)]
-pub(crate) struct Learned(Arc<Mutex<Findings>>);
+pub(crate) struct Learned {
+    pub(crate) findings: Arc<Mutex<Findings>>,
+}
 
 #[derive(Default)]
 pub(crate) struct Findings {
@@ -45,14 +48,10 @@ pub(crate) struct Findings {
 }
 
 impl Learned {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Findings> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores the addresses that peers reported when the counter of moves was `moves`. Returns
     /// false, and stores nothing, if the machine has moved since.
     pub(crate) fn set_seen(&self, seen: Vec<SocketAddr>, moves: u64) -> bool {
-        let mut findings = self.lock();
+        let mut findings = self.findings.lock();
         if findings.moves == moves {
             findings.seen = seen;
         }
@@ -80,7 +79,9 @@ impl OwnAddresses {
         bound: SocketAddr,
         now: WallMs,
     ) -> Self {
-        let (found, local, next_check) = (Vec::new(), addresses_for(bound, &[]), Instant::now());
+        let found = Vec::new();
+        let local = addresses_for(bound, &[]);
+        let next_check = Instant::now();
         let mut own = OwnAddresses {
             found,
             given: given.to_vec(),
@@ -103,7 +104,7 @@ impl OwnAddresses {
         self.next_check = Instant::now() + CHECK_EVERY;
         let since = Duration::from_millis(now.0.saturating_sub(self.checked_at.0));
         self.checked_at = now;
-        let mut learned = self.learned.lock();
+        let mut learned = self.learned.findings.lock();
         let mut found = [&self.given[..], &learned.advertised].concat();
         if found.is_empty() || learned.has_names {
             let local = addresses_for(bound, &[]);

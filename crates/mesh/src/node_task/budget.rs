@@ -13,11 +13,11 @@
 //! accepts that many times more. Gossip has its own budget in core.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::token_bucket::TokenBucket;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The bytes that a peer counts as one message of `rate_limit_per_peer`.
@@ -130,7 +130,7 @@ impl LinkBudgets {
     }
 
     fn with<R>(&self, peer: NodeId, change: impl FnOnce(&mut Budget, Instant) -> R) -> R {
-        let mut budgets = self.budgets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budgets = self.budgets.lock();
         let now = Instant::now();
         if !budgets.contains_key(&peer) {
             budgets.retain(|_, budget| !budget.is_full(now));
@@ -240,17 +240,20 @@ mod tests {
     /// Lets `classes` send as fast as they may, beside a heartbeat, to the rate limit of a real
     /// peer, which must drop nothing. Returns the percentage of that limit which each one got.
     async fn saturate(classes: &[Class]) -> Vec<u128> {
-        let (budgets, began) = (&LinkBudgets::new(RATE), Instant::now());
+        let budgets = &LinkBudgets::new(RATE);
+        let began = Instant::now();
         let at_peer = &RefCell::new(Accounts::default());
         let send = |bytes| {
-            let (sender, now) = (PeerIx::new(1, 1), Time::ZERO + began.elapsed());
+            let sender = PeerIx::new(1, 1);
+            let now = Time::ZERO + began.elapsed();
             assert!(at_peer.borrow().allows(sender, now), "dropped after {:?}", began.elapsed());
             at_peer.borrow_mut().charge(sender, bytes, RATE, now);
             budgets.count(PEER, budgets.cost_of(bytes));
         };
         let sent = [(); 3].map(|()| Cell::new(Duration::ZERO));
         let bulk = classes.iter().map(async |&class| {
-            let (cost, sent) = (budgets.cost_of(PART), &sent[class as usize]);
+            let cost = budgets.cost_of(PART);
+            let sent = &sent[class as usize];
             loop {
                 if class == Class::Questions {
                     wait_until(budgets.reserve_question(PEER, Instant::now(), cost, RUN).unwrap())
@@ -293,7 +296,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_transfer_stays_within_the_rate_and_a_short_request_passes_it() {
-        let (budgets, began) = (LinkBudgets::new(RATE), Instant::now());
+        let budgets = LinkBudgets::new(RATE);
+        let began = Instant::now();
         for _ in 0..1_000 {
             budgets.admit(PEER, Class::Log, PART).await;
         }
@@ -307,7 +311,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_discount_applies_only_to_its_peer() {
-        let (budgets, other) = (LinkBudgets::new(RATE), NodeId([2; 32]));
+        let budgets = LinkBudgets::new(RATE);
+        let other = NodeId([2; 32]);
         budgets.set_discount(PEER, 16);
         for (peer, parts) in [(PEER, 16_000), (other, 1_000)] {
             let began = Instant::now();
@@ -320,7 +325,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_question_that_would_wait_too_long_is_refused_and_costs_nothing() {
-        let (budgets, second) = (LinkBudgets::new(RATE), Duration::from_secs(1));
+        let budgets = LinkBudgets::new(RATE);
+        let second = Duration::from_secs(1);
         let reserve = || budgets.reserve_question(PEER, Instant::now(), second, 5 * second);
         assert_eq!((0..100).filter_map(|_| reserve()).count(), 7);
         sleep(second).await;

@@ -1,10 +1,11 @@
 //! A log of a scope's latest topic messages in delivery order, from which subscriptions resume.
 
 use std::collections::{VecDeque, vec_deque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use knhk_mesh_core::time::WallMs;
 use knhk_mesh_core::topics::Delivery;
+use parking_lot::Mutex;
 
 use super::position::{LogId, new_log_id};
 
@@ -40,7 +41,7 @@ pub(super) struct End {
 
 impl End {
     pub(super) fn cursor(&self) -> Cursor {
-        *self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.cursor.lock()
     }
 }
 
@@ -65,7 +66,7 @@ impl Deliveries {
 
     /// Adds a delivery that ends at `after`.
     pub(super) fn push(&mut self, delivery: &Delivery, after: Cursor) {
-        let mut end = self.end.cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut end = self.end.cursor.lock();
         self.kept.push_back((std::mem::replace(&mut *end, after), delivery.clone()));
         self.size += cost(delivery);
         while self.size > CAPACITY
@@ -77,7 +78,8 @@ impl Deliveries {
 
     /// Returns the deliveries that hold everything after `number`; `None` if some are not kept.
     pub(super) fn after(&self, number: u64) -> Option<vec_deque::Iter<'_, (Cursor, Delivery)>> {
-        let (number, end) = (Some(number), self.end.cursor());
+        let number = Some(number);
+        let end = self.end.cursor();
         let first = match self.kept.partition_point(|(before, _)| before.number <= number) {
             all if number == end.number => all,
             later => later.checked_sub(1).filter(|_| number < end.number)?,

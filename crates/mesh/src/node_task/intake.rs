@@ -22,7 +22,7 @@ impl NodeTask {
                 if let (Message::Digest(digest), Some(link)) =
                     (&message, self.effects.links.get(via))
                 {
-                    self.trust.doubts().hear_clock(link.node(), digest.wall, self.trust.now());
+                    self.trust.doubts.lock().hear_clock(link.node(), digest.wall, self.trust.now());
                 }
                 self.input(Input::Control(via, &message));
             }

@@ -2,11 +2,12 @@
 //! passes on the contexts that it gets.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::MailId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::protocol::TraceContext;
@@ -104,16 +105,12 @@ struct Tables {
 }
 
 impl Spans {
-    fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn set_tracer(&self, tracer: Option<Arc<dyn Tracer>>) {
-        self.lock().tracer = tracer;
+        self.0.lock().tracer = tracer;
     }
 
     pub(crate) fn begin(&self, parent: Option<TraceContext>, step: impl FnOnce() -> Step) -> Span {
-        let tracer = self.lock().tracer.clone();
+        let tracer = self.0.lock().tracer.clone();
         let Some((context, tracer)) =
             tracer.and_then(|tracer| Some((tracer.begin(parent)?, tracer)))
         else {
@@ -130,7 +127,7 @@ impl Spans {
         let span = self.begin(Some(parent), || step);
         let context = span.context.unwrap_or(parent);
         span.end(true);
-        let received = &mut self.lock().received;
+        let received = &mut self.0.lock().received;
         if received.len() >= MAX_CONTEXTS {
             received.pop_first();
         }
@@ -138,7 +135,7 @@ impl Spans {
     }
 
     pub(crate) fn of_message(&self, id: MailId) -> Option<TraceContext> {
-        self.lock().received.get(&id).copied()
+        self.0.lock().received.get(&id).copied()
     }
 
     /// Begins or continues the span of a worker that holds a task for `ttl`. `parent` is the task's
@@ -151,7 +148,7 @@ impl Spans {
     ) -> Option<TraceContext> {
         let key = (scope as usize, fence);
         let (open, is_full) = {
-            let attempts = &mut self.lock().attempts;
+            let attempts = &mut self.0.lock().attempts;
             (attempts.remove(&key), attempts.len() >= MAX_CONTEXTS)
         };
         if is_full {
@@ -160,19 +157,21 @@ impl Spans {
         let span = open.map_or_else(|| self.begin(Some(parent), step), |(span, _)| span);
         let context = span.context;
         if span.recording.is_some() {
-            self.lock().attempts.insert(key, (span, Instant::now() + ttl));
+            self.0.lock().attempts.insert(key, (span, Instant::now() + ttl));
         }
         context
     }
 
-    pub(crate) fn renew_attempt(&self, (scope, fence): AttemptKey, ttl: Duration) {
-        if let Some((_, ends)) = self.lock().attempts.get_mut(&(scope as usize, fence)) {
+    pub(crate) fn renew_attempt(&self, key: AttemptKey, ttl: Duration) {
+        let (scope, fence) = key;
+        if let Some((_, ends)) = self.0.lock().attempts.get_mut(&(scope as usize, fence)) {
             *ends = Instant::now() + ttl;
         }
     }
 
-    pub(crate) fn end_attempt(&self, (scope, fence): AttemptKey, has_succeeded: bool) {
-        let open = self.lock().attempts.remove(&(scope as usize, fence));
+    pub(crate) fn end_attempt(&self, key: AttemptKey, has_succeeded: bool) {
+        let (scope, fence) = key;
+        let open = self.0.lock().attempts.remove(&(scope as usize, fence));
         if let Some((span, _)) = open {
             span.end(has_succeeded);
         }
@@ -181,6 +180,6 @@ impl Spans {
     /// Ends the attempts of workers that have stopped answering.
     pub(crate) fn expire_attempts(&self) {
         let now = Instant::now();
-        self.lock().attempts.retain(|_, (_, ends)| *ends > now);
+        self.0.lock().attempts.retain(|_, (_, ends)| *ends > now);
     }
 }

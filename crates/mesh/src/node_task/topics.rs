@@ -12,7 +12,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::{Incarnation, NodeId, Scope, Seq};
 use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_core::topics::{Delivery, Published, for_each};
+use parking_lot::Mutex;
 
 use super::TaskContext;
 use super::deliveries::{Cursor, Deliveries, End};
@@ -104,6 +105,10 @@ impl Message {
 /// Dropping the subscription ends it; it does not keep the node running.
 pub struct Subscription(Arc<Queue>);
 
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Subscription {}
+impl std::panic::RefUnwindSafe for Subscription {}
+
 impl Subscription {
     /// Subscribes to `topics`. With an `age`, the messages of that time come first.
     pub(super) fn begin(
@@ -127,7 +132,8 @@ impl Subscription {
         since: WallMs,
         replays: bool,
     ) -> Self {
-        let (pattern, queue) = (Pattern::new(topics), task.effects.subscribers.queue(scope, since));
+        let pattern = Pattern::new(topics);
+        let queue = task.effects.subscribers.queue(scope, since);
         if replays {
             let copies = &mut task.effects.subscribers.copies[scope as usize];
             queue.replay(&pattern, task.node.kept_messages(scope), copies);
@@ -147,7 +153,8 @@ impl Subscription {
         let subscribers = &mut task.effects.subscribers;
         // The position may be from a time when the clock was ahead.
         let start = WallMs(since).min(task.node.mesh_time(task.now));
-        let (pattern, queue) = (Pattern::new(topics), subscribers.queue(scope, start));
+        let pattern = Pattern::new(topics);
+        let queue = subscribers.queue(scope, start);
         let Subscribers { deliveries, copies, .. } = subscribers;
         let deliveries = deliveries[scope as usize].get_or_insert_with(Deliveries::new);
         let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
@@ -161,12 +168,13 @@ impl Subscription {
                 true => Subscription::begin(task, scope, topics, None),
                 false => Subscription::by_time(task, scope, topics, since, true),
             };
-            let mut state = subscription.0.lock();
-            (state.has_gap, state.read) = (true, Cursor::default());
+            let mut state = subscription.0.state.lock();
+            state.has_gap = true;
+            state.read = Cursor::default();
             drop(state);
             return subscription;
         };
-        queue.lock().read = Cursor { number: Some(number), newest: WallMs(newest) };
+        queue.state.lock().read = Cursor { number: Some(number), newest: WallMs(newest) };
         for (before, delivery) in rest {
             let copy = |message: &Published<'_>| copies[scope as usize].of(message);
             distribute(delivery, *before, copy, |cursor, topic| {
@@ -185,7 +193,7 @@ impl Subscription {
     pub fn position(&self) -> Position {
         // Read the end first: everything up to it is then in the queue or was consumed.
         let end = self.0.end.cursor();
-        let state = self.0.lock();
+        let state = self.0.state.lock();
         let is_idle = state.items.is_empty() && state.dropped == 0 && !state.has_gap;
         let Cursor { number, newest } =
             if is_idle && end.number >= state.read.number { end } else { state.read };
@@ -204,7 +212,7 @@ impl Stream for Subscription {
     type Item = Result<Message, SubscribeError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         if std::mem::take(&mut state.has_gap) {
             return Poll::Ready(Some(Err(SubscribeError::Missed { author: None, messages: 0 })));
         }
@@ -227,7 +235,7 @@ impl Stream for Subscription {
 
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Subscription({} waiting)", self.0.lock().items.len())
+        write!(f, "Subscription({} waiting)", self.0.state.lock().items.len())
     }
 }
 
@@ -346,10 +354,6 @@ impl QueueState {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn since(&self) -> WallMs {
         WallMs(self.since.load(Ordering::Relaxed))
     }
@@ -359,7 +363,7 @@ impl Queue {
     }
 
     fn push(&self, cursor: Cursor, item: Arc<Item>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Err(SubscribeError::Missed { author, messages }) = &*item
             && let Some(reported) = state.last_missed_of(*author)
         {
@@ -386,7 +390,7 @@ impl Queue {
         frames: impl Iterator<Item = &'a Bytes>,
         copies: &mut ReplayCache,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for frame in frames {
             for_each(frame, |message| {
                 if self.wants(&message)

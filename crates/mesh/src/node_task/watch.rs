@@ -12,7 +12,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use futures_core::Stream;
 use knhk_mesh_core::crdt::{Key, Store, Value, ValueKind};
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::time::{Hlc, WallMs};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::NodeHandle;
@@ -97,7 +98,7 @@ impl Watch {
     pub fn position(&self) -> Position {
         // Read the end first: every change up to it is then in the queue or was consumed.
         let end = self.feed.end.number.load(Ordering::Acquire);
-        let mut waiting = self.feed.lock();
+        let mut waiting = self.feed.state.lock();
         if waiting.lagged.is_none() && !waiting.is_reading && !waiting.stopped {
             match waiting.order.front() {
                 Some((EXISTED, _)) => {}
@@ -123,7 +124,7 @@ impl Stream for Watch {
     ) -> Poll<Option<Result<Change, WatchError>>> {
         let Some(waiting) = &mut self.next else { return Poll::Ready(None) };
         let item = ready!(waiting.as_mut().poll(context));
-        self.feed.lock().is_reading = false;
+        self.feed.state.lock().is_reading = false;
         let goes_on = item != Err(WatchError::Stopped);
         self.next = goes_on.then(|| next(Arc::clone(&self.feed), self.handle.clone()));
         Poll::Ready(Some(item))
@@ -219,12 +220,8 @@ pub(crate) enum Start {
 }
 
 impl Feed {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn offer(&self, number: u64, changed: &Changed) {
-        let mut waiting = self.lock();
+        let mut waiting = self.state.lock();
         if !waiting.all.insert(changed.clone()) {
             return;
         }
@@ -244,7 +241,7 @@ impl Feed {
     async fn changed(&self) -> Result<(Key, ValueKind), WatchError> {
         loop {
             {
-                let mut waiting = self.lock();
+                let mut waiting = self.state.lock();
                 if waiting.stopped {
                     return Err(WatchError::Stopped);
                 }
@@ -295,10 +292,12 @@ impl Watchers {
             let all = existing.map(|key| (EXISTED, key)).chain(changes);
             waiting.order = all.filter(|(_, key)| waiting.all.insert(key.clone())).collect();
         } else {
-            (waiting.lagged, waiting.read) = (Some(0), Position::default());
+            waiting.lagged = Some(0);
+            waiting.read = Position::default();
         }
         waiting.capacity = CAPACITY + waiting.order.len();
-        let (end, state) = (Arc::clone(&log.end), Mutex::new(waiting));
+        let end = Arc::clone(&log.end);
+        let state = Mutex::new(waiting);
         let feed = Arc::new(Feed { scope, prefix, end, state, wake: Notify::new() });
         self.feeds.push(Arc::downgrade(&feed));
         feed
@@ -324,7 +323,7 @@ impl Watchers {
 impl Drop for Watchers {
     fn drop(&mut self) {
         for feed in self.feeds.iter().filter_map(Weak::upgrade) {
-            feed.lock().stopped = true;
+            feed.state.lock().stopped = true;
             feed.wake.notify_one();
         }
     }

@@ -84,7 +84,7 @@ impl NodeTask {
             return;
         }
         let since = std::mem::replace(&mut self.watchdog.steady_since, now.wall);
-        *self.trust.doubts() = Default::default();
+        *self.trust.doubts.lock() = Default::default();
         // A step forward looks like sleep, after which `check_addresses` dials again.
         if now.wall < last.wall {
             self.trust.set_invitations_back(since, expected - now.wall.0);
@@ -119,7 +119,7 @@ impl NodeTask {
     /// Clears the suspicion if this new `link` was the duplicate: it has the same peer, and its
     /// handshake had begun by then.
     pub(super) fn notice_link(&mut self, link: &Link) {
-        self.trust.doubts().forget(&link.node());
+        self.trust.doubts.lock().forget(&link.node());
         let now = self.clock.now().mono;
         // Only a dialler knows when its handshake began.
         let took = link.handshake().map_or(SETTLED, |took| took + link.age());

@@ -25,7 +25,7 @@ pub(crate) struct Discovery {
     pub(crate) resolved: Names,
     pub(crate) via: Arc<Via>,
     pub(crate) invited: Arc<Invited>,
-    _tasks: JoinSet<Option<()>>,
+    _tasks: JoinSet<()>,
 }
 
 /// A [`Discovery`] whose tasks are not started yet.
@@ -48,7 +48,7 @@ impl Discovery {
         let tcp_port = ports.find(|port| *port != bound.port());
         let advertised = Advertised::look_up(&options.advertised, bound).await;
         let learned = advertised.learned();
-        learned.lock().tcp_port = tcp_port;
+        learned.findings.lock().tcp_port = tcp_port;
         let given = &options.config.addresses;
         let addresses = OwnAddresses::new(given, learned.clone(), bound, clock.now().wall);
         let names = options.advertised.iter().filter(|host| host.ip().is_none());

@@ -18,9 +18,10 @@ mod open;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use futures_util::FutureExt;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
@@ -29,6 +30,7 @@ use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::rng::mix;
 use knhk_mesh_core::time::Now;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -83,7 +85,7 @@ pub(crate) struct Running {
     pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
-    tasks: JoinSet<Option<()>>,
+    tasks: JoinSet<()>,
 }
 
 /// The key with which a node starts, and the seed of its random choices.
@@ -114,7 +116,8 @@ pub(crate) fn node(
         let key = open_key(identity, options.data_dir.clone()).await?;
         let keypair = Arc::new(key.keypair);
         if let Some(folder) = options.data_dir.clone() {
-            let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
+            let keypair = Arc::clone(&keypair);
+            let mesh = options.config.genesis.mesh_id();
             blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
         }
         let new_key = key.made || key.unused.is_some();
@@ -133,7 +136,9 @@ pub(crate) fn node(
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
         {
-            running.tasks.spawn(boxed(Arc::clone(&running.leaders).start_first(first, until)));
+            running
+                .tasks
+                .spawn(boxed(Arc::clone(&running.leaders).start_first(first, until).map(drop)));
         }
         if joined.has_founded {
             match running.leaders.init(None).await {
@@ -155,22 +160,26 @@ async fn launch(
     operator: Option<Arc<Keypair>>,
     open_store: OpenStore,
 ) -> Result<Running, JoinError> {
-    let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
+    let folder = options.data_dir.clone();
+    let mesh = options.config.genesis.mesh_id();
     let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
     let Opened { store, others, restored, kept, logs, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
-    let (local_addr, node_id) = (transport.local_addr(), keypair.node_id());
+    let local_addr = transport.local_addr();
+    let node_id = keypair.node_id();
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let restored = (Restored { new_key, ..restored }, kept);
-    let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
+    let clock = Clock::start(options.clock.clone());
+    let trust = transport.trust();
     let (discovery, addresses) = Discovery::find(&options, &transport, &clock).await;
     let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
-    let (config, now) = (config::Settings::new(config)?, clock.now());
+    let config = config::Settings::new(config)?;
+    let now = clock.now();
     let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
@@ -179,10 +188,13 @@ async fn launch(
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
-    let ((owner, commands), quota) = (NodeOwner::new(Arc::clone(&budgets)), options.file_quota);
-    let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
+    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
+    let quota = options.file_quota;
+    let handle = owner.handle();
+    let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
-    let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
+    let leaders = Leaders::start(context, logs).await;
+    let shared = Shared::default();
     let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, (folder.clone(), quota)).await;
     let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
     let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
@@ -297,21 +309,23 @@ fn serve_requests(
 /// Adds the tasks that publish the agents, forward envelopes, collect the stored contents of queue
 /// tasks, and mark agents that hold a lease as working.
 fn spawn_background(
-    mut tasks: JoinSet<Option<()>>,
+    mut tasks: JoinSet<()>,
     (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
     leaders: &Arc<Leaders>,
     handle: &NodeHandle,
-) -> JoinSet<Option<()>> {
+) -> JoinSet<()> {
     tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
-    tasks.spawn(boxed(forwarder::run(handle.clone())));
-    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders))));
+    tasks.spawn(boxed(forwarder::run(handle.clone()).map(drop)));
+    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders)).map(drop)));
     for scope in knhk_mesh_core::identity::Scope::ALL {
         let context = Arc::clone(&leaders.context);
-        tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
+        tasks
+            .spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope).map(drop)));
     }
-    let (agents, context) = (Arc::clone(agents), Arc::clone(&leaders.context));
+    let agents = Arc::clone(agents);
+    let context = Arc::clone(&leaders.context);
     tasks.spawn(boxed(async move {
-        context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
+        context.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await;
     }));
     tasks
 }

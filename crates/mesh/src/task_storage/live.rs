@@ -1,7 +1,8 @@
 //! The output of the attempts that run at this node: the last [`MAX_LOG`] bytes of each stream.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::protocol::Name;
 use crate::protocol::attempts::{Logs, MAX_LOG, Tail};
@@ -56,10 +57,6 @@ impl Buffer {
 pub(crate) struct LiveLogs(Mutex<BTreeMap<AttemptKey, [Buffer; 2]>>);
 
 impl LiveLogs {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AttemptKey, [Buffer; 2]>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Appends to one stream. Returns whether the attempt is new, or `None` if there are too many.
     pub(crate) fn write(
         &self,
@@ -68,7 +65,7 @@ impl LiveLogs {
         offset: u64,
         bytes: &[u8],
     ) -> Option<bool> {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let is_new = !all.contains_key(key);
         if is_new && all.len() >= MAX_ATTEMPTS {
             return None;
@@ -79,16 +76,16 @@ impl LiveLogs {
 
     /// Both streams from these positions on, or from the first ones that are still kept.
     pub(crate) fn read(&self, key: &AttemptKey, [out, err]: [u64; 2]) -> Option<Logs> {
-        self.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
+        self.0.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
     }
 
     /// The lengths of both streams, if the attempt has output.
     pub(crate) fn ends(&self, key: &AttemptKey) -> Option<[u64; 2]> {
-        self.lock().get(key).map(|buffers| buffers.each_ref().map(Buffer::end))
+        self.0.lock().get(key).map(|buffers| buffers.each_ref().map(Buffer::end))
     }
 
     pub(crate) fn remove(&self, key: &AttemptKey) {
-        self.lock().remove(key);
+        self.0.lock().remove(key);
     }
 }
 
@@ -99,22 +96,23 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn a_buffer_has_the_end_of_its_stream_whatever_is_repeated_or_skipped(
-            writes in prop::collection::vec((0..150_000_usize, 1..70_000_usize), 1..8),
-        ) {
-            let stream = Vec::from_iter((0..220_000).map(|at| (at % 251) as u8));
-            let (mut buffer, mut end) = (Buffer::default(), 0);
-            for (offset, len) in writes {
-                buffer.write(offset as u64, &stream[offset..offset + len]);
-                end = end.max(offset + len);
-                let (start, tail) = buffer.read(0);
-                prop_assert!(tail == stream[start as usize..end].into());
-                prop_assert!(end - start as usize <= MAX_LOG);
+            #[test]
+            fn a_buffer_has_the_end_of_its_stream_whatever_is_repeated_or_skipped(
+                writes in prop::collection::vec((0..150_000_usize, 1..70_000_usize), 1..8),
+            ) {
+                let stream = Vec::from_iter((0..220_000).map(|at| (at % 251) as u8));
+    let mut buffer = Buffer::default();
+    let mut end = 0;
+                for (offset, len) in writes {
+                    buffer.write(offset as u64, &stream[offset..offset + len]);
+                    end = end.max(offset + len);
+                    let (start, tail) = buffer.read(0);
+                    prop_assert!(tail == stream[start as usize..end].into());
+                    prop_assert!(end - start as usize <= MAX_LOG);
+                }
+                let start = end.saturating_sub(MAX_LOG);
+                buffer.write(start as u64, &stream[start..end]);
+                prop_assert!(buffer.read(0) == (start as u64, stream[start..end].into()));
             }
-            let start = end.saturating_sub(MAX_LOG);
-            buffer.write(start as u64, &stream[start..end]);
-            prop_assert!(buffer.read(0) == (start as u64, stream[start..end].into()));
         }
-    }
 }

@@ -12,13 +12,13 @@ impl Trust {
 
     /// Whether the holder of `pass` is excluded, or one of its inviters was denied.
     pub fn excludes(&self, pass: &Pass) -> bool {
-        self.is_excluded(&pass.terms().node) || self.lock().has_denied_inviter(pass)
+        self.is_excluded(&pass.terms().node) || self.state.lock().has_denied_inviter(pass)
     }
 
     /// Whether `node` is frozen, or was denied by somebody else. [`Trust::changes`] tells when that
     /// may have changed.
     pub fn is_excluded(&self, node: &NodeId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.denials.get(node).is_some_and(Denial::is_exclusion) || state.frozen.contains_key(node)
     }
 
@@ -26,8 +26,8 @@ impl Trust {
     pub fn set_freeze(&self, node: NodeId, freeze: Option<&Denial>) {
         let freeze = freeze.filter(|freeze| freeze.freezes() == Some(true));
         let before = match freeze {
-            Some(freeze) => self.lock().frozen.insert(node, freeze.clone()),
-            None => self.lock().frozen.remove(&node),
+            Some(freeze) => self.state.lock().frozen.insert(node, freeze.clone()),
+            None => self.state.lock().frozen.remove(&node),
         };
         if before.is_some() != freeze.is_some() {
             self.changes.send_modify(|count| *count += 1);

@@ -99,7 +99,7 @@ impl Trust {
         } else {
             Doubt::Certificate
         };
-        self.doubts().note(proven.node, doubt);
+        self.doubts.lock().note(proven.node, doubt);
     }
 
     /// Records that `node`, whose certificates we accepted, refused ours as outside their validity.
@@ -107,7 +107,7 @@ impl Trust {
         let is_issued =
             matches!(self.credentials, Credentials::Certificate { .. }) || self.gate.uses_tokens();
         if !is_issued || self.check(&self.keypair.node_id(), &self.own_proof(), self.now()) {
-            self.doubts().note(node, Doubt::FarClock(-(BACKDATED.as_millis() as i64)));
+            self.doubts.lock().note(node, Doubt::FarClock(-(BACKDATED.as_millis() as i64)));
         }
     }
 }

@@ -47,7 +47,7 @@ impl Trust {
     /// by itself.
     pub fn ends(&self) -> Vec<(CredentialKind, WallMs)> {
         let pass = self.pass().map(|pass| pass.terms().until).filter(|until| *until != NEVER);
-        let roots_end = self.lock().roots_end;
+        let roots_end = self.state.lock().roots_end;
         let all = [
             (CredentialKind::Pass, pass),
             (CredentialKind::Certificate, self.end_of_certificate()),
@@ -71,7 +71,7 @@ impl Trust {
     pub(super) fn note_end_of_roots(&self, file: &Path) {
         // The caller reads the file too, and reports what is wrong with it.
         if let Ok(roots) = certificates::read(file) {
-            self.lock().roots_end =
+            self.state.lock().roots_end =
                 roots.iter().filter_map(|root| end_of_validity(root).ok()).max();
         }
     }

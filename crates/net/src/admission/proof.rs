@@ -17,12 +17,12 @@ impl Trust {
     /// The proof of this node; empty if it has none or needs none.
     pub fn own_proof(&self) -> Bytes {
         match &self.credentials {
-            Credentials::None if self.gate.uses_tokens() => self.lock().chain.clone(),
+            Credentials::None if self.gate.uses_tokens() => self.state.lock().chain.clone(),
             Credentials::None => Bytes::new(),
             Credentials::Membership(_) => {
                 self.pass().map(|pass| pass.encode().into()).unwrap_or_default()
             }
-            Credentials::Certificate { .. } => self.lock().chain.clone(),
+            Credentials::Certificate { .. } => self.state.lock().chain.clone(),
         }
     }
 
@@ -31,7 +31,7 @@ impl Trust {
     pub(crate) fn certificates_changed(&self, chain: &[CertificateDer<'_>]) {
         if let [leaf, identity] = chain {
             let length = (leaf.len() as u16).to_le_bytes();
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.chain = [&length, &leaf[..], identity].concat().into();
             state.certified_rights = member_uri(identity).unwrap_or_default().1;
             drop(state);

@@ -18,7 +18,7 @@ const QUERY: &str = "?allow=";
 impl Trust {
     /// The rights against which this node checks its own actions.
     pub fn rights(&self) -> Rights {
-        let state = self.lock();
+        let state = self.state.lock();
         let of_pass = state.pass.as_ref().map(Pass::rights);
         let rights = of_pass.unwrap_or(&state.certified_rights);
         if state.ignores_rights { Rights::all() } else { rights.clone() }
@@ -29,7 +29,7 @@ impl Trust {
     pub fn rights_of_peer(&self, node: &NodeId) -> Option<Rights> {
         match self.credentials {
             Credentials::None => Some(Rights::all()),
-            _ => self.lock().peer_passes.get(node).map(|pass| pass.rights().clone()),
+            _ => self.state.lock().peer_passes.get(node).map(|pass| pass.rights().clone()),
         }
     }
 
@@ -43,7 +43,7 @@ impl Trust {
 
     /// Makes [`Trust::rights`] return all rights, for drills.
     pub fn ignore_own_rights(&self) {
-        self.lock().ignores_rights = true;
+        self.state.lock().ignores_rights = true;
     }
 }
 

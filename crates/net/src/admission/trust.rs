@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Rights, Terms}
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::time::WallMs;
+use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -57,8 +58,10 @@ pub struct Trust {
     clock: WallClock,
     /// The data folder, if there is one.
     pub folder: Option<PathBuf>,
-    state: Mutex<State>,
-    doubts: Mutex<Doubts>,
+    /// What changes while the node runs.
+    pub state: Mutex<State>,
+    /// The findings about peers' clocks and credentials.
+    pub doubts: Mutex<Doubts>,
     anchors: RwLock<Arc<Anchors>>,
     /// Incremented whenever every live link has to be checked again.
     pub(super) changes: watch::Sender<u64>,
@@ -148,14 +151,14 @@ impl Trust {
                 // Ignore expiry here, since the clock may be wrong. It is reported as a health
                 // problem.
                 membership.check(&trust.own, WallMs(0)).map_err(AdmissionError::OwnPass)?;
-                let mut state = trust.lock();
+                let mut state = trust.state.lock();
                 state.pass = Some(membership.pass.clone());
                 state.invitations = trust.load_invitations()?;
             }
             Credentials::Certificate { roots, .. } => {
                 trust.note_end_of_roots(roots);
                 let roots = Anchors::Roots(trust.mesh, certificates::read_roots(roots)?);
-                *trust.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
+                *trust.anchors.write() = Arc::new(roots);
             }
         }
         Ok(Arc::new(trust))
@@ -200,13 +203,8 @@ impl Trust {
         proven
     }
 
-    /// Locks the findings about peers' clocks and credentials.
-    pub fn doubts(&self) -> MutexGuard<'_, Doubts> {
-        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn anchors(&self) -> Arc<Anchors> {
-        self.anchors.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.anchors.read().clone()
     }
 
     /// Checks a node against denials and the legacy lists, regardless of its pass.
@@ -215,7 +213,7 @@ impl Trust {
         if self.gate.refuses(node) {
             return Err(NotAdmitted::OtherNode);
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let denied = state.denials.get(node).is_some_and(Denial::is_for_ever);
         if denied || state.frozen.contains_key(node) { Err(NotAdmitted::Denied) } else { Ok(()) }
     }
@@ -226,7 +224,7 @@ impl Trust {
         if !self.uses_passes() {
             return Ok(NEVER);
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let pass = state.peer_passes.get(node).ok_or(NotAdmitted::OtherNode)?;
         if state.has_denied_inviter(pass) {
             return Err(NotAdmitted::Denied);
@@ -263,23 +261,23 @@ impl Trust {
 
     /// The pass of this node, if it has one.
     pub fn pass(&self) -> Option<Pass> {
-        self.lock().pass.clone()
+        self.state.lock().pass.clone()
     }
 
     /// Verifies and caches a pass that `node` presented.
     pub(crate) fn check_pass(&self, node: &NodeId, pass: &Pass) -> Result<(), NotAdmitted> {
         let key = self.admission_key.as_ref().ok_or(NotAdmitted::Signature)?;
         let now = self.now();
-        if self.lock().has_denied_inviter(pass) {
+        if self.state.lock().has_denied_inviter(pass) {
             return Err(NotAdmitted::Denied);
         }
         let checked = pass.check(node, key, &self.mesh, now);
         if checked == Err(NotAdmitted::Expired) {
             pass.check(node, key, &self.mesh, WallMs(0))?;
-            self.doubts().note(*node, Doubt::Pass);
+            self.doubts.lock().note(*node, Doubt::Pass);
         }
         checked?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.peer_passes.len() >= MAX_PEER_PASSES {
             state.peer_passes.retain(|_, pass| pass.terms().until > now);
         }
@@ -296,7 +294,7 @@ impl Trust {
     pub fn wants_renewal(&self) -> bool {
         let now = Instant::now();
         let wall = self.now();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let wanted = state.pass.as_ref().is_some_and(|pass| pass.is_half_over(wall))
             && state.asked.is_none_or(|asked| now >= asked + RENEW_EVERY);
         if wanted {
@@ -315,7 +313,7 @@ impl Trust {
         if let Some(folder) = &self.folder {
             renewed.write(folder)?;
         }
-        self.lock().pass = Some(renewed.pass);
+        self.state.lock().pass = Some(renewed.pass);
         self.update.notify_one();
         Ok(())
     }
@@ -328,10 +326,10 @@ impl Trust {
         secret: &[u8; 16],
     ) -> Result<Membership, InvitationRefused> {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        if self.lock().frozen.contains_key(&self.own) {
+        if self.state.lock().frozen.contains_key(&self.own) {
             return Err(InvitationRefused::Ended);
         }
-        let granted = self.lock().invitations.redeem(secret, node, self.now())?;
+        let granted = self.state.lock().invitations.redeem(secret, node, self.now())?;
         // An outdated member may have joined since the invitation was made.
         if !granted.rights.is_all() && !self.ask_outlook().await?.knows_rights {
             return Err(InvitationRefused::Outdated);
@@ -376,7 +374,11 @@ impl Trust {
             return Err(InvitationRefused::Busy);
         }
         if let Some(uses) = uses {
-            self.lock().invitations.count_standing((invitation, uses, until), node, self.now())?;
+            self.state.lock().invitations.count_standing(
+                (invitation, uses, until),
+                node,
+                self.now(),
+            )?;
             let saved = self.save_invitations().await;
             saved
                 .or_debug("the use of an invitation cannot be stored")
@@ -393,7 +395,8 @@ impl Trust {
         let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
         valid.map_err(|_| InvitationRefused::Excluded)?;
         let Terms { region, inviter, .. } = pass.terms().clone();
-        let (may_lead, ephemeral) = (pass.may_lead(), pass.is_ephemeral());
+        let may_lead = pass.may_lead();
+        let ephemeral = pass.is_ephemeral();
         let rights = pass.rights().clone();
         self.admit(
             node,
@@ -416,7 +419,7 @@ impl Trust {
             return Err(InvitationRefused::Ended);
         };
         // A frozen node is cut off, and so would miss revocations and denials.
-        if self.lock().frozen.contains_key(&self.own) {
+        if self.state.lock().frozen.contains_key(&self.own) {
             return Err(InvitationRefused::Ended);
         }
         let lasts = if ephemeral { Pass::LASTS_EPHEMERAL } else { Pass::LASTS }.as_millis() as u64;
@@ -442,7 +445,7 @@ impl Trust {
     pub fn deny(&self, denial: Denial) {
         // Keep the link of a node that denies itself to leave: its goodbye is still in flight.
         let leaves = denial.is_of_itself();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if denial.is_final() {
             state.denials.retain(|_, held| !denial.revokes(held));
         }
@@ -466,9 +469,9 @@ impl Trust {
     /// The encoded denial or freeze of the node with these certificates; empty if there is none.
     pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
-        let denial = node.and_then(|node| self.lock().denials.get(&node).cloned());
+        let denial = node.and_then(|node| self.state.lock().denials.get(&node).cloned());
         let denial = denial.filter(Denial::is_for_ever);
-        let denial = denial.or_else(|| self.lock().frozen.get(&node?).cloned());
+        let denial = denial.or_else(|| self.state.lock().frozen.get(&node?).cloned());
         denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
     }
 
@@ -479,14 +482,14 @@ impl Trust {
             && !denial.admin().is_some_and(|admin| self.excludes(admin))
             && self.admission_key.is_some_and(|key| denial.check(&key, &self.mesh).is_ok())
         {
-            self.lock().own_denial = Some(denial);
+            self.state.lock().own_denial = Some(denial);
             self.update.notify_one();
         }
     }
 
     /// Takes the denial of this node that a peer sent when it closed a connection.
     pub fn take_own_denial(&self) -> Option<Denial> {
-        self.lock().own_denial.take()
+        self.state.lock().own_denial.take()
     }
 
     /// Checks a dialling node during the handshake. A denied node is let through once in
@@ -497,7 +500,7 @@ impl Trust {
             return may;
         }
         let now = Instant::now();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // There are no more entries than denials.
         match state.denial_sent.insert(*node, now) {
             Some(last) if now < last + SEND_DENIAL_EVERY => {
@@ -517,7 +520,7 @@ impl Trust {
     /// Handles a clock that was set back by `by_ms` from `since`: shortens the open invitations,
     /// which would otherwise last that much longer than intended.
     pub fn set_invitations_back(self: &Arc<Self>, since: WallMs, by_ms: u64) {
-        if self.lock().invitations.set_back(since, by_ms) {
+        if self.state.lock().invitations.set_back(since, by_ms) {
             let trust = Arc::clone(self);
             // After a failure they are written with the next invitation.
             tokio::spawn(boxed(async move { trust.save_invitations().await }));
@@ -531,8 +534,8 @@ impl Trust {
         let trust = Arc::clone(self);
         let write = move || {
             // Lock inside the blocking task, which keeps running if the caller is cancelled.
-            let _one_at_a_time = trust.saving.lock().unwrap_or_else(PoisonError::into_inner);
-            let bytes = trust.lock().invitations.to_file();
+            let _one_at_a_time = trust.saving.lock();
+            let bytes = trust.state.lock().invitations.to_file();
             new_file::replace(&path, &bytes)
                 .map_err(|source| AdmissionError::Io { path: path.clone(), source })
         };
@@ -572,15 +575,10 @@ impl Trust {
         if let Credentials::Certificate { roots, .. } = &self.credentials {
             self.note_end_of_roots(roots);
             let roots = Anchors::Roots(self.mesh, certificates::read_roots(roots)?);
-            *self.anchors.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(roots);
+            *self.anchors.write() = Arc::new(roots);
             self.changes.send_modify(|count| *count += 1);
         }
         Ok(())
-    }
-
-    /// Locks the mutable state.
-    pub fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,13 +7,14 @@
 //! ```
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Lane;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -108,17 +109,13 @@ struct Open<'a>(&'a Exchange, u64);
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.0.lock().open.remove(&self.1);
+        self.0.state.lock().open.remove(&self.1);
     }
 }
 
 impl Exchange {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn semaphore(&self, peer: NodeId, class: Class) -> Arc<Semaphore> {
-        self.lock().permits.of((peer, class), class.limit())
+        self.state.lock().permits.of((peer, class), class.limit())
     }
 
     /// Sends a request to the peer of `link`, which has to support protocol version 2. Returns
@@ -135,7 +132,7 @@ impl Exchange {
         let _permit = self.semaphore(link.node(), class).acquire_owned().await.ok()?;
         let (reply, replied) = oneshot::channel();
         let open = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.last_id += 1;
             let id = state.last_id;
             state.open.insert(id, (link.node(), reply));
@@ -177,7 +174,7 @@ impl Exchange {
     }
 
     fn on_reply(&self, link: &Link, id: u64, reply: Reply) -> bool {
-        let open = &mut self.lock().open;
+        let open = &mut self.state.lock().open;
         open.get(&id).is_some_and(|(peer, _)| *peer == link.node())
             && open.remove(&id).is_some_and(|(_, waiting)| waiting.send(reply).is_ok())
     }
@@ -255,6 +252,6 @@ mod tests {
             link.close(Close::Leaving);
         };
         assert_eq!(tokio::join!(ask(), closes).0, (None, 7));
-        assert!(exchange.lock().open.is_empty());
+        assert!(exchange.state.lock().open.is_empty());
     }
 }

@@ -22,11 +22,12 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::token_bucket::TokenBucket;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The maximum number of addresses that are tracked.
@@ -151,7 +152,7 @@ impl Handshakes {
         proved: bool,
         now: Instant,
     ) -> Result<HalfOpen, HandshakeRefused> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.under_way >= self.limits.under_way {
             return Err(HandshakeRefused::Busy);
         }
@@ -214,10 +215,6 @@ impl Handshakes {
         state.sources.extend(counted.into_iter().flatten());
         Ok(())
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The key for per-address limits: IPv4 /32 or IPv6 /64; `None` for loopback.
@@ -243,7 +240,7 @@ pub(crate) struct HalfOpen {
 
 impl Drop for HalfOpen {
     fn drop(&mut self) {
-        let mut state = self.handshakes.lock();
+        let mut state = self.handshakes.state.lock();
         state.under_way -= 1;
         for key in self.keys.iter().flatten() {
             if let Some(source) = state.sources.get_mut(key) {
@@ -270,7 +267,7 @@ impl ReadRate {
     }
 
     fn take(&self, messages: usize, per_second: u32, now: Instant) -> Instant {
-        let mut bucket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bucket = self.0.lock();
         bucket.take(messages, per_second, READ_BURST, now)
     }
 }
@@ -343,7 +340,11 @@ mod tests {
         let forged: Vec<_> = (0..3).map(|_| begin(false)).collect();
         assert!(begin(true).is_ok());
         drop(forged);
-        assert_eq!(handshakes.lock().sources.len(), 1, "only proved addresses are remembered");
+        assert_eq!(
+            handshakes.state.lock().sources.len(),
+            1,
+            "only proved addresses are remembered"
+        );
     }
 
     #[test]
@@ -361,7 +362,7 @@ mod tests {
         for _ in 0..100 {
             assert!(begin("127.0.0.1", now + HANDSHAKE_BURST).is_ok(), "this host has no limit");
         }
-        assert_eq!(handshakes.lock().under_way, 0);
+        assert_eq!(handshakes.state.lock().under_way, 0);
     }
 
     #[test]
@@ -382,7 +383,8 @@ mod tests {
 
     #[test]
     fn a_few_addresses_take_neither_all_permits_nor_the_whole_rate() {
-        let (handshakes, start) = (Handshakes::new(HandshakeLimits::default()), Instant::now());
+        let handshakes = Handshakes::new(HandshakeLimits::default());
+        let start = Instant::now();
         let begin = |n: u8, now| handshakes.begin(IpAddr::from([10, 0, 0, n]), true, now).ok();
         let hold = |n| Vec::from_iter((0..64).filter_map(|_| begin(n, start)));
         let held = [0, 1, 2, 3, 4, 5].map(hold);
@@ -398,7 +400,8 @@ mod tests {
 
     #[test]
     fn one_sender_behind_a_relay_starves_no_other_and_each_relay_has_its_own_guests() {
-        let (handshakes, now) = (Handshakes::new(HandshakeLimits::default()), Instant::now());
+        let handshakes = Handshakes::new(HandshakeLimits::default());
+        let now = Instant::now();
         let begin = |relay: u8, sender, is_guest| {
             let from =
                 Relayed { relay: NodeId([relay; 32]), sender: NodeId([sender; 32]), is_guest };
@@ -420,7 +423,7 @@ mod tests {
             drop(handshakes.begin(from(n), true, now).ok().unwrap());
         }
         assert!(handshakes.begin(from(MAX_SOURCES), true, now + HANDSHAKE_BURST).is_ok());
-        assert!(handshakes.lock().sources.len() <= MAX_SOURCES);
+        assert!(handshakes.state.lock().sources.len() <= MAX_SOURCES);
     }
 
     /// This test runs with the real clock, because a timer of length zero takes no time under a

@@ -3,12 +3,13 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -31,6 +32,10 @@ const FIRST_PORT: u16 = 1_024;
 #[derive(Clone)]
 pub struct MemoryHub(Arc<Mutex<Net>>);
 
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for MemoryHub {}
+impl std::panic::RefUnwindSafe for MemoryHub {}
+
 struct Net {
     next_port: u16,
     nodes: HashMap<SocketAddr, Arc<TransportState>>,
@@ -44,17 +49,13 @@ impl MemoryHub {
         MemoryHub(Arc::new(Mutex::new(net)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Net> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn node_at(&self, addr: &SocketAddr) -> Option<Arc<TransportState>> {
-        self.lock().nodes.get(addr).cloned()
+        self.0.lock().nodes.get(addr).cloned()
     }
 
     /// Binds a node to its address. Port 0 takes the next free one.
     fn bind(&self, local: &Arc<TransportState>) -> Result<SocketAddr, BindError> {
-        let net = &mut *self.lock();
+        let net = &mut *self.0.lock();
         let mut addr = local.settings.bind;
         if addr.port() == 0 {
             let free = (0..=u16::MAX).find_map(|_| {
@@ -136,7 +137,7 @@ impl Memory {
 
     fn unbind(&self) {
         self.admission_task.abort();
-        self.hub.lock().nodes.remove(&self.addr);
+        self.hub.0.lock().nodes.remove(&self.addr);
     }
 }
 

@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
 use knhk_mesh_core::identity::{NodeId, Signer};
 use knhk_mesh_core::messages::{Close, Lane, is_call};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
@@ -72,7 +73,7 @@ pub(crate) struct TransportState {
     handshakes: Arc<Handshakes>,
 }
 
-// Keeps `Tcp` and `Memory` unwind safe, as they were released, although `streams` is a closure.
+// Keeps `Tcp` and `Memory` unwind safe, as they were released, despite a closure and the locks.
 impl std::panic::RefUnwindSafe for TransportState {}
 
 impl TransportState {
@@ -176,7 +177,7 @@ impl TransportState {
     async fn wait_for_busy_links(&self, from: &Link, bytes: usize) {
         let is_busy = |link: &Link| link.id() != from.id() && link.is_busy();
         for _ in 0..bytes.min(MAX_HELD_BYTES) / BYTES_PER_PAUSE {
-            if !self.links.lock().links.values().any(is_busy) {
+            if !self.links.state.lock().links.values().any(is_busy) {
                 return;
             }
             tokio::time::sleep(PAUSE).await;
@@ -346,7 +347,7 @@ impl LinkTable {
 
     /// Begins a dial of `target`. If it `renews` a link, it replaces the one that there is.
     pub(crate) fn begin_dial(&self, target: Target, renews: bool) -> Result<Dial<'_>, DialError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(DialError::Leaving);
         }
@@ -376,7 +377,7 @@ impl LinkTable {
     /// Adds a link. Returns the link that it replaces, which the caller has to close.
     pub(crate) fn add(&self, link: &Link, handshake: Handshake) -> Result<Option<Link>, Close> {
         let node = link.node();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(Close::Leaving);
         }
@@ -427,22 +428,22 @@ impl LinkTable {
 
     /// Whether an inbound link from `node` would be accepted.
     pub(crate) fn would_accept(&self, node: &NodeId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let linked = state.links.contains_key(node);
         *node != self.own && !state.closed && (linked || state.links.len() < self.max_links)
     }
 
     pub(crate) fn get(&self, node: &NodeId) -> Option<Link> {
-        self.lock().links.get(node).cloned()
+        self.state.lock().links.get(node).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Link> {
-        self.lock().links.values().cloned().collect()
+        self.state.lock().links.values().cloned().collect()
     }
 
     /// Removes a link, unless another one has replaced it.
     fn remove(&self, link: &Link) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.links.get(&link.node()).is_some_and(|held| held.id() == link.id()) {
             state.links.remove(&link.node());
         }
@@ -450,13 +451,9 @@ impl LinkTable {
 
     /// Refuses new links from now on. Returns those that are still open.
     fn close(&self) -> Vec<Link> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         state.links.values().cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -498,7 +495,7 @@ impl Dial<'_> {
         {
             return Err(DialError::AlreadyLinked);
         }
-        let mut state = self.table.lock();
+        let mut state = self.table.state.lock();
         let age = self.age();
         let cost = self.path.cost();
         let stays = |link: &Link| link.path().cost() <= cost && (!self.renews || link.age() <= age);
@@ -515,7 +512,7 @@ impl Dial<'_> {
 
 impl Drop for Dial<'_> {
     fn drop(&mut self) {
-        let mut state = self.table.lock();
+        let mut state = self.table.state.lock();
         state.dials -= 1;
         if let Some(node) = self.node {
             state.dialled_nodes.remove(&(node, self.path.cost()));

@@ -14,12 +14,13 @@
 mod certificate;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use data_encoding::BASE32_NOPAD;
 use knhk_mesh_core::identity::{Keypair, NodeId};
+use parking_lot::{Mutex, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
     ClientSessionMemoryCache, ClientSessionStore, ResolvesClientCert, Resumption,
@@ -168,7 +169,7 @@ impl Tls {
     /// Uses a new leaf for new connections.
     pub(crate) fn rotate(&self) -> Result<(), TlsError> {
         let now = self.trust.now();
-        let leaf = self.identity().issue_leaf(now)?;
+        let leaf = self.identity.lock().issue_leaf(now)?;
         self.set_leaf(leaf, now);
         Ok(())
     }
@@ -176,7 +177,8 @@ impl Tls {
     /// Reissues the leaf before a handshake, if the clock has jumped so that its validity does not
     /// fit.
     pub(crate) fn follow_clock(&self) {
-        let (now, made) = (self.trust.now().0, self.made_ms.load(Ordering::Relaxed));
+        let now = self.trust.now().0;
+        let made = self.made_ms.load(Ordering::Relaxed);
         let is_overdue = Duration::from_millis(now.saturating_sub(made)) > self.leaf_ttl / 5 * 3;
         if is_overdue || made.saturating_sub(now) > MAX_FUTURE_MS {
             // After a failure the peer refuses the old leaf, and the next handshake tries again.
@@ -192,7 +194,7 @@ impl Tls {
         let now = self.trust.now();
         let leaf = identity.issue_leaf(now)?;
         self.trust.check_own(&leaf.cert)?;
-        *self.identity() = identity;
+        *self.identity.lock() = identity;
         self.set_leaf(leaf, now);
         Ok(())
     }
@@ -200,7 +202,7 @@ impl Tls {
     fn set_leaf(&self, leaf: Arc<CertifiedKey>, made: WallMs) {
         self.made_ms.store(made.0, Ordering::Relaxed);
         self.trust.certificates_changed(&leaf.cert);
-        *self.leaf.0.write().unwrap_or_else(PoisonError::into_inner) = leaf;
+        *self.leaf.0.write() = leaf;
         if let Some((_, dialled)) = &self.sessions {
             // Peers cache the old certificates with the sessions, and see new ones only in a full
             // handshake.
@@ -214,10 +216,6 @@ impl Tls {
             accepted.clear();
             dialled.clear();
         }
-    }
-
-    fn identity(&self) -> MutexGuard<'_, IdentityCertificate> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -258,7 +256,7 @@ struct Leaf(RwLock<Arc<CertifiedKey>>);
 
 impl Leaf {
     fn current(&self) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.0.read().clone())
     }
 }
 
@@ -411,11 +409,11 @@ impl ServerSessions {
 
     fn clear(&self) {
         let empty = ServerSessionMemoryCache::new(self.capacity);
-        *self.cache.write().unwrap_or_else(PoisonError::into_inner) = empty;
+        *self.cache.write() = empty;
     }
 
     fn cache(&self) -> Arc<ServerSessionMemoryCache> {
-        self.cache.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cache.read().clone()
     }
 }
 
@@ -459,11 +457,11 @@ impl ClientSessions {
 
     fn clear(&self) {
         let empty = Arc::new(ClientSessionMemoryCache::new(self.capacity));
-        *self.cache.write().unwrap_or_else(PoisonError::into_inner) = empty;
+        *self.cache.write() = empty;
     }
 
     fn cache(&self) -> Arc<ClientSessionMemoryCache> {
-        self.cache.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cache.read().clone()
     }
 }
 

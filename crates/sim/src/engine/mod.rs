@@ -13,7 +13,7 @@
 pub(crate) mod host;
 pub(crate) mod shard;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
@@ -24,6 +24,7 @@ use knhk_mesh_core::identity::{NodeId, PeerIx};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::rng::mix;
 use knhk_mesh_core::time::{Now, Time, WallMs};
+use parking_lot::Mutex;
 
 use host::Host;
 pub use shard::Tally;
@@ -98,7 +99,7 @@ impl Verdicts {
 
     /// The result of `job`, which checks `bytes`.
     fn of(&self, bytes: &Bytes, job: Job) -> Verdict {
-        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.0.lock();
         if let Some(verdict) = known().get(bytes) {
             return Arc::clone(verdict);
         }
@@ -193,7 +194,8 @@ impl Engine {
                 // As evenly as possible: five threads run 2, 2, 2, 1 and 1 shards.
                 while left > 0 {
                     let (part, others) = rest.split_at_mut(rest.len().div_ceil(left));
-                    (rest, left) = (others, left - 1);
+                    rest = others;
+                    left -= 1;
                     let shared = &*shared;
                     scope.spawn(move || part.iter_mut().for_each(|s| s.step(ms, shared)));
                 }

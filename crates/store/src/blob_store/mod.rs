@@ -20,10 +20,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use knhk_mesh_core::identity::{NodeId, Scope};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::dropped::Dropped;
@@ -123,10 +124,12 @@ pub struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let state = &mut *self.store.lock();
+        let state = &mut *self.store.state.lock();
         state.epoch += 1;
         if let Some(item) = state.items.get_mut(&self.content) {
-            (item.pins, item.unpinned, item.was_named) = (item.pins - 1, state.epoch, true);
+            item.pins -= 1;
+            item.unpinned = state.epoch;
+            item.was_named = true;
         }
     }
 }
@@ -137,21 +140,21 @@ pub struct RemovalPause(Arc<BlobStore>);
 impl RemovalPause {
     /// Pins `content` if it is stored here.
     pub fn pin(&self, content: Content) -> Option<Pin> {
-        self.0.lock().items.get_mut(&content)?.pins += 1;
+        self.0.state.lock().items.get_mut(&content)?.pins += 1;
         Some(Pin { store: Arc::clone(&self.0), content })
     }
 }
 
 impl Drop for RemovalPause {
     fn drop(&mut self) {
-        self.0.lock().pauses -= 1;
+        self.0.state.lock().pauses -= 1;
     }
 }
 
 impl BlobStore {
     /// Suspends all removals until the guard is dropped.
     pub fn pause_removal(self: &Arc<Self>) -> RemovalPause {
-        self.lock().pauses += 1;
+        self.state.lock().pauses += 1;
         RemovalPause(Arc::clone(self))
     }
 
@@ -171,7 +174,7 @@ impl BlobStore {
             }
         }
         let partial = |(content, item): (&Content, &Item)| (!item.is_whole).then_some(*content);
-        let partial: Vec<_> = store.lock().items.iter().filter_map(partial).collect();
+        let partial: Vec<_> = store.state.lock().items.iter().filter_map(partial).collect();
         for content in &partial {
             store.release_reservation(content);
         }
@@ -185,7 +188,7 @@ impl BlobStore {
             let (stem, suffix) = name.split_at(name.find('.').unwrap_or(name.len()));
             let is_left_over = match (parse(area, stem), suffix) {
                 (Some(content), WHOLE | PART) => {
-                    self.lock().item(content).is_whole |= suffix == WHOLE;
+                    self.state.lock().item(content).is_whole |= suffix == WHOLE;
                     false
                 }
                 (Some(content), TREE) => !self.has(&content, WHOLE) && !self.has(&content, PART),
@@ -198,15 +201,8 @@ impl BlobStore {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn renaming(&self) -> MutexGuard<'_, ()> {
-        self.renaming.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn folder_of(&self, (scope, of_task): Area) -> PathBuf {
+    fn folder_of(&self, area: Area) -> PathBuf {
+        let (scope, of_task) = area;
         self.folder.join(format!("{}{}", scope.name(), if of_task { "-tasks" } else { "" }))
     }
 
@@ -226,12 +222,12 @@ impl BlobStore {
 
     /// The bytes that count against the quota.
     pub fn used(&self) -> u64 {
-        self.lock().used
+        self.state.lock().used
     }
 
     /// The state of a blob, if it is stored here.
     pub fn item(&self, content: &Content) -> Option<Item> {
-        self.lock().items.get(content).copied()
+        self.state.lock().items.get(content).copied()
     }
 
     /// Whether a blob is stored here and complete.
@@ -241,7 +237,7 @@ impl BlobStore {
 
     /// Returns whether the blob is complete, and protects it from a removal with an earlier epoch.
     pub fn keep(&self, content: &Content) -> bool {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         state.epoch += 1;
         let Some(item) = state.items.get_mut(content) else { return false };
         item.unpinned = state.epoch;
@@ -250,21 +246,21 @@ impl BlobStore {
 
     /// All file blobs, and the epoch for [`BlobStore::remove`].
     pub fn items(&self) -> (BTreeMap<Content, Item>, u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         let files = state.items.iter().take_while(|(content, _)| !content.of_task);
         (files.map(|(content, item)| (*content, *item)).collect(), state.epoch)
     }
 
     /// All task blobs, and the epoch for [`BlobStore::remove`].
     pub fn task_contents(&self) -> (Vec<Content>, u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         let all = state.items.keys().rev().take_while(|content| content.of_task);
         (all.copied().collect(), state.epoch)
     }
 
     /// The task blobs that are incomplete and not pinned.
     pub fn incomplete_task_contents(&self) -> Vec<Content> {
-        let state = self.lock();
+        let state = self.state.lock();
         let all = state.items.iter().rev().take_while(|(content, _)| content.of_task);
         all.filter(|(_, item)| !item.is_whole && item.pins == 0)
             .map(|(content, _)| *content)
@@ -274,16 +270,21 @@ impl BlobStore {
     /// Whether any task blob of `scope` is stored here.
     pub fn has_task_contents(&self, scope: Scope) -> bool {
         let first = Content { of_task: true, scope, hash: [0; 32], size: 0 };
-        self.lock().items.range(first..).next().is_some_and(|(content, _)| content.scope == scope)
+        self.state
+            .lock()
+            .items
+            .range(first..)
+            .next()
+            .is_some_and(|(content, _)| content.scope == scope)
     }
 
     /// Records that a name refers to this blob.
     pub fn note_name(&self, content: &Content) {
-        self.lock().items.entry(*content).and_modify(|item| item.was_named = true);
+        self.state.lock().items.entry(*content).and_modify(|item| item.was_named = true);
     }
 
     fn pin(self: &Arc<Self>, content: Content, is_whole: bool) -> Pin {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.charge(content, content.size, None);
         let item = state.item(content);
         item.pins += 1;
@@ -294,8 +295,8 @@ impl BlobStore {
     /// Removes a blob, unless it has been pinned since `epoch`: it may then have a name that the
     /// caller has not seen. Blocks.
     pub fn remove(&self, content: &Content, epoch: u64) {
-        let _renaming = self.renaming();
-        let mut state = self.lock();
+        let _renaming = self.renaming.lock();
+        let mut state = self.state.lock();
         let is_kept = |item: &Item| state.pauses > 0 || item.pins > 0 || item.unpinned > epoch;
         if state.items.get(content).is_none_or(is_kept) {
             return;
@@ -351,10 +352,11 @@ impl BlobStore {
     /// Marks a blob as incomplete. Its valid ranges are still served, and need not be fetched
     /// again.
     fn note_damage(&self, content: &Content) {
-        let _renaming = self.renaming();
-        let mut state = self.lock();
+        let _renaming = self.renaming.lock();
+        let mut state = self.state.lock();
         let Some(item) = state.items.get_mut(content).filter(|item| item.is_whole) else { return };
-        (item.is_whole, item.was_whole) = (false, true);
+        item.is_whole = false;
+        item.was_whole = true;
         drop(state);
         let path = self.path(content, WHOLE);
         tracing::warn!(target: "knhk_mesh", path = %path.display(), "a file is damaged or lost");
@@ -367,7 +369,8 @@ fn is_bad_sector(error: &io::Error) -> bool {
     cfg!(unix) && error.raw_os_error() == Some(5)
 }
 
-fn parse((scope, of_task): Area, stem: &str) -> Option<Content> {
+fn parse(area: Area, stem: &str) -> Option<Content> {
+    let (scope, of_task) = area;
     let (hash, size) = stem.split_once('-')?;
     let hash = HEXLOWER.decode(hash.as_bytes()).ok()?.try_into().ok()?;
     Some(Content { of_task, ..Content::new(scope, hash, size.parse().ok()?)? })

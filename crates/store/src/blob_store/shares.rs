@@ -58,7 +58,8 @@ impl State {
         let share = self.item(content).share.or(share);
         self.uncharge(&content);
         let item = self.item(content);
-        (item.charged, item.share) = (bytes, share);
+        item.charged = bytes;
+        item.share = share;
         self.used += bytes;
         if let Some(Share { owner, .. }) = share {
             let usage = self.usage.entry(owner).or_default();
@@ -72,7 +73,7 @@ impl BlobStore {
     /// Reserves the whole size of a replica. Replicas may use nine tenths of the quota, which
     /// leaves the rest for the node's own files.
     pub(super) fn reserve(&self, content: Content, share: Option<Share>) -> Result<(), FileError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let item = state.items.get(&content).copied();
         let charged = item.map_or(0, |item| item.charged);
         if item.is_none() || charged < content.size {
@@ -105,7 +106,7 @@ impl BlobStore {
         share: Share,
         evictable: &[Content],
     ) -> Option<Vec<Content>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let known = state.items.get(&content).copied();
         if known.is_some_and(|item| item.charged == content.size) {
             return None;
@@ -149,7 +150,7 @@ impl BlobStore {
     /// damaged blob keeps its space, so that it can be repaired. Blocks.
     pub fn release_reservation(&self, content: &Content) {
         let arrived = fs::metadata(self.path(content, PART)).map_or(0, |part| part.len());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let item = state.items.get(content);
         if item.is_some_and(|item| !item.is_whole && !item.was_whole && item.pins == 0) {
             state.charge(*content, arrived.min(content.size), None);
@@ -158,7 +159,7 @@ impl BlobStore {
 
     /// Counts a stored blob against `share`, unless it has one. Shares are not stored on disk.
     pub fn note_share(&self, content: &Content, share: Share) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(charged) = state.items.get(content).map(|item| item.charged) {
             state.charge(*content, charged, Some(share));
         }
@@ -194,14 +195,14 @@ mod tests {
             assert_eq!([fill(0, share(1, 2)), fill(10_000, share(2, 3))], expected);
             assert!(store.reserve(content(0, size), share(1, 2)).is_ok(), "it is reserved");
             store.items().0.keys().for_each(|content| store.remove(content, u64::MAX));
-            assert!(store.used() == 0 && store.lock().usage.is_empty());
+            assert!(store.used() == 0 && store.state.lock().usage.is_empty());
         }
     }
 
     #[test]
     fn spare_blobs_count_against_no_share_and_go_only_when_the_store_is_full() {
-        let (folder, evictable) =
-            (tempfile::tempdir().unwrap(), [content(1, 400), content(2, 200)]);
+        let folder = tempfile::tempdir().unwrap();
+        let evictable = [content(1, 400), content(2, 200)];
         let evicted = |size| {
             let store = BlobStore::new(folder.path(), 1_000);
             store.reserve(evictable[0], share(1, 2)).unwrap();
@@ -220,7 +221,8 @@ mod tests {
     #[test]
     fn an_abandoned_copy_takes_only_what_has_arrived_also_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, large) = (BlobStore::new(folder.path(), 1_000), content(1, 400));
+        let store = BlobStore::new(folder.path(), 1_000);
+        let large = content(1, 400);
         let part = Part::begin(&store, large, share(1, 2)).unwrap();
         fs::write(store.path(&large, PART), [0; 7]).unwrap();
         store.release_reservation(&large);

@@ -41,7 +41,8 @@ impl BlobStore {
         own: u64,
         tenths: u64,
     ) -> Result<(), FileError> {
-        let (used, quota) = (state.used - own, self.quota);
+        let used = state.used - own;
+        let quota = self.quota;
         let capacity = u128::from(quota) * u128::from(tenths) / 10;
         if needed > MAX_FILE_SIZE || u128::from(used) + u128::from(needed) > capacity {
             return Err(FileError::Quota { needed, used, quota });
@@ -55,7 +56,7 @@ impl BlobStore {
 
     /// The number of task blobs or of file blobs, and its limit.
     pub fn count(&self, of_task: bool) -> (usize, usize) {
-        self.lock().count(of_task)
+        self.state.lock().count(of_task)
     }
 
     /// The space of the disk, without the part that blobs leave free for records. Blocks.
@@ -112,7 +113,7 @@ impl BlobWriter {
     /// Reserves quota for a total of `size` bytes.
     pub fn reserve(&mut self, size: u64) -> Result<(), FileError> {
         self.store.check_disk(size.saturating_sub(self.size))?;
-        let mut state = self.store.lock();
+        let mut state = self.store.state.lock();
         self.store.fits(&state, (size, self.area.1), self.reserved, 10)?;
         state.used += size.saturating_sub(self.reserved);
         self.reserved = self.reserved.max(size);
@@ -144,7 +145,7 @@ impl BlobWriter {
         let content = Content { of_task, scope, hash, size: self.size };
         self.file.sync_all()?;
         tree.sync_all()?;
-        let renaming = store.renaming();
+        let renaming = store.renaming.lock();
         fs::rename(new_tree.temporary(), store.path(&content, TREE))?;
         fs::rename(self.new.temporary(), store.path(&content, WHOLE))?;
         let pin = store.pin(content, true);
@@ -157,7 +158,7 @@ impl BlobWriter {
 
 impl Drop for BlobWriter {
     fn drop(&mut self) {
-        self.store.lock().used -= self.reserved;
+        self.store.state.lock().used -= self.reserved;
     }
 }
 
@@ -178,7 +179,7 @@ impl Part {
     ) -> Result<Option<Self>, FileError> {
         let failed = |error| store.failed(error);
         store.create_folder_of((content.scope, content.of_task)).map_err(failed)?;
-        let _renaming = store.renaming();
+        let _renaming = store.renaming.lock();
         if store.is_whole(&content) {
             return Ok(None);
         }
@@ -221,17 +222,18 @@ impl Part {
     /// Syncs the replica and marks it complete. The caller has written every missing range.
     pub fn finish(self) -> Result<(), FileError> {
         let Part { pin, files, .. } = self;
-        let (store, content) = (&pin.store, &pin.content);
+        let store = &pin.store;
+        let content = &pin.content;
         let commit = || {
             files.data.set_len(content.size)?;
             files.data.sync_all()?;
             files.tree.sync_all()?;
-            let _renaming = store.renaming();
+            let _renaming = store.renaming.lock();
             // The same blob may have been written locally meanwhile.
             if !store.is_whole(content) {
                 fs::rename(store.path(content, PART), store.path(content, WHOLE))?;
                 sync_folder_of(&store.path(content, WHOLE))?;
-                store.lock().item(*content).is_whole = true;
+                store.state.lock().item(*content).is_whole = true;
             }
             Ok(())
         };

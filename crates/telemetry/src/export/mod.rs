@@ -18,7 +18,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::otlp;
-use crate::region::{Notice, Region, lock, unix_nanos};
+use crate::region::{Notice, Region, unix_nanos};
 use crate::registry::TelemetrySignal;
 use crate::settings::{Protocol, Target};
 use connection::{Connection, Request, UNKNOWN_SIGNAL};
@@ -144,7 +144,8 @@ impl Exporter {
     }
 
     fn next_batch(&self) -> Option<Batch> {
-        let (region, size) = (&self.region, self.region.batches[self.signal as usize].size);
+        let region = &self.region;
+        let size = self.region.batches[self.signal as usize].size;
         let (items, request) = match self.signal {
             TelemetrySignal::Metrics => {
                 let all = region.metrics();
@@ -154,14 +155,14 @@ impl Exporter {
                 (all.0.len(), Request::Metrics(otlp::metrics(region, &all)))
             }
             TelemetrySignal::Spans => {
-                let all = take_oldest(&mut lock(&region.state).spans, size);
+                let all = take_oldest(&mut region.state.lock().spans, size);
                 if all.is_empty() {
                     return None;
                 }
                 (all.len(), Request::Spans(otlp::spans(region, &all)))
             }
             TelemetrySignal::Events => {
-                let all = take_oldest(&mut lock(&region.state).events, size);
+                let all = take_oldest(&mut region.state.lock().events, size);
                 if all.is_empty() {
                     return None;
                 }
@@ -204,13 +205,13 @@ impl Exporter {
     }
 
     fn count_dropped(&self, items: usize) {
-        lock(&self.region.state).count_dropped(self.signal, items);
+        self.region.state.lock().count_dropped(self.signal, items);
     }
 
     /// Records the result of an export; `None` clears it. Sends a [`Notice`] when the first signal
     /// fails, and when all signals work again.
     fn report(&self, result: Option<Result<(), &Failure>>) {
-        let mut state = lock(&self.region.state);
+        let mut state = self.region.state.lock();
         let was_up = state.is_up() != Some(false);
         state.exports[self.signal as usize] = result.map(|result| result.is_ok());
         let url = self.url.clone();

@@ -14,7 +14,7 @@ mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knhk_mesh::config_file::sections::Observability;
@@ -32,9 +32,10 @@ use knhk_mesh_core::summary::Stage;
 use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::time::{Now, Time};
 use knhk_mesh_core::topics::Delivery;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use crate::region::{FinishedSpan, Notice, Region, lock, unix_nanos};
+use crate::region::{FinishedSpan, Notice, Region, unix_nanos};
 use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
 use crate::settings::Sampler;
 use crate::table::Table;
@@ -227,9 +228,10 @@ impl Observer for Recorder {
     }
 
     fn trace_below(&mut self, parent: TraceContext, scope: Scope, len: usize) -> Option<[u8; 24]> {
-        let (context, end) = (self.tracer.begin(Some(parent))?.ids(), unix_nanos());
-        let (span, parent) =
-            (span::message_send(&self.id, scope.into(), len as i64), Some(parent.ids()));
+        let context = self.tracer.begin(Some(parent))?.ids();
+        let end = unix_nanos();
+        let span = span::message_send(&self.id, scope.into(), len as i64);
+        let parent = Some(parent.ids());
         self.region.add_span(FinishedSpan {
             span,
             context,
@@ -334,7 +336,7 @@ impl Observer for Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        let mut state = lock(&self.region.state);
+        let mut state = self.region.state.lock();
         state.totals.merge(&self.new);
         state.gauges.remove(&self.node);
     }

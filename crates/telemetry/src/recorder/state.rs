@@ -15,7 +15,6 @@ use knhk_mesh_core::summary::{Stage, Summary};
 use knhk_mesh_core::time::{Now, Time};
 
 use super::{FLUSH_INTERVAL, Recorder, labels};
-use crate::region::lock;
 use crate::registry::{
     self, ByzantineType, ClaimResult, MessageType, MessageValidationType, PartitionStatus,
     PathType, QueueType, RelayResult, TelemetrySignal, TopicResult, WriteRefusal, metric,
@@ -85,7 +84,7 @@ impl Recorder {
             }
         }
         self.flushed = counters;
-        let mut state = lock(&self.region.state);
+        let mut state = self.region.state.lock();
         state.totals.merge(&take(&mut self.new));
         state.gauges.insert(self.node, gauges);
     }
@@ -93,7 +92,8 @@ impl Recorder {
     fn counters(&self, node: &Node, shell: &Shell<'_>) -> Table {
         let mut table = Table::default();
         let mut add = |series, count: u64| table.record(series, count as f64);
-        let (own, core) = (&self.counts, node.counters());
+        let own = &self.counts;
+        let core = node.counters();
         for kind in MessageType::ALL {
             let phase = labels::phase(kind);
             add(metric::gossip_messages_sent(phase, kind), own.sent[kind as usize]);

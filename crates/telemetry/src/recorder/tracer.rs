@@ -1,13 +1,14 @@
 //! The [`Tracer`] for mail, questions and tasks. It is shared, so spans can begin and end outside
 //! the node's task.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use knhk_mesh::TraceContext;
 use knhk_mesh::observer::{EndedSpan, Step, Tracer};
 use knhk_mesh_core::rng::Rng;
+use parking_lot::Mutex;
 
-use crate::region::{FinishedSpan, Region, lock, unix_nanos};
+use crate::region::{FinishedSpan, Region, unix_nanos};
 use crate::registry::span;
 
 /// Addresses in spans are truncated, because the caller may pass any text.
@@ -28,7 +29,7 @@ impl Tracer for NodeTracer {
             return None;
         }
         let mut ids = [0; 24];
-        let mut rng = lock(&self.rng);
+        let mut rng = self.rng.lock();
         ids.chunks_mut(8).for_each(|part| part.copy_from_slice(&rng.next_u64().to_be_bytes()));
         if let Some(parent) = parent {
             ids[..16].copy_from_slice(&parent.ids()[..16]);

@@ -12,7 +12,7 @@ use knhk_mesh_core::telemetry::Operation;
 use knhk_mesh_core::time::Now;
 
 use super::{Recorder, labels, state};
-use crate::region::{FinishedSpan, lock, unix_nanos};
+use crate::region::{FinishedSpan, unix_nanos};
 use crate::registry::{Span, TelemetrySignal, span};
 
 /// Older records make no spans, because each node that joins receives all of them.
@@ -83,7 +83,7 @@ impl Recorder {
                 has_failed: false,
             });
         }
-        lock(&self.region.state).count_dropped(TelemetrySignal::Spans, all.count());
+        self.region.state.lock().count_dropped(TelemetrySignal::Spans, all.count());
     }
 }
 

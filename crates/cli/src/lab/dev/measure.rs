@@ -6,12 +6,13 @@
 //!                                       the last one: max(t) - t0
 //! ```
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::identity::Scope;
 use knhk_mesh::{Mesh, Receipt, Watch, WriteError};
 use knhk_mesh_core::rng::Rng;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -41,16 +42,12 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    fn lock(&self) -> MutexGuard<'_, InFlight> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn number(&self) -> u32 {
-        self.lock().number
+        self.in_flight.lock().number
     }
 
     pub(super) fn seen(&self, number: u32, count: usize, at: Instant) {
-        let mut in_flight = self.lock();
+        let mut in_flight = self.in_flight.lock();
         if in_flight.number != number || count == 0 || in_flight.missing < count {
             return;
         }
@@ -70,17 +67,17 @@ impl Tracker {
         update: impl Future<Output = Result<Receipt, WriteError>>,
         deadline: Instant,
     ) -> Result<(usize, Option<Duration>), Failure> {
-        *self.lock() = InFlight { number, missing: receivers, last_seen: None };
+        *self.in_flight.lock() = InFlight { number, missing: receivers, last_seen: None };
         let start = Instant::now();
         let everywhere = async {
             update.await.map_err(|e| Failure::new(Local::Write, &e, "see the message"))?;
-            while self.lock().missing > 0 {
+            while self.in_flight.lock().missing > 0 {
                 self.everywhere.notified().await;
             }
             Ok::<_, Failure>(())
         };
         tokio::time::timeout_at(deadline, everywhere).await.unwrap_or(Ok(()))?;
-        let InFlight { missing, last_seen, .. } = std::mem::take(&mut *self.lock());
+        let InFlight { missing, last_seen, .. } = std::mem::take(&mut *self.in_flight.lock());
         Ok((receivers - missing, (missing == 0).then(|| last_seen.unwrap_or(start) - start)))
     }
 }
@@ -168,13 +165,13 @@ mod tests {
         let tracker = Tracker::default();
         let now = Instant::now();
         let later = now + Duration::from_millis(7);
-        *tracker.lock() = InFlight { number: 2, missing: 2, last_seen: None };
+        *tracker.in_flight.lock() = InFlight { number: 2, missing: 2, last_seen: None };
         tracker.seen(1, 1, later);
         tracker.seen(2, 1, later);
-        assert_eq!(tracker.lock().missing, 1);
+        assert_eq!(tracker.in_flight.lock().missing, 1);
         tracker.seen(2, 1, now);
         tracker.everywhere.notified().await;
-        assert_eq!(tracker.lock().last_seen, Some(later));
+        assert_eq!(tracker.in_flight.lock().last_seen, Some(later));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh::config::{Config, Detect, Level};
@@ -21,6 +21,7 @@ use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, TransportKind};
 use knhk_mesh_core::partition::LARGE_MESH;
 use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::shape::Shape;
+use parking_lot::Mutex;
 
 use super::agents::Agents;
 use crate::failure::{Code, Failure, exit};
@@ -127,7 +128,7 @@ impl Plan {
     /// Starts node `i` without seeds at the next free address of the file, or at a free port.
     pub(crate) async fn start(&self, i: usize, random: u64) -> Result<Mesh, Failure> {
         loop {
-            let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).next();
+            let address = self.addresses.lock().next();
             let bind = address.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
             match self.node(i, &[], random)?.bind(bind).join().await {
                 Ok(mesh) => return self.with_agents(i, mesh).await,
@@ -331,7 +332,8 @@ fn of_file(file: &NodeConfig, i: usize, level: Level) -> Result<MeshBuilder, Fai
     file.advertise_nothing();
     file.reach.via.clear();
     file.reach.tcp_port = 0;
-    (file.node.identity, file.node.data_dir) = (None, None);
+    file.node.identity = None;
+    file.node.data_dir = None;
     // The nodes are distributed over the regions in turn, and there over the zones.
     let regions = file.regions.len().max(1);
     if let Some(region) = file.regions.get(i % regions) {

@@ -9,13 +9,14 @@ mod lending;
 mod open;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::{MailId, Received};
 use knhk_mesh_core::time::WallMs;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -65,14 +66,7 @@ impl DirectMessage {
 }
 
 /// The [`InboxTable`] of a node, behind its lock.
-#[derive(Default)]
-pub(crate) struct Inboxes(Mutex<InboxTable>);
-
-impl Inboxes {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, InboxTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(crate) type Inboxes = Mutex<InboxTable>;
 
 #[derive(Default)]
 pub(crate) struct InboxTable {

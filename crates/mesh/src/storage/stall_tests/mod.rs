@@ -4,7 +4,7 @@ mod inbox;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::error::WriteError;
@@ -12,6 +12,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId};
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::node::{Phase, Restored};
 use knhk_mesh_store::wal::WalFile;
+use parking_lot::{Condvar, Mutex};
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
 use tempfile::TempDir;
@@ -38,7 +39,7 @@ struct DiskState {
 
 impl FakeDisk {
     fn with<R>(&self, change: impl FnOnce(&mut DiskState) -> R) -> R {
-        let result = change(&mut self.state.lock().unwrap());
+        let result = change(&mut self.state.lock());
         self.changed.notify_all();
         result
     }
@@ -58,8 +59,9 @@ impl StorageBackend for FakeDisk {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let state = self.state.lock().unwrap();
-        self.changed.wait_while(state, |disk| disk.stalled).unwrap().syncs += 1;
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |disk| disk.stalled);
+        state.syncs += 1;
         Ok(())
     }
 

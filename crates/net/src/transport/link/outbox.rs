@@ -12,12 +12,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::gossip::reconcile::MAX_RECORD_BYTES;
 use knhk_mesh_core::messages::{Lane, is_call, subject};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -248,7 +248,7 @@ impl Outbox {
         if message.len() > priority.capacity().min(MAX_MESSAGE_BYTES) {
             return Err(SendError::TooLarge);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.phase != Phase::Open {
             return Err(SendError::Closed);
         }
@@ -280,7 +280,7 @@ impl Outbox {
         loop {
             let woken = self.wake_writer.notified();
             {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 if let Some(priority) = state.next_queue(class) {
                     if std::mem::take(&mut state.was_full) {
                         self.wake_senders.notify_waiters();
@@ -302,11 +302,11 @@ impl Outbox {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.lock().phase == Phase::Closed
+        self.state.lock().phase == Phase::Closed
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let waiting = |priority: Priority| state.queues[priority as usize].bytes;
         waiting(Priority::Broadcast) + waiting(Priority::Delta) > BUSY_BYTES
             && state.taken.elapsed() < STALLED_AFTER
@@ -314,7 +314,7 @@ impl Outbox {
 
     /// The number of messages in all queues.
     pub(super) fn unsent(&self) -> usize {
-        self.lock().queues.iter().map(|queue| queue.messages.len()).sum()
+        self.state.lock().queues.iter().map(|queue| queue.messages.len()).sum()
     }
 
     pub(crate) fn set_unacknowledged(&self, bytes: usize) {
@@ -323,7 +323,7 @@ impl Outbox {
 
     /// The bytes of records that are queued or in flight.
     pub(super) fn undelivered_records(&self) -> usize {
-        let state = self.lock();
+        let state = self.state.lock();
         let queues = Priority::ALL.into_iter().filter(|priority| priority.has_records());
         let queued: usize = queues.map(|priority| state.queues[priority as usize].bytes).sum();
         queued + self.unacknowledged.load(Ordering::Relaxed)
@@ -331,7 +331,7 @@ impl Outbox {
 
     /// Refuses new messages. Those that wait are still written.
     pub(crate) fn drain(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.phase == Phase::Open {
             state.phase = Phase::Draining;
         }
@@ -341,7 +341,7 @@ impl Outbox {
 
     /// Refuses new messages and drops those that wait.
     pub(super) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.phase = Phase::Closed;
         state.queues = Default::default();
         drop(state);
@@ -351,7 +351,7 @@ impl Outbox {
 
     /// The writer has ended: the peer has everything, or the link is lost.
     pub(crate) fn set_flushed(&self) {
-        self.lock().flushed = true;
+        self.state.lock().flushed = true;
         self.wake_flushed.notify_waiters();
     }
 
@@ -359,14 +359,10 @@ impl Outbox {
     pub(crate) async fn flushed(&self) {
         loop {
             let notified = self.wake_flushed.notified();
-            if self.lock().flushed {
+            if self.state.lock().flushed {
                 return;
             }
             notified.await;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -202,7 +202,7 @@ impl Asker {
     /// If a handshake failed because of clock skew: by how many milliseconds the peer's clock is at
     /// least ahead; negative if behind.
     pub fn far_clock(&self) -> Option<i64> {
-        self.trust.doubts().recent().into_iter().find_map(|(_, doubt)| match doubt {
+        self.trust.doubts.lock().recent().into_iter().find_map(|(_, doubt)| match doubt {
             Doubt::FarClock(ahead_ms) => Some(ahead_ms),
             _ => None,
         })

@@ -16,10 +16,11 @@ use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -73,7 +74,7 @@ impl MappedAddr {
 
     /// Queues a received packet for quinn. It must not be a slice of a much larger buffer.
     pub(crate) fn receive(&self, packet: Bytes) {
-        let mut inbox = lock(&self.carriers.inbox);
+        let mut inbox = self.carriers.inbox.lock();
         if packet.len() > MAX_PACKET || inbox.packets.len() >= MAX_WAITING {
             return;
         }
@@ -86,7 +87,7 @@ impl MappedAddr {
 
 impl Drop for MappedAddr {
     fn drop(&mut self) {
-        lock(&self.carriers.table).mapped.remove(&self.number);
+        self.carriers.table.lock().mapped.remove(&self.number);
     }
 }
 
@@ -125,7 +126,7 @@ struct Inbox {
 impl Carriers {
     /// Assigns `carrier` a new mapped address. The caller limits their number.
     pub(crate) fn add(self: &Arc<Self>, carrier: impl Carrier + 'static) -> Arc<MappedAddr> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.last = (table.last + 1) % (u64::from(u16::MAX) << 24);
         let number = table.last;
         let carriers = Arc::clone(self);
@@ -136,13 +137,13 @@ impl Carriers {
 
     /// Whether the receive queue is half full, so that packets will soon be dropped.
     pub(crate) fn is_congested(&self) -> bool {
-        lock(&self.inbox).packets.len() >= MAX_WAITING / 2
+        self.inbox.lock().packets.len() >= MAX_WAITING / 2
     }
 
     /// Looks up a mapped address; `None` for a real address, or if its carrier is gone.
     pub(crate) fn find(&self, addr: SocketAddr) -> Option<Arc<MappedAddr>> {
         let number = number_of(addr)?;
-        lock(&self.table).mapped.get(&number)?.upgrade()
+        self.table.lock().mapped.get(&number)?.upgrade()
     }
 
     /// The path on which packets to `addr` travel.
@@ -166,10 +167,6 @@ impl Carriers {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 struct Socket {
     carriers: Arc<Carriers>,
     socket: Arc<dyn AsyncUdpSocket>,
@@ -186,7 +183,7 @@ impl Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> usize {
-        let mut inbox = lock(&self.carriers.inbox);
+        let mut inbox = self.carriers.inbox.lock();
         let mut count = 0;
         for (buf, meta) in bufs.iter_mut().zip(meta) {
             let Some((mut addr, packet)) = inbox.packets.pop_front() else { break };
@@ -230,7 +227,7 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         // The two take turns, so that neither starves the other.
-        let is_turn_of_socket = lock(&self.carriers.inbox).had_turn;
+        let is_turn_of_socket = self.carriers.inbox.lock().had_turn;
         if !is_turn_of_socket && let count @ 1.. = self.take_carried(cx, bufs, meta) {
             return Poll::Ready(Ok(count));
         }
@@ -239,7 +236,7 @@ impl AsyncUdpSocket for Socket {
                 let forged = meta.iter_mut().take(count).filter(|meta| is_mapped(meta.addr));
                 forged.for_each(|meta| meta.len = 0);
                 if is_turn_of_socket {
-                    lock(&self.carriers.inbox).had_turn = false;
+                    self.carriers.inbox.lock().had_turn = false;
                 }
                 Poll::Ready(Ok(count))
             }

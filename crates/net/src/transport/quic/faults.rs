@@ -17,11 +17,12 @@ use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use knhk_mesh_core::rng::{Rng, mix};
+use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -76,6 +77,10 @@ pub struct Network {
     udp: bool,
     node: usize,
 }
+
+// The released type is unwind safe, and parking_lot's locks are not.
+impl std::panic::UnwindSafe for Network {}
+impl std::panic::RefUnwindSafe for Network {}
 
 struct Switch {
     seed: u64,
@@ -149,12 +154,12 @@ impl Network {
         &self,
         one_way: impl Fn(usize, usize, &mut Rng) -> Duration + Send + 'static,
     ) {
-        self.lock().one_way = Some(Box::new(one_way));
+        self.switch.lock().one_way = Some(Box::new(one_way));
     }
 
     /// Drops the datagrams between two nodes, by their numbers, unless `passes` returns true.
     pub fn set_filter(&self, passes: impl FnMut(usize, usize) -> bool + Send + 'static) {
-        self.lock().filter = Some(Box::new(passes));
+        self.switch.lock().filter = Some(Box::new(passes));
     }
 
     /// Sets what happens to all datagrams from now on.
@@ -168,7 +173,7 @@ impl Network {
         nodes: impl IntoIterator<Item = SocketAddr>,
         conditions: Conditions,
     ) {
-        let mut switch = self.lock();
+        let mut switch = self.switch.lock();
         switch.exposed = nodes.into_iter().collect();
         switch.conditions = conditions;
     }
@@ -176,28 +181,28 @@ impl Network {
     /// Separates these addresses from all others. Replaces an earlier cut. If they are `mute`, they
     /// still receive.
     pub fn cut(&self, side: impl IntoIterator<Item = SocketAddr>, mute: bool) {
-        self.lock().cut = Cut { side: side.into_iter().collect(), mute };
+        self.switch.lock().cut = Cut { side: side.into_iter().collect(), mute };
     }
 
     /// Drops everything from and to `addr`, as if its machine had lost power.
     pub fn kill(&self, addr: SocketAddr) {
-        self.lock().dead.insert(addr);
+        self.switch.lock().dead.insert(addr);
     }
 
     /// Gives the node at `from` the address `to`, as if its machine moved to another network. Only
     /// in memory.
     pub fn move_node(&self, from: SocketAddr, to: SocketAddr) {
-        let mut switch = self.lock();
+        let mut switch = self.switch.lock();
         let Some(listener) = switch.listeners.remove(&from) else { return };
         if let Some(inbox) = listener.inbox.upgrade() {
-            *inbox.addr.lock().unwrap_or_else(PoisonError::into_inner) = to;
+            *inbox.addr.lock() = to;
         }
         switch.listeners.insert(to, listener);
     }
 
     /// Ends the cut, and lets killed addresses be used again.
     pub fn heal(&self) {
-        let mut switch = self.lock();
+        let mut switch = self.switch.lock();
         switch.cut = Cut::default();
         switch.dead.clear();
     }
@@ -205,11 +210,7 @@ impl Network {
     /// Returns what was sent so far.
     #[must_use]
     pub fn trace(&self) -> Trace {
-        self.lock().trace
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Switch> {
-        self.switch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.switch.lock().trace
     }
 
     /// Opens a socket on `addr`. Port 0 takes a free one.
@@ -224,7 +225,7 @@ impl Network {
             reader: None,
             timer: Box::pin(sleep_until(Instant::now())),
         });
-        let mut switch = self.lock();
+        let mut switch = self.switch.lock();
         if let Some(system) = &system {
             addr = system.local_addr()?;
         } else if addr.port() == 0 {
@@ -240,7 +241,7 @@ impl Network {
 
     /// A seed for the random numbers of QUIC, in memory only.
     pub(super) fn quic_seed(&self) -> Option<[u8; 32]> {
-        let mut rng = Rng::new(self.lock().seed ^ mix(self.node as u64));
+        let mut rng = Rng::new(self.switch.lock().seed ^ mix(self.node as u64));
         let mut seed = [0; 32];
         for part in seed.chunks_exact_mut(8) {
             part.copy_from_slice(&rng.next_u64().to_le_bytes());
@@ -372,13 +373,9 @@ struct Waiting {
 }
 
 impl Inbox {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a datagram. Returns whether it overtakes another one.
     fn push(&self, key: (Instant, u64), datagram: Datagram) -> bool {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         if waiting.datagrams.len() >= INBOX_CAPACITY {
             return false;
         }
@@ -434,7 +431,7 @@ struct Socket {
 
 impl Socket {
     fn addr(&self) -> SocketAddr {
-        *self.inbox.addr.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.inbox.addr.lock()
     }
 }
 
@@ -448,14 +445,14 @@ impl AsyncUdpSocket for Socket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         if let Some(system) = &self.system
-            && self.network.lock().has_no_faults()
+            && self.network.switch.lock().has_no_faults()
         {
             return system.try_send(transmit);
         }
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for contents in transmit.contents.chunks(size) {
             let to = transmit.destination;
-            let is_inside = self.network.lock().send(self, to, transmit.ecn, contents);
+            let is_inside = self.network.switch.lock().send(self, to, transmit.ecn, contents);
             if let (false, Some(system)) = (is_inside, &self.system) {
                 // If the buffer is full, the datagram is lost. QUIC cannot resend a part of a
                 // batch.
@@ -471,7 +468,7 @@ impl AsyncUdpSocket for Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let count = self.inbox.lock().poll_due(cx, bufs, meta);
+        let count = self.inbox.waiting.lock().poll_due(cx, bufs, meta);
         match &self.system {
             _ if count > 0 => Poll::Ready(Ok(count)),
             Some(system) => system.poll_recv(cx, bufs, meta),

@@ -8,14 +8,13 @@
 //! An attacker can replay 0-RTT data, so an early hello may hold only a digest or nothing. A digest
 //! that is received twice does no harm.
 
-use std::sync::{Mutex, PoisonError};
-
 use bytes::Bytes;
 use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::admission::Pass;
 use knhk_mesh_core::identity::{NodeId, ScopeId};
 use knhk_mesh_core::messages::{Digest, Lane, Message};
 use knhk_mesh_core::time::WallMs;
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream};
 
 use super::ask::Question;
@@ -147,14 +146,14 @@ impl HelloDigest {
         if let Message::Digest(digest) = message
             && digest.scope == ScopeId::MESH
         {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(*digest);
+            *self.0.lock() = Some(*digest);
         }
     }
 
     /// Encodes the digest with the current time `wall`, because the peer compares it with its own
     /// clock.
     pub(super) fn encode(&self, reply: bool, wall: WallMs) -> Option<Bytes> {
-        let digest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let digest = *self.0.lock();
         digest.map(|digest| Message::Digest(Digest { reply, wall, ..digest }).encode())
     }
 }

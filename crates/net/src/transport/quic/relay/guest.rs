@@ -60,7 +60,7 @@ impl Relays {
         let origin = self.carriers.origin(connection.remote_address());
         let hop = Arc::new(Hop::new(node, origin, connection));
         let is_relayed = self.carriers.path(connection.remote_address()).relay().is_some();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if is_relayed || state.settings.budget().is_none() || !state.hops.contains_key(&inviter) {
             return None;
         }
@@ -82,7 +82,7 @@ impl Visit<'_> {
             let Some(whole) = halves.join(bytes) else { continue };
             packets += 1;
             let Some(Datagram::Forward(to, packet)) = Datagram::decode(&whole) else { continue };
-            let mut state = self.relays.lock();
+            let mut state = self.relays.state.lock();
             let next = state.hops.get(&to).filter(|_| to == self.inviter).cloned();
             let is_paid = state.guest_budget.try_charge(MAX_PACKET, BUDGET, Instant::now());
             drop(state);
@@ -98,7 +98,7 @@ impl Visit<'_> {
 impl Drop for Visit<'_> {
     fn drop(&mut self) {
         let is_other = |guest: &Guest| !Arc::ptr_eq(&guest.hop, &self.hop);
-        self.relays.lock().guests.retain(|_, guest| is_other(guest));
+        self.relays.state.lock().guests.retain(|_, guest| is_other(guest));
     }
 }
 

@@ -1,17 +1,16 @@
 //! A hop: a direct connection that carries the packets of relayed links in its datagrams.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
+use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::lock;
 use super::wire::{self, Datagram};
 use crate::transport::Link;
 
@@ -85,15 +84,14 @@ impl Hop {
             Datagram::Seek(_) | Datagram::Found(..) => None,
         };
         let space = self.connection.datagram_send_buffer_space();
-        let admits =
-            |member| lock(&self.queue).admits((member, bytes.len()), space, Instant::now());
+        let admits = |member| self.queue.lock().admits(member, bytes.len(), space, Instant::now());
         if space < RESERVE || !member.is_none_or(admits) {
             return false;
         }
         self.has_carried.fetch_or(member.is_some(), Ordering::Relaxed);
         match self.connection.send_datagram(bytes.clone()) {
             Err(quinn::SendDatagramError::TooLarge) => {
-                let halves = wire::split(&bytes, lock(&self.queue).next_number());
+                let halves = wire::split(&bytes, self.queue.lock().next_number());
                 halves.into_iter().all(|half| self.connection.send_datagram(half).is_ok())
             }
             sent => sent.is_ok(),
@@ -119,7 +117,7 @@ struct Queue {
 
 impl Queue {
     /// Whether a packet of or for `member` may be added to a buffer with `space` free bytes.
-    fn admits(&mut self, (member, bytes): (NodeId, usize), space: usize, now: Instant) -> bool {
+    fn admits(&mut self, member: NodeId, bytes: usize, space: usize, now: Instant) -> bool {
         let is_open = self.is_open(space, now) && space >= 2 * RESERVE;
         self.is_sparse(member, bytes, now) || is_open
     }
@@ -165,12 +163,15 @@ mod tests {
 
     const EMPTY: usize = 64 << 10;
     const FILLED: usize = EMPTY / 2;
-    const FLOOD: (NodeId, usize) = (NodeId([1; 32]), SPARSE_BYTES + 1);
+    const FLOODER: NodeId = NodeId([1; 32]);
+    const LARGE: usize = SPARSE_BYTES + 1;
 
     #[test]
     fn a_standing_queue_drains_and_then_leaves_the_link_to_its_streams() {
-        let (mut queue, start) = (Queue::default(), Instant::now());
-        let mut admits = |space, ms| queue.admits(FLOOD, space, start + Duration::from_millis(ms));
+        let mut queue = Queue::default();
+        let start = Instant::now();
+        let mut admits =
+            |space, ms| queue.admits(FLOODER, LARGE, space, start + Duration::from_millis(ms));
         assert!(admits(EMPTY, 0) && [10, 100, 190].iter().all(|ms| admits(FILLED, *ms)));
         assert!([210, 300, 390].iter().all(|ms| !admits(FILLED, *ms)));
         assert!(!admits(EMPTY, 410) && !admits(EMPTY, 509), "for a quarter of the time it stood");
@@ -180,12 +181,13 @@ mod tests {
 
     #[test]
     fn a_member_that_sends_little_gets_through_beside_a_flood() {
-        let (mut queue, start) = (Queue::default(), Instant::now());
-        assert!(queue.admits(FLOOD, EMPTY, start));
+        let mut queue = Queue::default();
+        let start = Instant::now();
+        assert!(queue.admits(FLOODER, LARGE, EMPTY, start));
         for ms in (10..2_000).step_by(50) {
             let now = start + Duration::from_millis(ms);
-            assert!(!queue.admits(FLOOD, RESERVE, now));
-            assert!(queue.admits((NodeId([2; 32]), 1_000), RESERVE, now), "{ms}");
+            assert!(!queue.admits(FLOODER, LARGE, RESERVE, now));
+            assert!(queue.admits(NodeId([2; 32]), 1_000, RESERVE, now), "{ms}");
         }
     }
 }

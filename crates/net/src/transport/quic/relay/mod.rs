@@ -23,11 +23,12 @@ pub mod wire;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
+use parking_lot::Mutex;
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::{Semaphore, mpsc};
@@ -128,12 +129,12 @@ impl Relays {
 
     /// Replaces the settings.
     pub fn configure(&self, settings: RelaySettings) {
-        self.lock().settings = settings;
+        self.state.lock().settings = settings;
     }
 
     /// The current settings.
     pub fn settings(&self) -> RelaySettings {
-        self.lock().settings
+        self.state.lock().settings
     }
 
     /// The counters of what this node relayed for others.
@@ -154,7 +155,7 @@ impl Relays {
                 has_carried: takes_carried && hop.take_carried(),
             })
         };
-        self.lock().hops.values().filter_map(describe).collect()
+        self.state.lock().hops.values().filter_map(describe).collect()
     }
 
     /// Asks `relay` whether it relays for `own`, which is this node.
@@ -168,7 +169,7 @@ impl Relays {
     }
 
     fn hop(&self, node: &NodeId) -> Option<Arc<Hop>> {
-        self.lock().hops.get(node).cloned()
+        self.state.lock().hops.get(node).cloned()
     }
 
     fn receive(self: &Arc<Self>, hop: &Hop, account: &mut Account, datagram: Datagram<'_>) {
@@ -180,20 +181,12 @@ impl Relays {
             Datagram::Found(node, seen) => {
                 hop.serves.store(true, Ordering::Relaxed);
                 self.found(hop.node, &node);
-                if let Some(route) = self.lock().routes.get_mut(&(hop.node, node)) {
+                if let Some(route) = self.state.lock().routes.get_mut(&(hop.node, node)) {
                     route.seen = seen.filter(|seen| can_see(hop.origin, *seen));
                 }
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Hop {
@@ -207,7 +200,7 @@ struct Registration<'a>(&'a Relays, Arc<Hop>);
 
 impl<'a> Registration<'a> {
     fn new(relays: &'a Relays, hop: Arc<Hop>) -> Self {
-        let mut state = relays.lock();
+        let mut state = relays.state.lock();
         state.end_pauses();
         // The task of a link may start after that of the link which has replaced it.
         let id = |hop: &Hop| hop.link.as_ref().map(Link::id);
@@ -221,7 +214,7 @@ impl<'a> Registration<'a> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let State { hops, routes, .. } = &mut *self.0.lock();
+        let State { hops, routes, .. } = &mut *self.0.state.lock();
         hops.retain(|_, hop| !Arc::ptr_eq(hop, &self.1));
         routes.retain(|(relay, _), route| route.is_held() || hops.contains_key(relay));
     }
@@ -281,13 +274,16 @@ pub(super) async fn serve(
     let relay = link.path().relay();
     let (outgoing, queue) = mpsc::channel(MAX_OUTGOING);
     let mut hop = Hop::new(link.node(), link.addr(), connection);
-    (hop.link, hop.is_punched, hop.outgoing) = (Some(link.clone()), is_punched, Some(outgoing));
+    hop.link = Some(link.clone());
+    hop.is_punched = is_punched;
+    hop.outgoing = Some(outgoing);
     let hop = Arc::new(hop);
     let sends = send_own(shared, &hop, connection, queue);
     let hop = Arc::clone(&hop);
     let reads = async move {
         let registration = relay.is_none().then(|| Registration::new(&shared.relays, hop));
-        let (mut halves, mut account) = (Reassembler::default(), Account::new());
+        let mut halves = Reassembler::default();
+        let mut account = Account::new();
         while let Ok(bytes) = connection.read_datagram().await {
             if !wire::is_for_relays(&bytes) {
                 // If the owner is behind, the digest is lost, and the next one replaces it. Without

@@ -76,8 +76,9 @@ impl Relays {
         to: NodeId,
         is_guest: bool,
     ) -> Option<Arc<MappedAddr>> {
-        let (relay, used) = (hop.node, Instant::now());
-        let mut state = self.lock();
+        let relay = hop.node;
+        let used = Instant::now();
+        let mut state = self.state.lock();
         if !state.settings.uses_relays {
             return None;
         }
@@ -120,7 +121,7 @@ impl Relays {
     /// Sets the addresses at which the peer of a relayed link is dialled for a direct path.
     pub fn set_announced(&self, link: &Link, addresses: Vec<SocketAddr>) {
         if let Some(relay) = link.path().relay()
-            && let Some(route) = self.lock().routes.get_mut(&(relay, link.node()))
+            && let Some(route) = self.state.lock().routes.get_mut(&(relay, link.node()))
         {
             route.announced = addresses;
         }

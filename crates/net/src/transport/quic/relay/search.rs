@@ -99,16 +99,17 @@ impl State {
 impl Relays {
     /// Sets the relays that are asked first for `node`.
     pub fn set_named(&self, node: NodeId, named: Vec<NodeId>) {
-        if let Some(sought) = self.lock().sought(node) {
+        if let Some(sought) = self.state.lock().sought(node) {
             sought.named = named;
         }
     }
 
     /// Ends the search for `node`, because it has answered a direct dial or cannot have a link.
     pub(in super::super) fn end_search(&self, node: &NodeId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(sought) = state.sought.get_mut(node) else { return };
-        (sought.search, sought.failures) = (None, 0);
+        sought.search = None;
+        sought.failures = 0;
         if sought.failed.is_empty() {
             state.sought.remove(node);
         }
@@ -116,7 +117,7 @@ impl Relays {
 
     /// Notes that `relay` has failed to carry a link with `node`.
     pub(super) fn has_failed(&self, relay: NodeId, node: NodeId) {
-        if let Some(Sought { failed, .. }) = self.lock().sought(node) {
+        if let Some(Sought { failed, .. }) = self.state.lock().sought(node) {
             failed.retain(|other| *other != relay);
             failed.drain(..failed.len().saturating_sub(MAX_FAILED - 1));
             failed.push(relay);
@@ -124,14 +125,14 @@ impl Relays {
     }
 
     pub(super) fn found(&self, relay: NodeId, node: &NodeId) {
-        if let Some(Sought { search: Some(search), .. }) = self.lock().sought.get_mut(node) {
+        if let Some(Sought { search: Some(search), .. }) = self.state.lock().sought.get_mut(node) {
             search.found.insert(relay);
         }
     }
 
     /// Returns the number of a new search, unless one is under way or has just failed.
     fn begin_search(&self, node: NodeId) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.settings.uses_relays || state.hops.is_empty() {
             return None;
         }
@@ -171,7 +172,8 @@ impl Seeker {
             sleep(head_start).await;
         }
         let began = Instant::now();
-        let (mut next_round, mut next_dial) = (began, began);
+        let mut next_round = began;
+        let mut next_dial = began;
         loop {
             let Some(shared) = shared.upgrade() else { return };
             let now = Instant::now();
@@ -212,7 +214,7 @@ impl Seeker {
     /// Whether to continue. Ends the search if it is not needed, has timed out, or exceeds
     /// [`MAX_ACTIVE`].
     fn goes_on(&self, relays: &Relays, is_needed: bool, is_over: bool) -> bool {
-        let mut state = relays.lock();
+        let mut state = relays.state.lock();
         let searches = state.sought.values().filter_map(|sought| sought.search.as_ref());
         let others =
             searches.filter(|other| other.is_active && other.number != self.number).count();
@@ -237,7 +239,7 @@ impl Seeker {
 
     /// Queries the member's named relays that were not asked yet; in a round, other hops too.
     fn ask(&mut self, relays: &Relays, is_round: bool) {
-        let state = relays.lock();
+        let state = relays.state.lock();
         let named = state.sought.get(&self.node).map_or(&[][..], |sought| &sought.named);
         let has_failed = state.sought.get(&self.node).is_some_and(|sought| sought.failures > 0);
         let is_new = |hop: &Hop| named.contains(&hop.node) && !self.asked.contains(&hop.node);
@@ -261,7 +263,7 @@ impl Seeker {
 
     /// The nearest relay that has not failed, or else the one that failed longest ago.
     fn choose(&self, relays: &Relays, takes_failed: bool) -> Option<Arc<Hop>> {
-        let state = relays.lock();
+        let state = relays.state.lock();
         let Sought { search, failed, .. } = state.sought.get(&self.node)?;
         let is_lossy = |relay: &NodeId| matches!(self.cause, Cause::Loss(lossy) if lossy == *relay);
         let found = search.as_ref()?.found.iter();

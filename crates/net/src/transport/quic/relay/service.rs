@@ -65,7 +65,8 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new() -> Self {
-        let (bytes, share) = (Budget::new(FIRST_BYTES), Budget::new(FIRST_BYTES));
+        let bytes = Budget::new(FIRST_BYTES);
+        let share = Budget::new(FIRST_BYTES);
         Account { bytes, share, seeks: Budget::new(SEEKS_PER_SECOND) }
     }
 
@@ -93,12 +94,13 @@ impl Account {
 impl Relays {
     /// Passes a packet of a member on to another one, or to a node that it has invited.
     pub(super) fn forward(&self, from: &Hop, account: &mut Account, to: NodeId, packet: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(budget) = state.settings.budget() else { return };
         let guest = state.guests.get(&to).filter(|guest| guest.inviter == from.node);
         let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
         let next = next.filter(|_| to != from.node).cloned();
-        let (price, limits) = (packet.len().max(MIN_PACKET_COST), (budget, state.hops.len()));
+        let price = packet.len().max(MIN_PACKET_COST);
+        let limits = (budget, state.hops.len());
         let is_paid = account.try_charge(price, &mut state.total, limits, Instant::now());
         drop(state);
         if is_paid {
@@ -110,7 +112,7 @@ impl Relays {
 
     pub(super) fn pass_on(&self, from: &Hop, next: Option<Arc<Hop>>, packet: &[u8]) {
         #[cfg(test)]
-        if let (Some(next), Some(tamper)) = (&next, &mut *super::lock(&self.tamper)) {
+        if let (Some(next), Some(tamper)) = (&next, &mut *self.tamper.lock()) {
             for packet in tamper(packet) {
                 next.send(Datagram::Deliver(from.node, &packet));
             }
@@ -128,7 +130,7 @@ impl Relays {
     /// Answers if this node relays to `node`. A member that seeks itself learns whether this node
     /// relays at all.
     pub(super) fn answer_seek(&self, from: &Hop, account: &mut Account, node: NodeId) {
-        let state = self.lock();
+        let state = self.state.lock();
         let found = state.settings.budget().and_then(|_| state.hops.get(&node)).cloned();
         drop(state);
         if let Some(link) = found.as_ref().and_then(|hop| hop.link.as_ref())
@@ -145,7 +147,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_budget_holds_its_rate_however_often_it_is_asked_and_saves_a_quarter_of_a_second() {
-        let (mut budget, start) = (Budget::new(0), Instant::now());
+        let mut budget = Budget::new(0);
+        let start = Instant::now();
         let mut pays =
             |micros| budget.try_charge(100, 10_000, start + Duration::from_micros(micros));
         assert_eq!((0..=1_000_000).step_by(10).filter(|at| pays(*at)).count(), 100);
@@ -157,7 +160,8 @@ mod tests {
         const BUDGET: u64 = 100_000;
         // The kilobytes of each of 20 members in 10 s. The last sends 10 KB a second.
         let passed = |flooders: usize| {
-            let (mut total, start) = (Budget::new(u64::MAX), Instant::now());
+            let mut total = Budget::new(u64::MAX);
+            let start = Instant::now();
             let mut members = [(); 20].map(|()| (Account::new(), 0));
             for ms in 0..10_000 {
                 let now = start + Duration::from_millis(ms);

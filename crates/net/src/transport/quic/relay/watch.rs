@@ -51,14 +51,17 @@ impl PathMonitor {
     fn tick(&mut self, stats: &ConnectionStats) -> Verdict {
         let sent = stats.frame_tx.stream + stats.frame_tx.datagram + stats.frame_tx.ping;
         if stats.frame_rx.acks != self.acknowledged {
-            (self.acknowledged, self.sent, self.waited) = (stats.frame_rx.acks, sent, None);
+            self.acknowledged = stats.frame_rx.acks;
+            self.sent = sent;
+            self.waited = None;
         } else if sent != self.sent {
             self.waited = Some(self.waited.map_or(Duration::ZERO, |waited| waited + TICK));
         }
         if self.waited.is_some_and(|waited| waited >= SILENCE + 4 * stats.path.rtt - TICK / 2) {
             return Verdict::Silent;
         }
-        let (sent, lost) = (stats.path.sent_packets, stats.path.lost_packets);
+        let sent = stats.path.sent_packets;
+        let lost = stats.path.lost_packets;
         let (sent_before, lost_before, ticks) = self.sample;
         self.sample.2 = ticks.saturating_add(1);
         if sent - sent_before < SAMPLE.0 || self.sample.2 < SAMPLE.1 {
@@ -78,7 +81,8 @@ fn is_current(shared: &Shared, link: &Link) -> bool {
 
 /// Seeks a relay whenever the path of `link` fails. Returns when the link has been replaced.
 pub(super) async fn keep_working(shared: &Arc<Shared>, link: &Link, connection: &Connection) {
-    let (node, relay) = (link.node(), link.path().relay());
+    let node = link.node();
+    let relay = link.path().relay();
     let mut monitor = PathMonitor::default();
     let mut next_change = Instant::now();
     loop {
@@ -111,7 +115,8 @@ fn punch_interval(age: Duration) -> Duration {
 
 /// Tries to replace a relayed link by a direct one, until it has been replaced.
 pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: NodeId) {
-    let (node, began) = (link.node(), Instant::now());
+    let node = link.node();
+    let began = Instant::now();
     let mut due = began;
     while is_current(shared, link) {
         let relays = &shared.relays;
@@ -121,7 +126,7 @@ pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: N
         let rtt = hop.inspect(|hop| _ = hop.send(Datagram::Seek(node))).map(|hop| hop.rtt());
         sleep(Duration::from_millis(20) + 2 * rtt.unwrap_or_default().min(TICK)).await;
         let mut addresses = Vec::new();
-        if let Some(route) = shared.relays.lock().routes.get(&(relay, node)) {
+        if let Some(route) = shared.relays.state.lock().routes.get(&(relay, node)) {
             addresses.clone_from(&route.announced);
             addresses.extend(route.seen.filter(|seen| !route.announced.contains(seen)));
         }
@@ -149,7 +154,8 @@ mod tests {
 
     /// Each step has the packets that were sent, acknowledged and lost since the last one.
     fn verdicts(steps: &[(u64, u64, u64)]) -> Vec<Verdict> {
-        let (mut monitor, mut stats) = (PathMonitor::default(), ConnectionStats::default());
+        let mut monitor = PathMonitor::default();
+        let mut stats = ConnectionStats::default();
         let tick = |&(sent, acknowledged, lost): &(u64, u64, u64)| {
             stats.frame_tx.stream += sent;
             stats.path.sent_packets += sent;

@@ -55,7 +55,7 @@ impl Member {
     }
 
     fn tamper(&self, tamper: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static) {
-        *self.quic.shared.relays.tamper.lock().unwrap() = Some(Box::new(tamper));
+        *self.quic.shared.relays.tamper.lock() = Some(Box::new(tamper));
     }
 }
 
@@ -240,7 +240,8 @@ async fn a_stranger_reaches_only_an_inviter_and_only_with_a_few_packets() {
 #[tokio::test(start_paused = true)]
 async fn one_address_has_only_a_few_guests_at_a_relay() {
     let visits = crate::transport::limits::Handshakes::new(super::super::relay::guest::limits());
-    let (start, mut guests) = (tokio::time::Instant::now(), 0);
+    let start = tokio::time::Instant::now();
+    let mut guests = 0;
     // A handshake at the inviter may outlast its visit, until its timeout.
     for ms in 0..3_000 {
         let visit = visits.begin([10, 0, 0, 9].into(), true, start + Duration::from_millis(ms));
@@ -276,7 +277,8 @@ async fn a_hop_that_its_peer_moves_onto_a_relay_is_closed() {
     let Opened { endpoint, client, carriers, .. } = raw(&net, 67);
     let [(there, mut outward), (back, mut inward)] =
         [(); 2].map(|()| tokio::sync::mpsc::unbounded_channel());
-    let (near, far) = (carriers.add(Tap(there)), victim.quic.shared.carriers.add(Tap(back)));
+    let near = carriers.add(Tap(there));
+    let far = victim.quic.shared.carriers.add(Tap(back));
     let connecting = endpoint.connect_with(client, near.addr(), &server_name(None)).unwrap();
     let (moves, has_moved) = tokio::sync::watch::channel(false);
     tokio::spawn(async move {

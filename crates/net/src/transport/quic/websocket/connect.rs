@@ -3,10 +3,11 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -89,7 +90,7 @@ impl Connector {
 
     /// Registers a dial of `target`, unless one exists already or the queue is full.
     pub(super) fn begin(&self, target: Target) -> Option<PendingDial<'_>> {
-        let mut dialling = lock(&self.dialling);
+        let mut dialling = self.dialling.lock();
         (dialling.len() < MAX_PENDING_DIALS && dialling.insert(target))
             .then(|| PendingDial(self, target))
     }
@@ -126,7 +127,7 @@ impl Connector {
 
     /// Describes the proxy's last error, unless it has worked since.
     pub(super) fn proxy_failure(&self) -> Option<String> {
-        Some(format!("the proxy {} {}", self.proxy.as_ref()?, lock(&self.refusal).as_ref()?))
+        Some(format!("the proxy {} {}", self.proxy.as_ref()?, self.refusal.lock().as_ref()?))
     }
 
     async fn race(&self, addr: SocketAddr, host: &Host) -> Result<Socket, DialError> {
@@ -158,17 +159,17 @@ impl Connector {
         host: &Host,
         deadline: Instant,
     ) -> Result<TcpStream, DialError> {
-        let refused_at = *lock(&self.password_refused);
+        let refused_at = *self.password_refused.lock();
         let is_paused = refused_at.is_some_and(|at| at.elapsed() < PASSWORD_BACKOFF);
         let connected = match is_paused {
             true => Err(Refusal::Password),
             false => proxy.connect(host, deadline).await,
         };
         if !is_paused && matches!(connected, Err(Refusal::Password)) {
-            *lock(&self.password_refused) = Some(Instant::now());
+            *self.password_refused.lock() = Some(Instant::now());
         }
         let refusal = connected.as_ref().err().cloned();
-        let before = std::mem::replace(&mut *lock(&self.refusal), refusal.clone());
+        let before = std::mem::replace(&mut *self.refusal.lock(), refusal.clone());
         let describe = |why: &Refusal| format!("the proxy {proxy} {why}");
         if let Some(why) =
             refusal.filter(|why| why.affects_all_members() && Some(why) != before.as_ref())
@@ -200,10 +201,6 @@ impl<'a> PendingDial<'a> {
 
 impl Drop for PendingDial<'_> {
     fn drop(&mut self) {
-        lock(&self.0.dialling).remove(&self.1);
+        self.0.dialling.lock().remove(&self.1);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

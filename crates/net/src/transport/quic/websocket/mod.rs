@@ -22,12 +22,14 @@ mod upgrade;
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -106,7 +108,7 @@ impl TcpSettings {
 impl Tcp {
     /// Takes the listener tasks. Dropping them closes the ports; `shutdown` also waits for that.
     pub(super) fn stop(&self) -> JoinSet<()> {
-        std::mem::take(&mut self.listeners.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.listeners.lock())
     }
 }
 
@@ -217,24 +219,28 @@ impl Fallback {
     /// it. Failures are not reported, because that of the dial over UDP is.
     async fn run(self, connector: Arc<Connector>) {
         for host in connector.hosts_of(self.target.addr) {
-            if self.dial(&connector, &host).await.is_none() {
+            if self.dial(&connector, &host).await.is_break() {
                 return;
             }
         }
     }
 
-    /// Runs as long as the link, if it opens one. Returns `None` unless another host may help.
-    async fn dial(&self, connector: &Connector, host: &Host) -> Option<()> {
-        let pending = connector.begin(self.target)?;
-        let permit = pending.permit().await.filter(|_| self.is_needed())?;
+    /// Runs as long as the link, if it opens one. Continues only if another host may help.
+    async fn dial(&self, connector: &Connector, host: &Host) -> ControlFlow<()> {
+        let Some(pending) = connector.begin(self.target) else { return Break(()) };
+        let Some(permit) = pending.permit().await.filter(|_| self.is_needed()) else {
+            return Break(());
+        };
         let opened = connector.open(self.target.addr, host).await;
         let is_silent = matches!(opened, Err(DialError::TimedOut));
         let Some(mapped) = opened.or_debug("TCP does not get through") else {
-            return (!is_silent).then_some(());
+            return if is_silent { Break(()) } else { Continue(()) };
         };
         drop(permit);
         drop(pending);
-        let shared = self.shared.upgrade().filter(|_| self.is_needed())?;
+        let Some(shared) = self.shared.upgrade().filter(|_| self.is_needed()) else {
+            return Break(());
+        };
         let fails_by = Instant::now() + shared.local.settings.handshake_timeout;
         let target = Target { addr: mapped.addr(), ..self.target };
         match target.node.and_then(|node| shared.local.links.get(&node)) {
@@ -244,6 +250,6 @@ impl Fallback {
             }
             None => handshake::dial(shared, target, self.renews, false).await,
         }
-        (Instant::now() < fails_by).then_some(())
+        if Instant::now() < fails_by { Continue(()) } else { Break(()) }
     }
 }

@@ -3,7 +3,9 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::host::{Host, canonical};
 
@@ -49,7 +51,7 @@ impl Names {
         if host.ip().is_some() {
             return;
         }
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         let known = entries.iter().position(|entry| entry.host == *host);
         let new = || Entry { host: host.clone(), addresses: Vec::new(), refusal: None };
         let mut entry = known.and_then(|at| entries.remove(at)).unwrap_or_else(new);
@@ -67,7 +69,8 @@ impl Names {
     /// the names with its port that this machine cannot resolve, as is usual behind a proxy. A
     /// wrong host does no harm, because the QUIC handshake checks the key.
     pub(super) fn hosts_of(&self, addr: SocketAddr) -> Vec<Host> {
-        let (addr, entries) = (canonical(addr), self.entries());
+        let addr = canonical(addr);
+        let entries = self.0.lock();
         let known = entries.iter().filter(|entry| entry.addresses.contains(&addr));
         let unresolved = entries
             .iter()
@@ -80,15 +83,11 @@ impl Names {
     /// Records why a WebSocket to `host` was refused, or that it has opened. Returns whether `host`
     /// is a name, and had another result before.
     pub(super) fn set_refusal(&self, host: &Host, refusal: Option<&str>) -> bool {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         let Some(entry) = entries.iter_mut().find(|entry| entry.host == *host) else {
             return false;
         };
         std::mem::replace(&mut entry.refusal, refusal.map(Into::into)).as_deref() != refusal
-    }
-
-    fn entries(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,7 +119,7 @@ mod tests {
         insert("lost:443", &[]);
         assert_eq!(hosts(&names, "192.0.2.2:443"), "lost:443 192.0.2.2:443");
         (0..1_000).for_each(|n| insert(&format!("n{n}:443"), &["192.0.2.1:443"]));
-        assert_eq!(names.entries().len(), MAX_NAMES);
+        assert_eq!(names.0.lock().len(), MAX_NAMES);
         assert_eq!(names.hosts_of("192.0.2.1:443".parse().unwrap()).len(), MAX_TRIED + 1);
     }
 }
