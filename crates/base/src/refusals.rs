@@ -111,3 +111,38 @@ impl Write for Field {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_gets_its_share_and_the_next_line_counts_the_rest() {
+        let mut limiter = Limiter::default();
+        let now = Instant::now();
+        assert_eq!((0..1_000).filter_map(|_| limiter.admit("flooder", now)).count(), 50);
+        assert_eq!(limiter.admit("other", now), Some(950));
+        assert_eq!(limiter.admit("other", now), Some(0));
+        let later = now + Duration::from_secs(1);
+        assert_eq!((0..1_000).filter_map(|_| limiter.admit("flooder", later)).count(), 10);
+    }
+
+    #[test]
+    fn many_callers_exceed_neither_the_total_rate_nor_a_fixed_memory() {
+        let mut limiter = Limiter::default();
+        let start = Instant::now();
+        let mut lines = 0;
+        for ms in 0..=60_000 {
+            let now = start + Duration::from_millis(ms);
+            lines += limiter.admit(&ms.to_string(), now).iter().count();
+            assert!(limiter.callers.len() <= 200);
+        }
+        assert_eq!(lines, 200 + 60 * 50);
+    }
+
+    #[test]
+    fn a_field_is_one_short_line() {
+        assert_eq!(field(&"a\n\u{1b}[2J\u{202e} \"ä\""), r#"a\n\u{1b}[2J\u{202e} "ä""#);
+        assert_eq!(field(&"ä".repeat(10_000)), "ä".repeat(MAX_FIELD_BYTES / 2) + "...");
+    }
+}

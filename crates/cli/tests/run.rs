@@ -416,3 +416,17 @@ fn a_second_process_with_the_same_key_ends_the_first_with_a_code_of_its_own() {
         node.await_value("mine", "new");
     }
 }
+
+#[test]
+fn rust_log_adds_refused_requests_to_the_log() {
+    for filter in ["debug", "knhk_mesh::refusals=debug"] {
+        let folder = Folder::new();
+        let node = Node::start_with(&folder.path("a"), &[], command().env("RUST_LOG", filter));
+        assert_eq!(node.get("absent"), None);
+        let line = node.logged("refused");
+        assert_eq!(line["level"], "debug");
+        assert_eq!(line["caller"], "no token on the socket");
+        assert!(line["request"].as_str().unwrap().starts_with("GET /v1/keys/"), "{line}");
+        assert!(line["cause"].as_str().unwrap().starts_with("not_found: "), "{line}");
+    }
+}

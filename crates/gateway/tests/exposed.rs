@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::Node;
+use crate::refusals::{capture, logged_once};
 
 /// The server `web` at the node ada, whose path `/a2a` is exposed, and a caller at the node bob.
 struct Pair {
@@ -314,4 +315,23 @@ async fn the_error_of_a_server_that_does_not_answer_names_its_node() {
     let pair = Pair::start().await;
     let response = pair.answered("/", "").await;
     assert!(response.contains(" 502 ") && response.contains("at the node ada, "), "{response}");
+}
+
+#[tokio::test]
+async fn the_hop_that_refuses_a_call_logs_it_without_its_path() {
+    let pair = Pair::start().await;
+    capture();
+    rest(send(&pair.host, "GET /s3cret/x", "").await).await;
+    logged_once(&["a call to web from 127.0.0.1:", "the path does not begin with the secret"]);
+
+    rest(pair.send("GET", "/s3cret/../x?s3cret", "").await).await;
+    let caller = format!("node {}", pair.bob.mesh.node_id());
+    let line = logged_once(&[&caller, "the path could lead out"]);
+    assert!(!line.contains(&pair.base), "{line}");
+
+    let address = pair.server.local_addr().unwrap();
+    let call = pair.send("GET", "/s3cret", "").await;
+    drop(accept(&pair.server).await);
+    rest(call).await;
+    logged_once(&[&caller, &format!("http://{address} does not answer")]);
 }

@@ -12,6 +12,7 @@ mod mail;
 mod pages;
 mod picture;
 mod questions;
+mod refusals;
 mod resume;
 mod rights;
 mod tokens;

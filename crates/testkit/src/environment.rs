@@ -8,7 +8,8 @@ use std::sync::Once;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Variables with these prefixes configure a node.
-const SETTINGS: [&str; 5] = ["KNHK_MESH_", "OTEL_", "AWS_", "NOTIFY_SOCKET", "TRACEPARENT"];
+const SETTINGS: [&str; 6] =
+    ["KNHK_MESH_", "RUST_LOG", "OTEL_", "AWS_", "NOTIFY_SOCKET", "TRACEPARENT"];
 
 /// The path of the `knhk-mesh` binary, which cargo builds for the tests of the command line.
 pub fn binary() -> PathBuf {

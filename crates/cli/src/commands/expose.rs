@@ -13,6 +13,7 @@ use crate::control::link::Link;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
+use crate::node::log::{LibraryEvents, Log};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::allow_open_files;
@@ -73,7 +74,8 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn expose(Expose { name, url, connection }: Expose, json: bool) -> Result<(), Failure> {
-    let (link, operation) = (Link::to(&connection)?, operations::Expose::new(name, url));
+    let link = Link::to(&connection)?;
+    let operation = operations::Expose::new(name, url);
     let mut states = link.stream(operation.clone()).await?;
     let mut is_first = true;
     loop {
@@ -112,8 +114,11 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
     // A node that does not run is an error only at the start.
     link.client().await?;
     let mut reach = Forwarder::default();
-    (reach.socket, reach.node, reach.address) = (link.socket, connection.number, name.clone());
-    (reach.agent, reach.token) = (as_agent, token_file.as_deref().map(read_token).transpose()?);
+    reach.socket = link.socket;
+    reach.node = connection.number;
+    reach.address = name.clone();
+    reach.agent = as_agent;
+    reach.token = token_file.as_deref().map(read_token).transpose()?;
     let warning = probe(&reach, &connection).await?;
     // With a lower limit, further connections wait.
     let _ = allow_open_files(OPEN_FILES);
@@ -127,6 +132,7 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
     if let Some(why) = warning {
         eprint(&format!("warning: {}; calls get the status 502 meanwhile\n", escaped(&why)));
     }
+    LibraryEvents::write_on_request(Log::new(None, json)?);
     serving.await;
     Ok(())
 }
@@ -134,7 +140,8 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
 /// Fails if calls cannot work, and returns a warning if they may work later. An agent that is
 /// unknown has until `--timeout` to appear, because both commands may have been started together.
 async fn probe(reach: &Forwarder, connection: &ConnectionFlags) -> Result<Option<String>, Failure> {
-    let (mut retry, mut last) = (Retry::forever(), None);
+    let mut retry = Retry::forever();
+    let mut last = None;
     let probing = timeout(connection.request_timeout(), async {
         loop {
             match reach.probe().await.map_err(Failure::from) {

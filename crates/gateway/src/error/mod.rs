@@ -1,12 +1,15 @@
 //! The format of all errors: `{"error":{"code":"not_found","message":"...","help":"..."}}`.
 
+mod cause;
 mod code;
 
 use std::fmt;
 
+use axum::Extension;
 use axum::http::StatusCode;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
+use knhk_mesh::refusals::RefusalLog;
 use knhk_mesh::{MissingRight, Stopped, WriteError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -139,7 +142,9 @@ impl IntoResponse for Error {
         let challenge =
             (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
         let retry = self.retry_after().map(|seconds| [(RETRY_AFTER, seconds)]);
-        (status, challenge, retry, axum::Json(Failed { error: self })).into_response()
+        // The server logs it when the response leaves, which is where it knows the caller.
+        let for_log = RefusalLog::is_enabled().then(|| Extension(self.clone()));
+        (status, challenge, retry, for_log, axum::Json(Failed { error: self })).into_response()
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream;
 use knhk_mesh::config::is_name;
+use knhk_mesh::refusals::RefusalLog;
 use knhk_mesh::streams::Listener;
 use knhk_mesh::{Agent, Attached};
 use schemars::JsonSchema;
@@ -82,13 +83,14 @@ async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> 
     let agent = Agent::new(wanted.name, &[SERVER_SKILL]);
     let attached = call.host.node.attach(agent.clone())?;
     let (states, events) = watch::channel(Exposed::default());
-    let serving = accept(attached.listen(), Arc::clone(&call.host), Arc::clone(&server));
+    let refusals = Arc::clone(&call.served.refusals);
+    let serving = accept(attached.listen(), Arc::clone(&call.host), Arc::clone(&server), refusals);
     let mut task = JoinSet::new();
     task.spawn(async move {
         tokio::select! {
             biased;
             () = serving => {}
-            _ = follow_card(&call.host, &server, (agent, attached), &states) => {}
+            () = follow_card(&call.host, &server, agent, attached, &states) => {}
         }
     });
     let events = stream::unfold((events, task), |(mut events, task)| async move {
@@ -100,11 +102,17 @@ async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> 
 }
 
 /// Serves calls until the node stops. Dropping the future ends those that are open.
-async fn accept(mut listener: Listener, host: Arc<Host>, server: Arc<ServerUrl>) {
+async fn accept(
+    mut listener: Listener,
+    host: Arc<Host>,
+    server: Arc<ServerUrl>,
+    refusals: Arc<RefusalLog>,
+) {
     let mut calls = JoinSet::new();
     while let Some(accepted) = listener.accept().await {
         while calls.try_join_next().is_some() {}
-        calls.spawn(upstream::serve(Arc::clone(&host), Arc::clone(&server), accepted));
+        let refusals = Arc::clone(&refusals);
+        calls.spawn(upstream::serve(Arc::clone(&host), Arc::clone(&server), refusals, accepted));
     }
 }
 
@@ -112,9 +120,10 @@ async fn accept(mut listener: Listener, host: Arc<Host>, server: Arc<ServerUrl>)
 async fn follow_card(
     host: &Host,
     server: &ServerUrl,
-    (mut agent, mut attached): (Agent, Attached),
+    mut agent: Agent,
+    mut attached: Attached,
     states: &watch::Sender<Exposed>,
-) -> Option<()> {
+) {
     loop {
         let card = match timeout(CARD_TIMEOUT, upstream::fetch_card(server)).await {
             Ok(card) => card.map_err(|error| error.message),
@@ -128,15 +137,20 @@ async fn follow_card(
         if wanted != agent {
             // The skills of an attached agent cannot change.
             drop(attached);
-            (attached, agent) = match host.node.attach(wanted.clone()) {
-                Ok(attached) => (attached, wanted),
+            attached = match host.node.attach(wanted.clone()) {
+                Ok(attached) => {
+                    agent = wanted;
+                    attached
+                }
                 Err(why) => {
                     problem = Some(format!("the skills of the card are not in the index: {why}"));
-                    (host.node.attach(agent.clone()).ok()?, agent)
+                    let Ok(attached) = host.node.attach(agent.clone()) else { return };
+                    attached
                 }
             };
         }
-        let (address, url) = (attached.address(), server.to_string());
+        let address = attached.address();
+        let url = server.to_string();
         let skills = agent.skills.iter().filter(|it| *it != SERVER_SKILL).cloned().collect();
         let state = Exposed { address, url, skills, problem };
         states.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
+use knhk_mesh::refusals::RefusalLog;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use subtle::ConstantTimeEq;
 use tokio::io::AsyncWriteExt;
@@ -58,6 +59,7 @@ struct Endpoint {
     forwarder: Forwarder,
     port: u16,
     secret: String,
+    refusals: RefusalLog,
 }
 
 impl Forwarder {
@@ -67,7 +69,7 @@ impl Forwarder {
     /// Why a call would fail.
     pub fn probe(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let response = self.call(Request::new(Body::empty()), "", (PROBE, "1")).await?;
+            let response = self.call(Request::new(Body::empty()), "", PROBE, "1").await?;
             let status = response.status();
             if status.is_success() {
                 return Ok(());
@@ -87,7 +89,8 @@ impl Forwarder {
         let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
         let secret = data_encoding::HEXLOWER.encode(&secret);
         let url = format!("http://127.0.0.1:{port}/{secret}/");
-        Ok((url, serve(listener, Arc::new(Endpoint { forwarder: self, port, secret }))))
+        let endpoint = Endpoint { forwarder: self, port, secret, refusals: RefusalLog::default() };
+        Ok((url, serve(listener, Arc::new(endpoint))))
     }
 
     /// Sends `request` for the path `rest` to the node, with one further header.
@@ -95,7 +98,8 @@ impl Forwarder {
         &self,
         mut request: Request<Body>,
         rest: &str,
-        (name, value): (&'static str, &str),
+        name: &'static str,
+        value: &str,
     ) -> Result<Response, Error> {
         let address = utf8_percent_encode(&self.address, NON_ALPHANUMERIC);
         retarget(&mut request, "node", &format!("{CALL_PATH}{address}{rest}"))?;
@@ -132,8 +136,8 @@ fn serve(listener: TcpListener, endpoint: Arc<Endpoint>) -> BoxFuture<'static, (
                 connections.join_next().await;
             }
             match listener.accept().await {
-                Ok((socket, _)) => {
-                    drop(connections.spawn(Arc::clone(&endpoint).serve_client(socket)));
+                Ok((socket, peer)) => {
+                    drop(connections.spawn(Arc::clone(&endpoint).serve_client(socket, peer)));
                 }
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             }
@@ -142,12 +146,17 @@ fn serve(listener: TcpListener, endpoint: Arc<Endpoint>) -> BoxFuture<'static, (
 }
 
 impl Endpoint {
-    async fn serve_client(self: Arc<Self>, mut socket: TcpStream) {
+    async fn serve_client(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr) {
         // A failure only delays events.
         let _ = socket.set_nodelay(true);
+        let refuse = |error: Error| {
+            let request = format_args!("a call to {} from {peer}", self.forwarder.address);
+            self.refusals.record("a client on loopback", request, error.cause_for_log());
+            failure(error)
+        };
         let service = service_fn(|request: Request<Incoming>| {
             let response = self.forward(request.map(Body::new));
-            async { Ok::<_, Infallible>(response.await.unwrap_or_else(failure)) }
+            async { Ok::<_, Infallible>(response.await.unwrap_or_else(&refuse)) }
         });
         // After an error, the client has gone, or sees that its response is cut short.
         let _ = server_builder().serve_connection(TokioIo::new(&mut socket), service).await;
@@ -169,6 +178,6 @@ impl Endpoint {
             let message = "the path does not begin with the secret";
             return Err(Error::with_code(Code::NoSuchPath, message, help));
         }
-        self.forwarder.call(request, rest, (BASE, &format!("http://{host}/{secret}"))).await
+        self.forwarder.call(request, rest, BASE, &format!("http://{host}/{secret}")).await
     }
 }

@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::identity::NodeId;
+use knhk_mesh::refusals::RefusalLog;
 use knhk_mesh::streams::{Accepted, Stream};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -31,11 +32,22 @@ const PROXY_HEADERS: [&str; 5] =
     ["forwarded", "x-forwarded-", "x-real-ip", "x-original-", "x-rewrite-url"];
 
 /// Serves the one request of a stream. If the stream ends first, the server's connection closes.
-pub(crate) async fn serve(host: Arc<Host>, server: Arc<ServerUrl>, accepted: Accepted) {
+pub(crate) async fn serve(
+    host: Arc<Host>,
+    server: Arc<ServerUrl>,
+    refusals: Arc<RefusalLog>,
+    accepted: Accepted,
+) {
     let Accepted { node, agent, stream: Stream { io, status }, .. } = accepted;
+    let refuse = |error: Error| {
+        let by = if agent.is_empty() { "" } else { " by " };
+        let request = format_args!("a call{by}{agent} to the server at {}", server.authority);
+        refusals.record(format_args!("node {node}"), request, error.cause_for_log());
+        failure(error)
+    };
     let service = service_fn(|request: Request<Incoming>| {
-        let response = forward(&host, &server, (node, &agent), request.map(Body::new));
-        async { Ok::<_, Infallible>(response.await.unwrap_or_else(failure)) }
+        let response = forward(&host, &server, node, &agent, request.map(Body::new));
+        async { Ok::<_, Infallible>(response.await.unwrap_or_else(&refuse)) }
     });
     let connection = server_builder().keep_alive(false).serve_connection(TokioIo::new(io), service);
     // The caller notices a response that is cut short.
@@ -49,7 +61,8 @@ pub(crate) async fn serve(host: Arc<Host>, server: Arc<ServerUrl>, accepted: Acc
 async fn forward(
     host: &Host,
     server: &ServerUrl,
-    (node, agent): (NodeId, &str),
+    node: NodeId,
+    agent: &str,
     mut request: Request<Body>,
 ) -> Result<Response, Error> {
     if request.headers().contains_key(PROBE) {

@@ -18,7 +18,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use tokio::time::{Instant, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
-use super::Connection;
+use super::{Connection, Upgrade};
 use crate::error::{Error, MAX_BODY};
 use crate::operation::{
     Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, StreamItem,
@@ -29,7 +29,8 @@ use crate::{operations, proxy, wire};
 /// Adds all operations to `router`.
 pub(super) fn router(mut router: Router, served: &Served) -> Router {
     for entry in operations::all() {
-        let (path, start) = (entry.route.path, entry.route.start());
+        let path = entry.route.path;
+        let start = entry.route.start();
         let Ok(method) = MethodFilter::try_from(entry.route.method.clone()) else { continue };
         let served = served.clone();
         let handler =
@@ -78,7 +79,7 @@ async fn answer(
     if entry.route.waits || entry.route.transfers {
         connection.make_persistent(&served)?;
     }
-    let headers = headers(&parts, connection.is_from_owner);
+    let headers = headers(&parts, connection.is_from_owner());
     let wait_limit = headers.wait_limit();
     let (head, reply) = entry.run(served, Incoming { arguments, headers, origin }).await?;
     let body = match reply {
@@ -117,7 +118,9 @@ fn upgrade(
         Error::usage(format!("{} takes only the handshake of a WebSocket: {error}", wire::PATH))
     })?;
     connection.make_persistent(served)?;
-    connection.state().upgrade = Some((hyper::upgrade::on(&mut request), origin));
+    let sender = connection.sender(served, request.headers());
+    let stream = hyper::upgrade::on(&mut request);
+    connection.state.lock().upgrade = Some(Upgrade { stream, origin, sender });
     Ok(answer.map(|()| Body::empty()))
 }
 

@@ -5,10 +5,11 @@
 //! task of the connection, so those that arrive together reach the node together (ADR 0101).
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::maybe_done;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, Sink, SinkExt, Stream, StreamExt};
 use hyper::{Method, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,11 +21,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{self, Message};
 
+use super::OPERATIONS;
+use super::refusals::{Logged, Sender};
 use crate::error::{Code, Error, Failed, MAX_BODY};
 use crate::operation::{
     Arguments, Entry, Head, Headers, Incoming, Origin, Refusal, Reply, StreamItem,
 };
-use crate::operations;
 use crate::state::Served;
 use crate::wire::{self, Parts};
 
@@ -42,12 +44,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node tries to send the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each operation with its path up to the parameter, which is too slow to find for each request.
-static OPERATIONS: LazyLock<Vec<(&str, Entry)>> =
-    LazyLock::new(|| operations::all().into_iter().map(|it| (it.route.start(), it)).collect());
-
 /// Serves a connection after its handshake, until the client closes it or sends something wrong.
-pub(super) async fn serve<S>(stream: S, served: Served, origin: Origin)
+pub(super) async fn serve<S>(stream: S, served: Served, origin: Origin, sender: Arc<Sender>)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -60,6 +58,7 @@ where
         unanswered: Arc::downgrade(&unanswered),
         served,
         origin: Origin { workers: Some(Arc::default()), ..origin },
+        sender,
         out,
         unsent: Arc::new(Semaphore::new(MAX_UNSENT_BYTES)),
         tasks: JoinSet::new(),
@@ -75,6 +74,9 @@ where
     };
     let reading = async move {
         let why = requests.read(source).await;
+        if let Some(why) = &why {
+            requests.sender.disconnected(&why.reason);
+        }
         // After the timeout, the letters are delivered again.
         let _ = timeout(DRAIN_TIMEOUT, requests.finish_removals()).await;
         why
@@ -93,12 +95,15 @@ where
     .await;
 }
 
-/// A message, and its share of [`MAX_UNSENT_BYTES`], which is released once it is written.
-struct Outgoing(Message, Option<OwnedSemaphorePermit>);
+struct Outgoing {
+    message: Message,
+    /// Its share of [`MAX_UNSENT_BYTES`], which is released once it is written.
+    permit: Option<OwnedSemaphorePermit>,
+}
 
 impl From<Message> for Outgoing {
     fn from(message: Message) -> Self {
-        Outgoing(message, None)
+        Outgoing { message, permit: None }
     }
 }
 
@@ -112,7 +117,7 @@ where
     S: Sink<Message> + Unpin,
 {
     let mut unflushed = 0;
-    while let Some(Outgoing(message, _permit)) = queue.recv().await {
+    while let Some(Outgoing { message, permit: _permit }) = queue.recv().await {
         sink.feed(message).await?;
         unflushed += 1;
         if queue.is_empty() && (unflushed > 1 || Arc::strong_count(unanswered) > 1) {
@@ -131,6 +136,7 @@ where
 struct Requests {
     served: Served,
     origin: Origin,
+    sender: Arc<Sender>,
     out: mpsc::Sender<Outgoing>,
     /// The remaining budget for queued answers to GET requests, in bytes.
     unsent: Arc<Semaphore>,
@@ -224,9 +230,11 @@ impl Requests {
             }
             _ => {
                 self.last_id = id;
-                if let Err(error) = self.start(parts) {
+                let mut request =
+                    Request { id, logged: self.sender.request(parts.verb, parts.rest) };
+                if let Err(error) = self.start(parts, &mut request.logged) {
                     // If the queue is closed, the connection is ending.
-                    let _ = self.out.send(refusal(id, error.into())).await;
+                    let _ = self.out.send(request.refusal(error.into())).await;
                 }
             }
         }
@@ -240,7 +248,8 @@ impl Requests {
         }
     }
 
-    fn start(&mut self, parts: Parts<'_>) -> Result<(), Error> {
+    /// Takes `logged` if the request starts.
+    fn start(&mut self, parts: Parts<'_>, logged: &mut Option<Logged>) -> Result<(), Error> {
         let Parts { id, verb, rest: target, headers, body } = parts;
         let bytes = body.len();
         if bytes > MAX_BODY {
@@ -268,12 +277,13 @@ impl Requests {
         let out = self.out.clone();
         let send_budget = (entry.route.method == Method::GET).then(|| Arc::clone(&self.unsent));
         let unanswered = self.unanswered.upgrade();
+        let request = Request { id, logged: logged.take() };
         let task = self.tasks.spawn(async move {
             answer.as_mut().await;
             let output = answer.as_mut().take_output();
             drop((answer, unanswered));
             if let Some(output) = output {
-                send_answer(id, output, window, send_budget, &out).await;
+                send_answer(request, output, window, send_budget, &out).await;
             }
             id
         });
@@ -291,11 +301,24 @@ fn find(method: &str, path: &str) -> Result<&'static Entry, Error> {
     found.ok_or_else(|| Error::no_such_method(path, method))
 }
 
-fn refusal(id: u64, Refusal { status, error }: Refusal) -> Outgoing {
-    let retry_after = error.retry_after().map(|seconds| ("retry-after", seconds.to_string()));
-    let headers = retry_after.into_iter().collect();
-    let json = serde_json::to_string(&Failed { error }).unwrap_or_default();
-    whole_answer(id, &Head { status, headers }, &json).into()
+/// A request that waits for its answer.
+struct Request {
+    id: u64,
+    logged: Option<Logged>,
+}
+
+impl Request {
+    /// Logs the refusal, and returns its message.
+    fn refusal(&self, refusal: Refusal) -> Outgoing {
+        let Refusal { status, error } = refusal;
+        if let Some(logged) = &self.logged {
+            logged.refused(&error);
+        }
+        let retry_after = error.retry_after().map(|seconds| ("retry-after", seconds.to_string()));
+        let headers = retry_after.into_iter().collect();
+        let json = serde_json::to_string(&Failed { error }).unwrap_or_default();
+        whole_answer(self.id, &Head { status, headers }, &json).into()
+    }
 }
 
 fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message {
@@ -307,58 +330,68 @@ fn whole_answer(id: u64, Head { status, headers }: &Head, json: &str) -> Message
 
 /// Charges `answer` to the budget. If that is exhausted, the client gets `busy` instead, which is
 /// safe because a GET can be repeated.
-fn charge_budget(send_budget: Option<Arc<Semaphore>>, id: u64, answer: Message) -> Outgoing {
+fn charge_budget(
+    send_budget: Option<Arc<Semaphore>>,
+    request: &Request,
+    answer: Message,
+) -> Outgoing {
     let size = answer.len().min(MAX_UNSENT_BYTES) as u32;
     match send_budget.map(|send_budget| send_budget.try_acquire_many_owned(size)).transpose() {
-        Ok(send_budget) => Outgoing(answer, send_budget),
+        Ok(permit) => Outgoing { message: answer, permit },
         Err(_) => {
             let message = "32 MiB of answers wait for this connection to read them";
             let error = Error::with_code(Code::Busy, message, "read them, and try again");
-            refusal(id, error.with_short_retry().into())
+            request.refusal(error.with_short_retry().into())
         }
     }
 }
 
-/// Returns `None` if the connection or the request has ended before the answer did.
 async fn send_answer(
-    id: u64,
+    request: Request,
     answer: Result<(Head, Reply), Refusal>,
     window: Option<watch::Receiver<u64>>,
     send_budget: Option<Arc<Semaphore>>,
     out: &mpsc::Sender<Outgoing>,
-) -> Option<()> {
-    let send = async |text: String| out.send(Message::text(text).into()).await.ok();
-    let mut events = match answer {
-        Err(why) => return out.send(refusal(id, why)).await.ok(),
+) {
+    let outgoing = match answer {
+        Err(why) => request.refusal(why),
         Ok((head, Reply::One(json))) => {
-            let answer = charge_budget(send_budget, id, whole_answer(id, &head, &json));
-            drop(json);
-            return out.send(answer).await.ok();
+            charge_budget(send_budget, &request, whole_answer(request.id, &head, &json))
         }
-        Ok((_, Reply::Many(events))) => events,
-        Ok((_, Reply::Bytes(_))) => {
-            return out.send(refusal(id, Error::needs_http().into())).await.ok();
+        Ok((_, Reply::Bytes(_))) => request.refusal(Error::needs_http().into()),
+        Ok((_, Reply::Many(events))) => {
+            let Some(window) = window else { return };
+            return send_events(request.id, events, window, out).await;
         }
     };
-    let mut window = window?;
+    // If the queue is closed, the connection is ending.
+    let _ = out.send(outgoing).await;
+}
+
+/// Ends with the stream, the request or the connection.
+async fn send_events(
+    id: u64,
+    mut events: BoxStream<'static, StreamItem<String>>,
+    mut window: watch::Receiver<u64>,
+    out: &mpsc::Sender<Outgoing>,
+) {
+    let send = async |text: String| out.send(Message::text(text).into()).await;
     let mut sent = 0;
-    send(format!("{id} OPEN")).await?;
-    loop {
-        // Backpressure: without credit, events stay in the node's queue, which reports any that it
-        // drops.
-        window.wait_for(|allowed| sent < *allowed).await.ok()?;
-        let message = match events.next().await {
-            None => return send(format!("{id} END")).await,
-            Some(StreamItem { event: Some(json), position: Some(at) }) => {
-                format!("{id} EVENT {at}\n\n{json}")
-            }
-            Some(StreamItem { event: Some(json), position: None }) => {
-                format!("{id} EVENT\n\n{json}")
-            }
-            Some(StreamItem { event: None, position: Some(at) }) => format!("{id} EVENT {at}"),
-            Some(_) => continue,
+    let Ok(()) = send(format!("{id} OPEN")).await else { return };
+    // Backpressure: without credit, events stay in the node's queue, which reports any that it
+    // drops.
+    while window.wait_for(|allowed| sent < *allowed).await.is_ok() {
+        let Some(StreamItem { event, position }) = events.next().await else {
+            let _ = send(format!("{id} END")).await;
+            return;
+        };
+        let message = match (event, position) {
+            (Some(json), Some(at)) => format!("{id} EVENT {at}\n\n{json}"),
+            (Some(json), None) => format!("{id} EVENT\n\n{json}"),
+            (None, Some(at)) => format!("{id} EVENT {at}"),
+            (None, None) => continue,
         };
         sent += message.len() as u64;
-        send(message).await?;
+        let Ok(()) = send(message).await else { return };
     }
 }

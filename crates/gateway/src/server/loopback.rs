@@ -21,7 +21,8 @@ use subtle::ConstantTimeEq;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use super::http;
+use super::refusals::Peer;
+use super::{Accepted, http};
 use crate::error::{Code, Error, MAX_BODY};
 use crate::operation::Operation;
 use crate::operations::{Ask, PutFile};
@@ -44,7 +45,7 @@ pub struct Loopback {
 
 /// The `Host` and the bearer tokens that one port accepts.
 #[derive(Clone)]
-struct Gate {
+pub(super) struct Gate {
     address: String,
     tokens: Vec<String>,
 }
@@ -77,7 +78,8 @@ impl Loopback {
             let message = format!("{address} is not a port of 127.0.0.1");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        (self.access.address, self.fixed) = (address.to_string(), Some(listener));
+        self.access.address = address.to_string();
+        self.fixed = Some(listener);
         Ok(self)
     }
 
@@ -139,18 +141,23 @@ async fn no_page() -> Error {
 }
 
 async fn serve_at(listener: TcpListener, router: Router, gate: Gate, served: &Served) {
-    let state = Arc::new((gate, served.clone()));
+    let gate = Arc::new(gate);
+    let state = Arc::new((Arc::clone(&gate), served.clone()));
     let router = router.layer(middleware::from_fn_with_state(state, guard));
     let accept = || async {
-        let (stream, _) = listener.accept().await?;
+        let (stream, address) = listener.accept().await?;
         // A failure only delays events.
         let _ = stream.set_nodelay(true);
-        Ok(stream)
+        Ok(Accepted { stream: Box::new(stream), peer: Peer::Loopback(address) })
     };
-    super::serve_connections(super::sockets(accept), router, served.clone(), false).await;
+    super::serve_connections(super::sockets(accept), router, served.clone(), Some(gate)).await;
 }
 
-async fn guard(State(state): State<Arc<(Gate, Served)>>, request: Request, next: Next) -> Response {
+async fn guard(
+    State(state): State<Arc<(Arc<Gate>, Served)>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let (gate, served) = &*state;
     let allowed = gate.check(&request, served);
     let (parts, body) = request.into_parts();
@@ -188,6 +195,11 @@ async fn guard(State(state): State<Arc<(Gate, Served)>>, request: Request, next:
 }
 
 impl Gate {
+    /// Whether `token` is one of the node's.
+    pub(super) fn accepts(&self, token: &str) -> bool {
+        self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into())
+    }
+
     fn check(&self, request: &Request, served: &Served) -> Result<(), Error> {
         let headers = request.headers();
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
@@ -209,7 +221,7 @@ impl Gate {
             ));
         }
         let token = http::bearer(headers);
-        let has_token = self.tokens.iter().any(|own| token.as_bytes().ct_eq(own.as_bytes()).into())
+        let has_token = self.accepts(token)
             || served.freeze_token.is(token)
             || served.tokens.find(token)?.is_some();
         // The other paths are the files of the page, which are the same at every node.

@@ -56,3 +56,7 @@ pub(super) fn files() -> Router {
         router.route(path, get(move || async move { (headers, content) }))
     })
 }
+
+pub(super) fn has_file(path: &str) -> bool {
+    FILES.iter().any(|(own, ..)| *own == path)
+}

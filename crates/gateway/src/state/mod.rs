@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::health::QuotaKind;
+use knhk_mesh::refusals::RefusalLog;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -46,6 +47,7 @@ pub struct Served {
     pub(crate) freeze_token: LazySecret,
     /// The cached picture, and when it expires.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
+    pub(crate) refusals: Arc<RefusalLog>,
 }
 
 /// A semaphore that fails with `busy` instead of waiting.
@@ -91,10 +93,17 @@ impl Served {
                 (QuotaKind::Streams, Arc::clone(&streams.free), streams.limit),
             ]);
         }
-        let (tokens, freeze_token, picture) = Default::default();
-        let access = None;
-        let served =
-            Served { nodes, faults, connections, streams, access, tokens, freeze_token, picture };
+        let served = Served {
+            nodes,
+            faults,
+            connections,
+            streams,
+            access: None,
+            tokens: Arc::default(),
+            freeze_token: LazySecret::default(),
+            picture: Arc::default(),
+            refusals: Arc::default(),
+        };
         served.report_tokens();
         served
     }

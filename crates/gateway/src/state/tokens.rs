@@ -87,6 +87,11 @@ impl AgentToken {
         self.hash.get(..12).unwrap_or_default()
     }
 
+    /// Names the token in the log.
+    pub(crate) fn describe(&self) -> String {
+        format!("{} (token {})", self.agent, self.id())
+    }
+
     fn is_about_to_connect(&self) -> bool {
         self.is_unused.load(Ordering::Acquire)
             && now_ms().abs_diff(self.created_ms) < CONNECT_GRACE_MS

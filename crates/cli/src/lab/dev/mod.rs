@@ -27,7 +27,7 @@ use crate::control::socket::{self, Socket, SocketError};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::node::fixed_access::FixedAccess;
-use crate::node::log::Log;
+use crate::node::log::{LibraryEvents, Log};
 use crate::node::serving::{self, Serving};
 use crate::output::stdout;
 use crate::process;
@@ -55,6 +55,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
         args.distance.regions.get_or_insert(3);
     }
     let log = Log::new(None, output == Output::Json)?;
+    LibraryEvents::write_on_request(log);
     let plan = Arc::new(Plan::new(&args, seed, log).await?);
     if args.exercise {
         exercise::network(&plan)?;

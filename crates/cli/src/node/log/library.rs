@@ -13,21 +13,28 @@ use super::{Field, Log, text};
 
 /// How many events may wait for standard error. Further ones are dropped.
 const QUEUE_CAPACITY: usize = 256;
+/// How the targets of this project's crates begin.
+const PROJECT: &str = "knhk_mesh";
 
 /// The events of the library that are not in the log yet.
 pub(crate) struct LibraryEvents(Receiver<Entry>);
 
 impl LibraryEvents {
-    /// Collects the events from now on. `RUST_LOG=debug` adds the errors that peers can cause, of
-    /// which there may be many.
+    /// Collects the events from now on. `RUST_LOG=debug` adds refused requests and the errors that
+    /// peers can cause, of which there may be many.
     pub(crate) fn collect() -> Self {
         let (events, waiting) = sync_channel(QUEUE_CAPACITY);
-        let is_verbose =
-            std::env::var("RUST_LOG").is_ok_and(|level| level.eq_ignore_ascii_case("debug"));
-        let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
-        // A process runs one node, so it has no subscriber yet.
-        let _ = tracing::subscriber::set_global_default(Forwarder { events, finest });
+        let verbose = verbose_targets(&std::env::var("RUST_LOG").unwrap_or_default());
+        // A process runs one command, so it has no subscriber yet.
+        let _ = tracing::subscriber::set_global_default(Forwarder { events, verbose });
         LibraryEvents(waiting)
+    }
+
+    /// For commands that have no log of their own: writes the events only if `RUST_LOG` asks.
+    pub(crate) fn write_on_request(log: Log) {
+        if !verbose_targets(&std::env::var("RUST_LOG").unwrap_or_default()).is_empty() {
+            LibraryEvents::collect().write_to(log);
+        }
     }
 
     /// Writes the collected events and all later ones to `log`.
@@ -46,6 +53,21 @@ impl LibraryEvents {
             log.warn("the errors of the library are not logged", &[("why", text(&why))]);
         }
     }
+}
+
+/// The prefixes of the targets of this project for which `filter` asks for the level `debug`. It
+/// has the usual form of `RUST_LOG`: `LEVEL`, `TARGET=LEVEL` or `TARGET`, separated by commas.
+fn verbose_targets(filter: &str) -> Vec<String> {
+    let verbose_target = |directive: &str| {
+        let (target, level) = match directive.split_once('=') {
+            Some(both) => both,
+            None if directive.starts_with(PROJECT) => (directive, "debug"),
+            None => (PROJECT, directive),
+        };
+        let is_verbose = level.parse().is_ok_and(|level: Level| level >= Level::DEBUG);
+        (is_verbose && target.starts_with(PROJECT)).then(|| target.to_owned())
+    };
+    filter.split(',').map(str::trim).filter_map(verbose_target).collect()
 }
 
 #[derive(PartialEq, Debug)]
@@ -82,16 +104,19 @@ impl Visit for Entry {
 /// Takes the events of this project's crates, and ignores spans.
 struct Forwarder {
     events: SyncSender<Entry>,
-    finest: Level,
+    /// The prefixes of the targets whose `debug` events it takes too.
+    verbose: Vec<String>,
 }
 
 impl Subscriber for Forwarder {
     fn enabled(&self, of: &Metadata<'_>) -> bool {
-        of.is_event() && *of.level() <= self.finest && of.target().starts_with("knhk_mesh")
+        let is_verbose = self.verbose.iter().any(|prefix| of.target().starts_with(prefix));
+        let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
+        of.is_event() && *of.level() <= finest && of.target().starts_with(PROJECT)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(self.finest.into())
+        Some(if self.verbose.is_empty() { LevelFilter::INFO } else { LevelFilter::DEBUG })
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -120,10 +145,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn rust_log_selects_the_debug_events_of_this_project() {
+        for filter in ["debug", "DEBUG", "trace", "knhk_mesh", "quinn=off, knhk_mesh=debug"] {
+            assert_eq!(verbose_targets(filter), ["knhk_mesh"], "{filter}");
+        }
+        assert_eq!(verbose_targets("info,knhk_mesh::refusals=debug"), ["knhk_mesh::refusals"]);
+        for filter in ["", "info", "quinn", "quinn=debug", "knhk_mesh=warn"] {
+            assert!(verbose_targets(filter).is_empty(), "{filter}");
+        }
+    }
+
+    #[test]
     fn only_events_of_the_library_are_logged_and_each_is_one_line() {
         let (events, waiting) = sync_channel(2);
         let forged = "a\nwarn \u{1b}[2J";
-        tracing::subscriber::with_default(Forwarder { events, finest: Level::INFO }, || {
+        tracing::subscriber::with_default(Forwarder { events, verbose: Vec::new() }, || {
             tracing::warn!(target: "quinn", "of a dependency");
             tracing::debug!(target: "knhk_mesh::leaders", "a detail");
             tracing::warn!(target: "knhk_mesh::leaders", why = %forged, tries = 3, "no {forged}");
