@@ -5,6 +5,7 @@ mod agents;
 mod claims;
 mod exposed;
 mod headers;
+mod internals;
 mod limits;
 mod long;
 mod loopback;
@@ -23,6 +24,8 @@ mod values;
 use std::path::PathBuf;
 
 use knhk_mesh::Mesh;
+// The modules that `internals` includes import from `crate::error`.
+use knhk_mesh_gateway as error;
 use knhk_mesh_gateway::operations::CreateToken;
 use knhk_mesh_gateway::tokens::NewToken;
 use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};

@@ -11,6 +11,10 @@ use knhk_mesh_core::messages::Message;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::prometheus;
+use crate::registry::metric;
+use crate::table::Table;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A partition lasts at least this long, so that dials time out.
 const PARTITION_TIME: Duration = Duration::from_secs(5);
@@ -170,4 +174,22 @@ fn tamper(message: &Message) -> Message {
         }
         other => other.clone(),
     }
+}
+
+/// The text of `/metrics` for a number of equal `regions` called `a`. Each has one node for each of
+/// the `samples`, which it has measured as its lag, its disk usage and its latency to `peer_region`.
+#[doc(hidden)]
+#[must_use]
+pub fn sample_page(regions: usize, peer_region: &'static str, samples: &[f64]) -> String {
+    let mut region = Table::default();
+    for sample in samples {
+        let mut node = Table::default();
+        for series in
+            [metric::peer_latency(peer_region), metric::gossip_lag(), metric::disk_usage()]
+        {
+            node.record(series, *sample);
+        }
+        region.merge(&node);
+    }
+    prometheus::render(vec![("a", region); regions])
 }

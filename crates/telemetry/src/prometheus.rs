@@ -88,7 +88,7 @@ pub(crate) fn page(regions: &Regions) -> String {
     render(regions.iter().map(|(name, region)| (&name[..], region.metrics())).collect())
 }
 
-fn render(mut tables: Vec<(&str, Table)>) -> String {
+pub(crate) fn render(mut tables: Vec<(&str, Table)>) -> String {
     let series = |point: &Point| if point.buckets.is_empty() { 1 } else { point.buckets.len() + 2 };
     if tables.iter().flat_map(|(_, table)| table.0.values()).map(series).sum::<usize>()
         >= MERGE_HISTOGRAMS_AT
@@ -153,34 +153,4 @@ fn lines(name: &str, series: &Series, Point { value, buckets }: &Point, region: 
         out += &format!("{name}_bucket{{{labels},le=\"{bound}\"}} {count}\n");
     }
     out + &format!("{name}_sum{{{labels}}} {value}\n{name}_count{{{labels}}} {count}\n")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::registry::metric;
-
-    #[test]
-    fn nodes_add_up_and_many_regions_share_their_histograms() {
-        let mut region = Table::default();
-        for value in [0.5, 2.0] {
-            let mut node = Table::default();
-            for series in [metric::peer_latency("\"\n"), metric::gossip_lag(), metric::disk_usage()]
-            {
-                node.record(series, value);
-            }
-            region.merge(&node);
-        }
-        let page = render(vec![("a", region.clone())]);
-        for line in [
-            r#"mesh_gossip_lag_seconds{mesh_region="a"} 2"#,
-            r#"mesh_disk_usage_bytes{mesh_region="a"} 2.5"#,
-            r#"_bucket{mesh_region="a",mesh_peer_region="\"\n",le="0.5"} 1"#,
-            r#"le="+Inf"} 2"#,
-        ] {
-            assert!(page.contains(&format!("{line}\n")), "{line} in {page}");
-        }
-        let page = render(vec![("a", region); 200]);
-        assert!(page.contains(r#"_count{mesh_region="all",mesh_peer_region="\"\n"} 400"#));
-    }
 }

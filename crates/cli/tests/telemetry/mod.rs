@@ -2,6 +2,7 @@
 
 mod collector;
 mod delivery;
+mod internals;
 mod registry;
 mod secured;
 mod traces;
@@ -155,4 +156,21 @@ fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
     node.logged("collector reached again");
     assert!(get("/dashboards/global_overview.json").contains("\"panels\""));
     assert!(get("/dashboards/regional_health.json").starts_with("HTTP/1.1 404"));
+}
+
+#[test]
+fn nodes_add_up_and_many_regions_share_their_histograms() {
+    let page_of =
+        |regions| knhk_mesh_telemetry::exercise::sample_page(regions, "\"\n", &[0.5, 2.0]);
+    let page = page_of(1);
+    for line in [
+        r#"mesh_gossip_lag_seconds{mesh_region="a"} 2"#,
+        r#"mesh_disk_usage_bytes{mesh_region="a"} 2.5"#,
+        r#"_bucket{mesh_region="a",mesh_peer_region="\"\n",le="0.5"} 1"#,
+        r#"le="+Inf"} 2"#,
+    ] {
+        assert!(page.contains(&format!("{line}\n")), "{line} in {page}");
+    }
+    let page = page_of(200);
+    assert!(page.contains(r#"_count{mesh_region="all",mesh_peer_region="\"\n"} 400"#));
 }

@@ -105,3 +105,37 @@ fn crates_depend_in_one_direction() {
         ]
     );
 }
+
+/// A library with `test = false` is not compiled for unit tests, so one in it would never run.
+fn unit_tests_run(tree: &Tree) -> Vec<Violation> {
+    let mut out = Vec::new();
+    for manifest in &tree.files {
+        let Some(folder) = manifest.path.strip_suffix("Cargo.toml") else { continue };
+        if !manifest.text.contains("[lib]\ntest = false") {
+            continue;
+        }
+        for file in tree.rust().filter(|file| file.path.starts_with(&format!("{folder}src/"))) {
+            for ((line, text), (_, next)) in file.lines().zip(file.lines().skip(1)) {
+                let is_test = text.trim() == "#[test]" || text.trim().starts_with("#[tokio::test");
+                if is_test && !next.trim().starts_with("#[ignore") {
+                    let say = "this test never runs; Cargo.toml says where the crate's tests are";
+                    out.push(Violation::new(&file.path, line, say));
+                }
+            }
+        }
+    }
+    out
+}
+
+#[test]
+fn a_library_that_is_not_compiled_for_unit_tests_has_none() {
+    holds(unit_tests_run);
+    let files = [
+        ("crates/a/Cargo.toml", "[lib]\ntest = false\n"),
+        ("crates/a/src/lib.rs", "#[test]\n#[ignore]\nfn a() {}\n#[tokio::test]\nasync fn b() {}\n"),
+        ("crates/a/tests/main.rs", "#[test]\nfn a() {}\n"),
+        ("crates/b/Cargo.toml", ""),
+        ("crates/b/src/lib.rs", "#[test]\nfn a() {}\n"),
+    ];
+    assert_eq!(found(unit_tests_run, &files), ["crates/a/src/lib.rs:4"]);
+}

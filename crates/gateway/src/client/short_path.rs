@@ -48,7 +48,7 @@ impl ShortPath {
     }
 
     /// In /tmp, the link's path is no longer than one in /proc. TMPDIR is long on macOS.
-    fn through_link(folder: &Path, name: &Path) -> io::Result<ShortPath> {
+    pub(super) fn through_link(folder: &Path, name: &Path) -> io::Result<ShortPath> {
         let mut private = tempfile::Builder::new();
         let private = private.permissions(Permissions::from_mode(0o700)).tempdir_in("/tmp")?;
         let link = private.path().join("d");
@@ -60,26 +60,5 @@ impl ShortPath {
 impl AsRef<Path> for ShortPath {
     fn as_ref(&self) -> &Path {
         &self.path
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::net::{UnixListener, UnixStream};
-
-    use super::*;
-
-    #[test]
-    fn without_proc_a_link_leads_to_a_deep_socket_and_leaves_nothing_behind() {
-        let top = tempfile::tempdir().unwrap();
-        let (folder, name) = (top.path().join("d".repeat(200)), "s".repeat(78));
-        std::fs::create_dir(&folder).unwrap();
-        let short = || ShortPath::through_link(&folder, name.as_ref()).unwrap();
-        let _listener = UnixListener::bind(short()).unwrap();
-        let path = short();
-        UnixStream::connect(&path).unwrap();
-        let private = path.as_ref().ancestors().nth(2).unwrap().to_owned();
-        drop(path);
-        assert!(!private.exists() && folder.join(&name).exists());
     }
 }

@@ -1,4 +1,5 @@
-//! Benchmarks the recorder: `cargo test --release -p knhk-mesh-telemetry -- --ignored --nocapture`.
+//! Benchmarks the recorder:
+//! `cargo test --release -p knhk-mesh-telemetry --lib -- --ignored --nocapture`.
 
 use std::hint::black_box;
 

@@ -2,8 +2,6 @@
 //! the `OTEL_*` variables, which may be meant for other programs (ADR 0080).
 
 mod target;
-#[cfg(test)]
-mod tests;
 mod variables;
 
 use std::time::Duration;
@@ -38,7 +36,7 @@ pub(crate) struct Batching {
     pub(crate) queue_capacity: usize,
 }
 
-const DEFAULT_BATCHING: Batching =
+pub(crate) const DEFAULT_BATCHING: Batching =
     Batching { interval: Duration::from_secs(1), size: 512, queue_capacity: 8_192 };
 
 /// Which spans are recorded.

@@ -1,9 +1,12 @@
 //! The variables mean what the specification of OpenTelemetry says. Nothing is sent here.
 
+use std::time::Duration;
+
+use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::config_file::{self, FlagValue};
 
-use super::Protocol::{Grpc, Http};
-use super::*;
+use super::settings::Protocol::{Grpc, Http};
+use super::settings::{DEFAULT_BATCHING, Otlp, Sampler, Target};
 
 const FILE: &str = "observability: {otel_endpoint: 'file:1', trace_sample_rate: 0.5}";
 
@@ -100,13 +103,14 @@ fn the_sampler_the_batches_and_the_resource_follow_their_variables() {
     assert_eq!(sampler(own), (0.1, true));
     let variables = "OTEL_METRIC_EXPORT_INTERVAL=50 OTEL_BLRP_MAX_QUEUE_SIZE=9 \
                      OTEL_SERVICE_NAME=b OTEL_RESOURCE_ATTRIBUTES=service.name=a%2C";
-    let Otlp { batches, resource, warnings, .. } = read(FILE, None, variables).0;
+    let otlp = read(FILE, None, variables).0;
+    let Otlp { batches, resource, .. } = &otlp;
     assert_eq!(
         (batches[0].interval.as_millis(), batches[1], batches[2].queue_capacity),
         (50, DEFAULT_BATCHING, 9)
     );
     assert_eq!(resource.iter().map(|(_, value)| &value[..]).collect::<Vec<_>>(), ["a,", "b"]);
-    assert_eq!(warnings, []);
+    assert_eq!(otlp.warnings(), []);
 }
 
 #[test]

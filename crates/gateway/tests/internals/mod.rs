@@ -1,0 +1,21 @@
+//! Tests of private modules. Their source is included here, which costs less than compiling the
+//! whole library again for unit tests.
+#![allow(dead_code, unreachable_pub, reason = "the tests use only a part of each module")]
+
+#[path = "../../src/proxy/addresses.rs"]
+mod addresses;
+#[path = "../../src/state/page_tokens.rs"]
+mod page_tokens;
+#[path = "../../src/client/short_path.rs"]
+mod short_path;
+#[path = "../../src/state/tokens.rs"]
+mod tokens;
+#[path = "../../src/server/unix_socket.rs"]
+mod unix_socket;
+#[path = "../../src/wire.rs"]
+mod wire;
+
+mod framing;
+mod server_urls;
+mod sockets;
+mod token_table;
