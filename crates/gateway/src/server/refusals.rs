@@ -11,7 +11,7 @@ use knhk_mesh::refusals::RefusalLog;
 use super::page;
 use crate::error::Error;
 use crate::state::Served;
-use crate::{operations, proxy, wire};
+use crate::{proxy, wire};
 
 /// A longer word of an unknown path or method could be a token, which has 16 characters or more.
 const MAX_WORD_BYTES: usize = 15;

@@ -133,10 +133,7 @@ impl Mesh {
             self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(needed)?;
         }
         let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
-        let within = u64::try_from(grant.within.as_millis()).unwrap_or(u64::MAX);
-        // The text has whole seconds, in 32 bits.
-        let seconds = trust.now().0.saturating_add(within) / 1_000;
-        let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
+        let until = expiry(trust.now(), grant.within);
         let for_many = grant.uses.is_none();
         let mesh = self.mesh_id();
         let inviter = self.node_id();
@@ -242,4 +239,11 @@ impl Mesh {
     pub async fn rotate(&self) -> Result<(), BindError> {
         self.handle().rotate_tls_key().await.ok_or(Stopped)?
     }
+}
+
+/// When an invitation ends. Its text has whole seconds, in 32 bits.
+fn expiry(now: WallMs, within: Duration) -> WallMs {
+    let within = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
+    let seconds = now.0.saturating_add(within) / 1_000;
+    WallMs(seconds.min(u32::MAX.into()) * 1_000)
 }

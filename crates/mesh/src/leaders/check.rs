@@ -190,7 +190,7 @@ impl Leaders {
         let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
         let mut obstacle = obstacle(&voters, (self.own_disk(scope), is_offline), recover);
         let is_voter = |node: &NodeId| known.as_ref().is_some_and(|known| known.names(node.0));
-        let doubts = view.trust().doubts().recent();
+        let doubts = view.trust().doubts.lock().recent();
         let is_clock =
             doubts.iter().any(|(node, it)| is_voter(node) && matches!(it, Doubt::FarClock(_)));
         if is_clock && obstacle.kind == ObstacleKind::VotersAbsent {

@@ -120,10 +120,9 @@ impl Monitor {
 
     /// Reports `gauge` as the quota `kind`, in place of an earlier one.
     pub(crate) fn set_gauge(&self, kind: QuotaKind, gauge: Gauge) {
-        if let Ok(mut gauges) = self.gauges.lock() {
-            gauges.retain(|(other, _)| *other != kind);
-            gauges.push((kind, gauge));
-        }
+        let mut gauges = self.gauges.lock();
+        gauges.retain(|(other, _)| *other != kind);
+        gauges.push((kind, gauge));
     }
 
     /// Reports the open calls among `streams` as a quota, and returns `streams`.

@@ -372,7 +372,8 @@ mod tests {
     async fn a_watch_resumes_as_long_as_the_changes_since_are_kept() {
         let mut watchers = Watchers::default();
         let tasks = || (Scope::Mesh, Bytes::from("task/"));
-        let start = Start::After(watchers.add(tasks(), Start::Now, BTreeSet::new).lock().read);
+        let start =
+            Start::After(watchers.add(tasks(), Start::Now, BTreeSet::new).state.lock().read);
         offer(&mut watchers, "task/1");
         (1..LOG_CAPACITY).for_each(|_| offer(&mut watchers, "other"));
         assert_eq!(next_of(&watchers.add(tasks(), start, BTreeSet::new)).await, "task/1");

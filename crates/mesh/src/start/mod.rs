@@ -129,9 +129,8 @@ pub(crate) fn node(
         let mut running = launch(options, start, joined.operator, open_store).await?;
         running.leaders.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
         if has_pass {
-            running
-                .tasks
-                .spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
+            let receive = fleet::receive_applications(running.handle.clone(), secret.is_some());
+            running.tasks.spawn(receive.map(drop));
         }
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
@@ -160,26 +159,22 @@ async fn launch(
     operator: Option<Arc<Keypair>>,
     open_store: OpenStore,
 ) -> Result<Running, JoinError> {
-    let folder = options.data_dir.clone();
-    let mesh = options.config.genesis.mesh_id();
+    let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
     let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
     let Opened { store, others, restored, kept, logs, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
-    let local_addr = transport.local_addr();
-    let node_id = keypair.node_id();
+    let (local_addr, node_id) = (transport.local_addr(), keypair.node_id());
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let restored = (Restored { new_key, ..restored }, kept);
-    let clock = Clock::start(options.clock.clone());
-    let trust = transport.trust();
+    let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
     let (discovery, addresses) = Discovery::find(&options, &transport, &clock).await;
     let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
-    let config = config::Settings::new(config)?;
-    let now = clock.now();
+    let (config, now) = (config::Settings::new(config)?, clock.now());
     let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
@@ -188,13 +183,10 @@ async fn launch(
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
-    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
-    let quota = options.file_quota;
-    let handle = owner.handle();
-    let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
+    let ((owner, commands), quota) = (NodeOwner::new(Arc::clone(&budgets)), options.file_quota);
+    let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
-    let leaders = Leaders::start(context, logs).await;
-    let shared = Shared::default();
+    let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
     let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, (folder.clone(), quota)).await;
     let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
     let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
