@@ -177,7 +177,7 @@ fn tamper(message: &Message) -> Message {
 }
 
 /// The text of `/metrics` for a number of equal `regions` called `a`. Each has one node for each of
-/// the `samples`, which it has measured as its lag, its disk usage and its latency to `peer_region`.
+/// the `samples`, which is its lag, its disk usage and its latency to `peer_region`.
 #[doc(hidden)]
 #[must_use]
 pub fn sample_page(regions: usize, peer_region: &'static str, samples: &[f64]) -> String {
