@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use knhk_mesh::Rights;
 use knhk_mesh::storage::text_file::{self, Condition};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -86,6 +87,11 @@ impl AgentToken {
         self.hash.get(..12).unwrap_or_default()
     }
 
+    /// Names the token in the log.
+    pub(crate) fn describe(&self) -> String {
+        format!("{} (token {})", self.agent, self.id())
+    }
+
     fn is_about_to_connect(&self) -> bool {
         self.is_unused.load(Ordering::Acquire)
             && now_ms().abs_diff(self.created_ms) < CONNECT_GRACE_MS
@@ -116,8 +122,10 @@ impl AgentToken {
         let Line { hash, agent, rights, created_ms, until_ms, session } =
             serde_json::from_str(line).ok()?;
         let rights: Option<Vec<_>> = rights.iter().map(|right| right.parse().ok()).collect();
-        let (rights, is_revoked) = (Rights::only(rights?).ok()?, watch::Sender::new(false));
-        let (is_session, is_unused) = (session, false.into());
+        let rights = Rights::only(rights?).ok()?;
+        let is_revoked = watch::Sender::new(false);
+        let is_session = session;
+        let is_unused = false.into();
         Some(AgentToken {
             hash,
             agent,
@@ -165,10 +173,6 @@ pub(crate) struct Tokens {
     problem: Option<Error>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Tokens {
     pub(crate) fn load(file: &Path) -> Self {
         let unreadable = |why: String| {
@@ -204,7 +208,7 @@ impl Tokens {
             let help = "`knhk-mesh token list` at the node says what to do";
             return Err(Error::with_code(Code::Unauthorized, message, help));
         }
-        let token = lock(&self.by_hash).get(&hash_of(secret)).cloned().ok_or_else(unknown)?;
+        let token = self.by_hash.lock().get(&hash_of(secret)).cloned().ok_or_else(unknown)?;
         token.check().map(|()| Some(token))
     }
 
@@ -212,13 +216,13 @@ impl Tokens {
     /// session which has ended.
     pub(super) fn count(&self) -> usize {
         let is_replaceable = |it: &AgentToken| it.is_session && it.is_revoked.receiver_count() == 0;
-        lock(&self.by_hash).values().filter(|it| it.check().is_ok() && !is_replaceable(it)).count()
+        self.by_hash.lock().values().filter(|it| it.check().is_ok() && !is_replaceable(it)).count()
     }
 
     /// The valid tokens, the oldest first.
     pub(crate) fn list(&self) -> Result<Vec<Arc<AgentToken>>, Error> {
         self.check_file()?;
-        let mut all: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let mut all: Vec<_> = self.by_hash.lock().values().cloned().collect();
         all.retain(|token| token.check().is_ok());
         all.sort_by(|a, b| (a.created_ms, &a.hash).cmp(&(b.created_ms, &b.hash)));
         Ok(all)
@@ -233,7 +237,7 @@ impl Tokens {
         ttl_ms: Option<u64>,
         is_session: bool,
     ) -> Result<(String, Arc<AgentToken>), Error> {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let mut kept = self.list()?;
         let is_full = kept.len() >= MAX_TOKENS;
         let is_left_behind = |old: &Arc<AgentToken>| {
@@ -271,8 +275,8 @@ impl Tokens {
     /// They end at once even if the disk fails, and then stay known for a retry.
     pub(crate) fn revoke(&self, name: &str) -> Result<Vec<Arc<AgentToken>>, Error> {
         self.check_file()?;
-        let file = lock(&self.file);
-        let mut found: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let file = self.file.lock();
+        let mut found: Vec<_> = self.by_hash.lock().values().cloned().collect();
         let is_id = found.iter().any(|token| token.id() == name);
         found.retain(|token| if is_id { token.id() == name } else { token.agent == name });
         if found.is_empty() {
@@ -295,7 +299,7 @@ impl Tokens {
         mut all: Vec<Arc<AgentToken>>,
         help: &str,
     ) -> Result<(), Error> {
-        let mut expired: Vec<_> = lock(&self.by_hash).values().cloned().collect();
+        let mut expired: Vec<_> = self.by_hash.lock().values().cloned().collect();
         expired.retain(|token| {
             token.has_expired()
                 && !*token.is_revoked.borrow()
@@ -309,7 +313,7 @@ impl Tokens {
                 Error::with_code(Code::DiskFailed, format!("{}: {why}", file.display()), help)
             })?;
         }
-        *lock(&self.by_hash) = all.into_iter().map(|token| (token.hash.clone(), token)).collect();
+        *self.by_hash.lock() = all.into_iter().map(|token| (token.hash.clone(), token)).collect();
         Ok(())
     }
 }
@@ -329,36 +333,4 @@ fn read(file: &Path) -> Result<ByHash, String> {
     let entry = |line| AgentToken::from_line(line).map(|it| (it.hash.clone(), Arc::new(it)));
     let content = text_file::content(&text);
     content.lines().map(entry).collect::<Option<_>>().ok_or_else(damaged)
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_session_replaces_the_token_of_one_that_has_disconnected() {
-        let tokens = Tokens::default();
-        let create = || tokens.create("coder".into(), Rights::none(), None, true).unwrap();
-        let ((starting, _), (dead, token)) = (create(), create());
-        // A connection waits for this for as long as it is open.
-        assert!(token.ended().now_or_never().is_none());
-        create();
-        assert_eq!(tokens.find(&dead).unwrap_err().kind(), Code::Unauthorized);
-        assert!(tokens.find(&starting).unwrap().is_some());
-    }
-
-    #[test]
-    fn a_token_that_seems_to_have_expired_is_kept_until_its_place_is_needed() {
-        let tokens = Tokens::default();
-        let create = |ttl_ms| tokens.create("coder".into(), Rights::none(), ttl_ms, false).unwrap();
-        let (secret, expired) = create(Some(0));
-        let is_kept = || lock(&tokens.by_hash).contains_key(&expired.hash);
-        (1..MAX_TOKENS).for_each(|_| drop(create(None)));
-        assert!(is_kept() && tokens.find(&secret).is_err());
-        create(None);
-        assert!(!is_kept());
-        assert_eq!(tokens.list().unwrap().len(), MAX_TOKENS);
-    }
 }

@@ -133,12 +133,10 @@ impl Mesh {
             self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(needed)?;
         }
         let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
-        let within = u64::try_from(grant.within.as_millis()).unwrap_or(u64::MAX);
-        // The text has whole seconds, in 32 bits.
-        let seconds = trust.now().0.saturating_add(within) / 1_000;
-        let until = WallMs(seconds.min(u32::MAX.into()) * 1_000);
+        let until = expiry(trust.now(), grant.within);
         let for_many = grant.uses.is_none();
-        let (mesh, inviter) = (self.mesh_id(), self.node_id());
+        let mesh = self.mesh_id();
+        let inviter = self.node_id();
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
         let has_group_of_admin = self.inner.leaders.context.announcements.has_group_of_admin();
         if !rights.is_all() {
@@ -150,7 +148,7 @@ impl Mesh {
         {
             made.require_version_3(role == Role::Admin);
         }
-        role.add_to(&mut trust.lock().invitations, &made, grant, rights);
+        role.add_to(&mut trust.state.lock().invitations, &made, grant, rights);
         trust.save_invitations().await?;
         Ok(made)
     }
@@ -210,7 +208,7 @@ impl Mesh {
     /// [`AdmissionError`]; they may be open again after a restart.
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
-        let ended = trust.lock().invitations.end_all();
+        let ended = trust.state.lock().invitations.end_all();
         trust.save_invitations().await?;
         Ok(ended)
     }
@@ -241,4 +239,11 @@ impl Mesh {
     pub async fn rotate(&self) -> Result<(), BindError> {
         self.handle().rotate_tls_key().await.ok_or(Stopped)?
     }
+}
+
+/// When an invitation ends. Its text has whole seconds, in 32 bits.
+fn expiry(now: WallMs, within: Duration) -> WallMs {
+    let within = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
+    let seconds = now.0.saturating_add(within) / 1_000;
+    WallMs(seconds.min(u32::MAX.into()) * 1_000)
 }

@@ -18,9 +18,10 @@ mod open;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use futures_util::FutureExt;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
@@ -29,6 +30,7 @@ use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::rng::mix;
 use knhk_mesh_core::time::Now;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -86,7 +88,7 @@ pub(crate) struct Running {
     pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
-    tasks: JoinSet<Option<()>>,
+    tasks: JoinSet<()>,
 }
 
 /// The key with which a node starts, and the seed of its random choices.
@@ -117,7 +119,8 @@ pub(crate) fn node(
         let key = open_key(identity, options.data_dir.clone()).await?;
         let keypair = Arc::new(key.keypair);
         if let Some(folder) = options.data_dir.clone() {
-            let (keypair, mesh) = (Arc::clone(&keypair), options.config.genesis.mesh_id());
+            let keypair = Arc::clone(&keypair);
+            let mesh = options.config.genesis.mesh_id();
             blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
         }
         let new_key = key.made || key.unused.is_some();
@@ -129,18 +132,14 @@ pub(crate) fn node(
         let mut running = launch(options, start, joined.operator, open_store).await?;
         running.leaders.voters.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
         if has_pass {
-            running
-                .tasks
-                .spawn(fleet::receive_applications(running.handle.clone(), secret.is_some()));
+            let receive = fleet::receive_applications(running.handle.clone(), secret.is_some());
+            running.tasks.spawn(receive.map(drop));
         }
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
         {
-            running.tasks.spawn(boxed(start_first(
-                Arc::clone(&running.leaders.voters),
-                first,
-                until,
-            )));
+            let voters = Arc::clone(&running.leaders.voters);
+            running.tasks.spawn(boxed(start_first(voters, first, until)));
         }
         if joined.has_founded {
             match init(&running.leaders.voters, None).await {
@@ -304,22 +303,23 @@ fn serve_requests(
 /// Adds the tasks that publish the agents, forward envelopes, collect the stored contents of queue
 /// tasks, and mark agents that hold a lease as working.
 fn spawn_background(
-    mut tasks: JoinSet<Option<()>>,
+    mut tasks: JoinSet<()>,
     (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
     leaders: &Arc<Leaders>,
     handle: &NodeHandle,
-) -> JoinSet<Option<()>> {
+) -> JoinSet<()> {
     tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
-    tasks.spawn(boxed(forwarder::run(handle.clone())));
-    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders))));
+    tasks.spawn(boxed(forwarder::run(handle.clone()).map(drop)));
+    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders)).map(drop)));
     for scope in knhk_mesh_core::identity::Scope::ALL {
         let context = Arc::clone(&leaders.context);
-        tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
+        tasks
+            .spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope).map(drop)));
     }
     let agents = Arc::clone(agents);
     let client = Arc::clone(&leaders.client);
     tasks.spawn(boxed(async move {
-        client.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await
+        client.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await;
     }));
     tasks
 }
