@@ -6,6 +6,7 @@ use knhk_mesh::Filter;
 use knhk_mesh_gateway::exposed::Exposed;
 use knhk_mesh_gateway::operations::{Expose, RevokeToken};
 use knhk_mesh_gateway::{Code, EventStream, Forwarder, Loopback, Served};
+use knhk_mesh_testkit::refusals::{capture, logged_once};
 use knhk_mesh_testkit::{InTime, agree, eventually, invited, on_loopback};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,7 +14,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::Node;
-use crate::refusals::{capture, logged_once};
 
 /// The server `web` at the node ada, whose path `/a2a` is exposed, and a caller at the node bob.
 struct Pair {

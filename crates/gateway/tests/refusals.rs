@@ -1,81 +1,17 @@
 //! The debug log of refused requests: who was refused and why, without secrets, at a bounded rate.
 
-use std::cell::RefCell;
-use std::fmt::Debug;
-use std::sync::Once;
-
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::operations::{GetKey, GetStatus, RevokeToken};
 use knhk_mesh_gateway::{Loopback, MAX_BODY, Served};
+use knhk_mesh_testkit::refusals::{SECRET, capture, logged_once, take_lines};
 use knhk_mesh_testkit::{InTime, on_loopback};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::Instant;
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
-use tracing::field::Field;
-use tracing::span::{Attributes, Id, Record};
-use tracing::subscriber::Interest;
-use tracing::{Event, Metadata, Subscriber};
 
 use crate::Node;
-
-/// What the tests put wherever a request can hold a secret.
-const SECRET: &str = "s3cret";
-
-thread_local! {
-    /// The lines of this thread's test, if it captures them.
-    static LINES: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
-}
-
-/// The global subscriber, because `tracing` caches what is enabled across threads.
-struct Capture;
-
-impl Subscriber for Capture {
-    fn register_callsite(&self, _: &Metadata<'_>) -> Interest {
-        Interest::sometimes()
-    }
-
-    fn enabled(&self, of: &Metadata<'_>) -> bool {
-        of.target() == "knhk_mesh::refusals" && LINES.with_borrow(Option::is_some)
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        let mut values = Vec::new();
-        event.record(&mut |_: &Field, value: &dyn Debug| values.push(format!("{value:?}")));
-        let line = values.join(" | ").replace('"', "");
-        LINES.with_borrow_mut(|lines| lines.as_mut().unwrap().push(line));
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn enter(&self, _: &Id) {}
-    fn exit(&self, _: &Id) {}
-}
-
-/// Enables the log for the servers that run on this thread.
-pub(crate) fn capture() {
-    static INSTALLED: Once = Once::new();
-    INSTALLED.call_once(|| tracing::subscriber::set_global_default(Capture).unwrap());
-    LINES.set(Some(Vec::new()));
-}
-
-fn take_lines() -> Vec<String> {
-    LINES.replace(Some(Vec::new())).unwrap()
-}
-
-/// Checks that exactly one line is new, with all `parts` and without [`SECRET`], and returns it.
-#[track_caller]
-pub(crate) fn logged_once(parts: &[&str]) -> String {
-    let [line] = take_lines().try_into().unwrap_or_else(|all| panic!("{parts:?}: {all:?}"));
-    assert!(parts.iter().all(|part| line.contains(part)), "{parts:?}: {line}");
-    assert!(!line.contains(SECRET), "{line}");
-    line
-}
 
 /// Sends one request, and waits until the server has closed the connection.
 async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str, head: &str, body: &str) {

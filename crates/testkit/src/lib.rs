@@ -7,6 +7,7 @@
 //! | run any other child process | [`command`] or [`program`], and then [`Run`] |
 //! | wait in a blocking test | [`until`] |
 //! | wait in an asynchronous test | [`eventually`], [`within`], [`InTime`] |
+//! | read the log of refused requests | [`refusals`] |
 //!
 //! Any other wait is limited by a watchdog: a test that has used the harness, and then makes no
 //! call to it for ten minutes, ends the whole run.
@@ -18,6 +19,7 @@ mod folder;
 mod in_process;
 mod pipe;
 mod process;
+pub mod refusals;
 mod wait;
 mod watchdog;
 

@@ -1,7 +1,7 @@
 //! The top-level modules of each crate stand in layers, and a module uses only layers below its
 //! own. So there is no import cycle. A name that the crate root re-exports counts as the module
 //! that it comes from. The root itself is above all layers, and only its constants are for
-//! everybody.
+//! everybody. The same holds inside `leaders`, the largest module.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use super::source::{CodePath, Source};
 use super::tree::Tree;
 use super::{Violation, found, holds};
 
+/// A crate, or a module with layers of its own.
 struct Crate {
     /// Its root file.
     root: &'static str,
@@ -77,6 +78,46 @@ const MESH: Crate = Crate {
     beside: &[("life", "leaders"), ("survey", "agents")],
 };
 
+const LEADERS: Crate = Crate {
+    root: "crates/mesh/src/leaders/mod.rs",
+    layers: &[
+        &["settings", "members", "timeouts", "verifier", "validation", "rights", "refusal"],
+        &["announcements"],
+        &["context"],
+        &["client", "raft"],
+        &["merge", "server"],
+        &["group"],
+        &["recovery"],
+        &["status", "waiting"],
+    ],
+    beside: &[],
+};
+
+const RAFT: Crate = Crate {
+    root: "crates/mesh/src/leaders/raft/mod.rs",
+    layers: &[
+        &["log"],
+        &["comparison", "log_copy"],
+        &["remote"],
+        &["voter"],
+        &["learners", "contents", "compaction"],
+        &["rollback"],
+    ],
+    beside: &[],
+};
+
+const GROUP: Crate = Crate {
+    root: "crates/mesh/src/leaders/group/mod.rs",
+    layers: &[
+        &["choice", "exclusion"],
+        &["duties", "regions"],
+        &["reconfigurer"],
+        &["voters"],
+        &["bootstrap", "following", "hand_over", "handlers", "repair"],
+    ],
+    beside: &[],
+};
+
 const SIM: Crate = Crate {
     root: "crates/sim/src/lib.rs",
     layers: &[
@@ -136,12 +177,18 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] = &[CORE, BASE, NET, TABLE, MESH, SIM, TELEMETRY, GATEWAY, CLI];
+const CRATES: &[Crate] =
+    &[CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.
     fn folder(&self) -> &'static str {
         self.root.trim_end_matches(|c| c != '/')
+    }
+
+    /// The modules between the crate root and its root: `["leaders", "raft"]`, or none.
+    fn ancestors(&self) -> Vec<&'static str> {
+        self.folder().split_terminator('/').skip_while(|part| *part != "src").skip(1).collect()
     }
 
     /// The number of the layer of `module`, from 1.
@@ -171,6 +218,7 @@ impl Crate {
     fn violations(&self, tree: &Tree) -> Vec<Violation> {
         let Some(root) = tree.get(self.root) else { return Vec::new() };
         let names = self.names_in(root);
+        let ancestors = self.ancestors();
         let mut out = Vec::new();
         for file in tree.shipped(self.folder()).filter(|file| file.path != self.root) {
             let module = self.module_of(file);
@@ -182,7 +230,7 @@ impl Crate {
             };
             for path in file.paths() {
                 let depth = module.len() + file.depth_at(path.line);
-                let Some(name) = name_in_root(depth, &path.segments) else { continue };
+                let Some(name) = name_in_root(&ancestors, depth, &path.segments) else { continue };
                 let Some(used) = names.get(name).map_or(Some(name), Option::as_deref) else {
                     continue;
                 };
@@ -190,7 +238,7 @@ impl Crate {
                     _ if used == user || self.beside.contains(&(user, used)) => continue,
                     Some(layer) if layer < own => continue,
                     Some(layer) => format!("{used} (layer {layer})"),
-                    None => format!("`{used}` of the crate root"),
+                    None => format!("`{used}` of the root"),
                 };
                 let say = format!(
                     "{user} (layer {own}) uses {what}; move what both need below, or pass it in"
@@ -202,14 +250,17 @@ impl Crate {
     }
 }
 
-/// The name in the crate root through which a path leads, if it is written `depth` modules below.
-fn name_in_root(depth: usize, segments: &[String]) -> Option<&str> {
+/// The name in a root through which a path leads, if it is written `depth` modules below that root.
+fn name_in_root<'a>(ancestors: &[&str], depth: usize, segments: &'a [String]) -> Option<&'a str> {
     let segments = Vec::from_iter(segments.iter().map(String::as_str).skip_while(|s| *s == "self"));
     let ups = segments.iter().take_while(|segment| **segment == "super").count();
-    match segments[..] {
-        ["crate", name, ..] => Some(name),
-        _ => segments.get(ups).copied().filter(|_| ups == depth),
-    }
+    let (skipped, rest) = match segments[..] {
+        ["crate", ..] => (0, &segments[1..]),
+        // A path may also leave the root, and enter it again.
+        _ => (ancestors.len().checked_sub(ups.checked_sub(depth)?)?, &segments[ups..]),
+    };
+    let entered = &ancestors[skipped..];
+    rest.get(entered.len()).copied().filter(|_| rest[..entered.len()] == *entered)
 }
 
 fn modules_use_lower_layers(tree: &Tree) -> Vec<Violation> {
@@ -263,18 +314,19 @@ fn a_planted_cycle_is_found_in_every_crate() {
         let (low, high) = (one.layers[0][0], one.layers[one.layers.len() - 1][0]);
         let [low_file, high_file] = [low, high].map(|name| format!("{}{name}.rs", one.folder()));
         let root = format!("mod {low}; mod {high};\npub use {high}::{{High, Other as Renamed}};");
-        let down = format!("use crate::{low}::Low;");
+        let path = [vec!["crate"], one.ancestors()].concat().join("::");
+        let down = format!("use {path}::{low}::Low;");
         let with = |text: &str| {
             let files = [(one.root, &*root), (&*high_file, &*down), (&*low_file, text)];
             found(modules_use_lower_layers, &files)
         };
         assert_eq!(with(""), [""; 0]);
         for up in [
-            format!("use crate::{high}::High;"),
+            format!("use {path}::{high}::High;"),
             format!("use super::{high}::High;"),
-            format!("use crate::{{{low}, {high}::{{inner::{{High}}}}}};"),
-            format!("fn f() {{ crate::{high}::g() }}"),
-            "use crate::High;".into(),
+            format!("use {path}::{{{low}, {high}::{{inner::{{High}}}}}};"),
+            format!("fn f() {{ {path}::{high}::g() }}"),
+            format!("use {path}::High;"),
             "use super::Renamed;".into(),
         ] {
             assert_eq!(with(&up), [format!("{low_file}:1")], "{up}");

@@ -8,6 +8,7 @@ mod histories;
 mod merge;
 mod prefetch;
 mod recovery;
+mod refusals;
 mod rollback;
 mod slow;
 mod tasks;

@@ -18,7 +18,7 @@ use crate::leaders::verifier::Verifier;
 use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
-use crate::protocol::{Action, Holder, Name, NodeKey, Outcome, PAGE, Query, typed};
+use crate::protocol::{Action, Holder, Name, Outcome, PAGE, Query, typed};
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
 /// far away.

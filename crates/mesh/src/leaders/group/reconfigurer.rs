@@ -10,10 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh_core::admission::Pass;
 use knhk_mesh_core::config::Level;
-use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::node::Node;
+use knhk_mesh_core::identity::Scope;
 use openraft::{ChangeMembers, LogId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -24,14 +22,11 @@ use super::duties::{announce, until_leading};
 use super::regions::defer_other_regions;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::leaders::members::{
-    has_stopped, is_gone, is_outdated, reaches, reads_version, until_unlinked,
-};
+use crate::leaders::members::{reaches, until_unlinked};
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::raft::rollback::{MAX_ASKED, compare_with};
 use crate::leaders::raft::voter::{Voter, has_entry};
 use crate::leaders::timeouts::CHECK_EVERY;
-use crate::node_task::NodeView;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
 use candidates::candidates;

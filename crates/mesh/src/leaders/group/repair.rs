@@ -62,7 +62,7 @@ async fn repair(voters: &Voters, scope: Scope) {
         Ok(Some((log, is_original))) => voters.resume(log, is_original, &mut tasks).await,
         Ok(None) => voters.set_log_fault(scope, Some(LogFault::Missing(group))),
         Err(why) => {
-            voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }))
+            voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
         }
     }
 }

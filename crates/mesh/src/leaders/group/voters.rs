@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use futures_util::FutureExt as _;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
@@ -26,7 +25,6 @@ use crate::leaders::raft::{compaction, contents, learners, rollback};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::server::Service;
 use crate::protocol::GroupId;
-use crate::protocol::attempts::Fingerprint;
 use crate::protocol::copies::LogPosition;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::fingerprint;
