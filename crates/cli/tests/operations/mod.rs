@@ -4,9 +4,9 @@ mod chart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::sync::{Mutex, PoisonError};
 
 use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Node, Run, program, text, until_within};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::common::repository;
@@ -77,7 +77,7 @@ fn an_operator_examines_three_regions_with_curl() {
 fn follow_the_guide(only_curl: bool) {
     // Both tests use the same ports.
     static PORTS: Mutex<()> = Mutex::new(());
-    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let _ports = PORTS.lock();
     let folder = &folder_with_deploy();
     // The system does not hand these ports to other tests. Links use UDP, and metrics TCP.
     let ports = format!(":{}", 1_000 + std::process::id() % 1_000);
