@@ -50,15 +50,20 @@ enum Class {
 impl Class {
     fn of(request: &Request) -> Self {
         match request {
-            Request::Voter(..) | Request::Join(_) | Request::Stop { .. } => Class::Raft,
-            Request::Survey(_) | Request::HasLeader(_) => Class::Relayed,
-            Request::Leader(_, Query::ReadQueue(_, TaskQuery::Wait { .. })) => Class::Waiting,
-            Request::Leader(_, Query::TaskRequests(all))
+            Request::Voter { .. } | Request::Join(_) | Request::Stop { .. } => Class::Raft,
+            Request::Survey { .. } | Request::HasLeader { .. } => Class::Relayed,
+            Request::Leader {
+                query: Query::ReadQueue { query: TaskQuery::Wait { .. }, .. },
+                ..
+            } => Class::Waiting,
+            Request::Leader { query: Query::TaskRequests(all), .. }
                 if matches!(all[..], [TaskRequest { op: TaskOp::Prefetch(_), .. }]) =>
             {
                 Class::Waiting
             }
-            Request::Leader(_, Query::ReadQueue(_, query)) if query.is_scan() => Class::Scan,
+            Request::Leader { query: Query::ReadQueue { query, .. }, .. } if query.is_scan() => {
+                Class::Scan
+            }
             _ => Class::Other,
         }
     }
@@ -67,8 +72,10 @@ impl Class {
 /// Each action on a claim or a task takes a permit, however many share a request.
 fn permits_for(request: &Request) -> u32 {
     match request {
-        Request::Leader(_, Query::Claims(all)) => all.len().clamp(1, PAGE + 1) as u32,
-        Request::Leader(_, Query::TaskRequests(all)) => all.len().clamp(1, PAGE + 1) as u32,
+        Request::Leader { query: Query::Claims(all), .. } => all.len().clamp(1, PAGE + 1) as u32,
+        Request::Leader { query: Query::TaskRequests(all), .. } => {
+            all.len().clamp(1, PAGE + 1) as u32
+        }
         _ => 1,
     }
 }
@@ -146,14 +153,14 @@ impl Dispatcher {
         let Leaders { voters, recoveries, .. } = &**leaders;
         let asker = from.node;
         match request {
-            Request::Agents(filter, after) => {
+            Request::Agents { filter, after } => {
                 Ok(Answer::Agents(agents.page(&filter, &after).await))
             }
             Request::Totals => {
                 let totals = handle.totals().await.ok_or(Stopped)?.ok_or(NotHere("totals"))?;
                 Ok(Answer::Totals(totals.encode()))
             }
-            Request::Survey(path) => {
+            Request::Survey { path } => {
                 let report = survey::ask_along(handle, &path).await;
                 report.map(Answer::Survey).ok_or(NotHere("a report from that path"))
             }
@@ -166,14 +173,14 @@ impl Dispatcher {
                     handle.read_now(move |view| discovery::seen::of_peer(view, &asker)).await;
                 seen.ok_or(Stopped)?.map(Answer::SeenAt).ok_or(NotHere("a direct link"))
             }
-            Request::Leader(region, query) => {
+            Request::Leader { region, query } => {
                 let answer = voters.on_query(from, &region, query).await?;
                 Ok(leaders.context.verifier.tampered(answer))
             }
-            Request::Seat(region, id) => {
+            Request::Seat { region, voter: id } => {
                 Ok(Answer::Seat(leaders.diagnostics.seat(&region, id).into()))
             }
-            Request::HasLeader(region) => match leaders.client.has_leader(&region).await {
+            Request::HasLeader { region } => match leaders.client.has_leader(&region).await {
                 true => Ok(Answer::Yes),
                 false => Err(RefusalCause::NoLeader),
             },
@@ -181,7 +188,7 @@ impl Dispatcher {
                 Some(true) => Ok(Answer::Yes),
                 Some(false) | None => Err(RefusalCause::MayKnowGroup),
             },
-            Request::LiveLog(queue, fence, offsets) => {
+            Request::LiveLog { queue, fence, offsets } => {
                 if !queue.region.is_empty() && queue.region != from.region {
                     return Err(RefusalCause::CallerOutsideRegion);
                 }
@@ -196,15 +203,19 @@ impl Dispatcher {
             Request::Inbox(_) => Err(NotHere("that inbox")),
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
             _ if !from.may_lead => Err(RefusalCause::MayNotLead),
-            Request::Recover(region) => recoveries.on_recover(asker.0, &region).await,
-            Request::CopyPart(region, copy, offset) => {
+            Request::Recover { region } => recoveries.on_recover(asker.0, &region).await,
+            Request::CopyPart { region, copy, offset } => {
                 recoveries.on_copy_part(asker.0, &region, copy, offset).await
             }
-            Request::CompareLog(group, end) => voters.on_compare_log(&group, end).await,
-            Request::DiscardLog(group, id) => voters.on_discard_log(asker.0, &group, id).await,
-            Request::HasContents(id, applied) => voters.on_has_contents(id, applied).await,
+            Request::CompareLog { group, end } => voters.on_compare_log(&group, end).await,
+            Request::DiscardLog { group, voter: id } => {
+                voters.on_discard_log(asker.0, &group, id).await
+            }
+            Request::HasContents { voter: id, applied } => {
+                voters.on_has_contents(id, applied).await
+            }
             Request::Join(group) => voters.on_join(asker.0, group).await,
-            Request::Voter(id, rpc) => voters.on_rpc(asker.0, id, *rpc).await,
+            Request::Voter { voter: id, rpc } => voters.on_rpc(asker.0, id, *rpc).await,
             Request::Stop { region, for_good } => voters.on_stop(asker.0, &region, for_good).await,
         }
     }
@@ -213,8 +224,8 @@ impl Dispatcher {
 /// What a request is about, for the log. It has no body or result.
 fn describe(request: &Request) -> Cow<'static, str> {
     Cow::Borrowed(match request {
-        Request::Leader(_, query) => return describe_query(query).into(),
-        Request::Voter(_, rpc) => match **rpc {
+        Request::Leader { query, .. } => return describe_query(query).into(),
+        Request::Voter { rpc, .. } => match **rpc {
             Rpc::Heartbeat { .. } => "Raft heartbeat",
             Rpc::PreVote { .. } => "Raft pre-vote",
             Rpc::Vote { .. } => "Raft vote",

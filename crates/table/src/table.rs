@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::quotas::Use;
 use crate::protocol::tasks::Part;
 use crate::protocol::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
-    VoterId,
+    StoredLease, VoterAddress,
 };
 use crate::tasks::Tasks;
 pub use version_2::Frozen;
@@ -39,10 +40,10 @@ pub struct Table {
     /// Whether the initial import is complete, so that the table takes requests.
     pub is_open: bool,
     /// Who was appointed to found the group of each region.
-    pub founders: BTreeMap<String, (VoterId, NodeKey)>,
+    pub founders: BTreeMap<String, VoterAddress>,
     clock: Duration,
     last_fence: u64,
-    leases: BTreeMap<Name, Lease>,
+    leases: BTreeMap<Name, StoredLease>,
     by_end: BTreeSet<(Duration, Name)>,
     by_node: BTreeMap<NodeKey, usize>,
     changes: VecDeque<Lease>,
@@ -60,6 +61,15 @@ pub struct Table {
     done_by_node: BTreeMap<NodeKey, usize>,
     #[serde(skip)]
     claim_events: events::ClaimEvents,
+}
+
+/// How many claims a table has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClaimCounts {
+    /// Those that somebody holds.
+    pub held: u64,
+    /// Those that are done.
+    pub done: u64,
 }
 
 impl Table {
@@ -82,9 +92,9 @@ impl Table {
 
     fn execute(&mut self, command: Command) -> Outcome {
         match command {
-            Command::Claim(name, holder, action) => return self.claim(name, holder, action),
-            Command::Appoint(region, voter, node) => {
-                self.founders.entry(region).or_insert((voter, node));
+            Command::Claim { name, holder, action } => return self.claim(name, holder, action),
+            Command::Appoint { region, voter, node } => {
+                self.founders.entry(region).or_insert(VoterAddress { id: voter, node });
             }
             Command::Import(import) if !self.is_open => {
                 import.leases.into_iter().for_each(|lease| self.insert(lease));
@@ -97,13 +107,13 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.import(part, self.clock);
             }
-            Command::WallClock(unix_ms) => {
+            Command::WallClock { unix_ms } => {
                 self.is_version_2 = true;
                 self.tasks.set_wall_clock(unix_ms, self.clock);
             }
             Command::Exclude(nodes) => self.exclude(nodes),
-            Command::Moved(region) => self.tasks.forget_region(&region),
-            Command::Begin(random) => {
+            Command::Moved { region } => self.tasks.forget_region(&region),
+            Command::Begin { random } => {
                 self.is_version_2 = true;
                 self.tasks.begin_events(random);
             }
@@ -132,7 +142,7 @@ impl Table {
             (Action::Take(ttl) | Action::Renew(ttl), Some(lease), Some(ClaimState::Held)) => {
                 let fence = lease.fence;
                 self.insert(Lease { left: ttl.max(lease.left), ..lease });
-                Outcome::Granted(fence)
+                Outcome::Granted { fence }
             }
             (Action::Take(_), Some(lease), _) => Outcome::Taken(Box::new(lease)),
             (Action::Done, Some(lease), Some(ClaimState::Held)) => self.mark_done(lease, DONE_FOR),
@@ -154,27 +164,32 @@ impl Table {
         let lease = Lease { name, holder, fence, state: ClaimState::Held, left: ttl };
         self.note(lease.clone());
         self.insert(lease);
-        Outcome::Granted(fence)
+        Outcome::Granted { fence }
     }
 
     /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
     /// this is the pair that is closer to its limit.
-    pub fn quota_of(&self, node: &NodeKey) -> (usize, usize) {
-        let quota =
-            |own: usize, all: usize| (own, MAX_CLAIMS.saturating_sub(all - own).div_ceil(2));
+    pub fn quota_of(&self, node: &NodeKey) -> Use<u32> {
+        let quota = |own: usize, all: usize| Use {
+            used: own as u32,
+            limit: MAX_CLAIMS.saturating_sub(all - own).div_ceil(2) as u32,
+        };
         let own = self.by_node.get(node).copied().unwrap_or(0);
         if !self.is_version_2 {
             return quota(own, self.leases.len());
         }
-        let done = quota(self.done_by_node.get(node).copied().unwrap_or(0), self.done);
-        let held = quota(own - done.0, self.leases.len() - self.done);
-        if done.0 as u64 * held.1 as u64 > held.0 as u64 * done.1 as u64 { done } else { held }
+        let own_done = self.done_by_node.get(node).copied().unwrap_or(0);
+        let done = quota(own_done, self.done);
+        let held = quota(own - own_done, self.leases.len() - self.done);
+        let is_done_fuller = u64::from(done.used) * u64::from(held.limit)
+            > u64::from(held.used) * u64::from(done.limit);
+        if is_done_fuller { done } else { held }
     }
 
-    fn insert(&mut self, mut lease: Lease) {
+    fn insert(&mut self, lease: Lease) {
         self.remove(&lease.name);
-        lease.left = lease.left.saturating_add(self.clock);
-        self.by_end.insert((lease.left, lease.name.clone()));
+        let lease = lease.stored_at(self.clock);
+        self.by_end.insert((lease.expires_at, lease.name.clone()));
         *self.by_node.entry(lease.holder.node).or_default() += 1;
         if lease.state == ClaimState::Done {
             *self.done_by_node.entry(lease.holder.node).or_default() += 1;
@@ -183,9 +198,9 @@ impl Table {
         self.leases.insert(lease.name.clone(), lease);
     }
 
-    fn remove(&mut self, name: &Name) -> Option<Lease> {
+    fn remove(&mut self, name: &Name) -> Option<StoredLease> {
         let (name, lease) = self.leases.remove_entry(name)?;
-        self.by_end.remove(&(lease.left, name));
+        self.by_end.remove(&(lease.expires_at, name));
         if let Some(count @ 2..) = self.by_node.remove(&lease.holder.node) {
             self.by_node.insert(lease.holder.node, count - 1);
         }
@@ -199,9 +214,9 @@ impl Table {
     }
 
     fn end(&mut self, name: &Name, state: ClaimState) {
-        if let Some(lease) = self.remove(name) {
-            self.claim_events.done.remove(name);
-            self.note(Lease { state, left: Duration::ZERO, ..lease });
+        if let Some(StoredLease { name, holder, fence, .. }) = self.remove(name) {
+            self.claim_events.done.remove(&name);
+            self.note(Lease { name, holder, fence, state, left: Duration::ZERO });
         }
     }
 
@@ -275,8 +290,8 @@ impl Table {
     }
 
     /// The numbers of held and of done claims.
-    pub fn held_and_done(&self) -> (u64, u64) {
-        ((self.leases.len() - self.done) as u64, self.done as u64)
+    pub fn claim_counts(&self) -> ClaimCounts {
+        ClaimCounts { held: (self.leases.len() - self.done) as u64, done: self.done as u64 }
     }
 
     /// The regions that have claims or tasks here.
@@ -329,7 +344,11 @@ mod tests {
 
     fn command(nonce: u64, action: Action) -> Command {
         let name = Name { region: String::new(), text: "task".into() };
-        Command::Claim(name, Holder { node: [1; 32], agent: String::new(), nonce }, action)
+        Command::Claim {
+            name,
+            holder: Holder { node: [1; 32], agent: String::new(), nonce },
+            action,
+        }
     }
 
     fn after(table: &mut Table, elapsed: Duration, nonce: u64, action: Action) -> Outcome {
@@ -341,13 +360,15 @@ mod tests {
     fn repeated_requests_have_the_same_outcome_and_a_done_claim_returns_after_thirty_days() {
         let mut table = open();
         let take = Action::Take(TTL);
-        for (action, outcome) in [(take, Outcome::Granted(1)), (Action::Done, Outcome::Applied)] {
+        for (action, outcome) in
+            [(take, Outcome::Granted { fence: 1 }), (Action::Done, Outcome::Applied)]
+        {
             (0..2).for_each(|_| assert_eq!(after(&mut table, TTL / 4, 1, action), outcome));
             assert_eq!(after(&mut table, Duration::ZERO, 2, Action::Done), Outcome::Lost);
         }
         after(&mut table, Duration::ZERO, 1, Action::Release);
         assert!(matches!(after(&mut table, DONE_FOR - TTL, 2, take), Outcome::Taken(_)));
-        assert_eq!(after(&mut table, TTL, 2, take), Outcome::Granted(2));
+        assert_eq!(after(&mut table, TTL, 2, take), Outcome::Granted { fence: 2 });
         assert_eq!(after(&mut table, TTL, 2, Action::Renew(TTL)), Outcome::Lost);
         assert!(table.by_end.is_empty() && table.by_node.is_empty());
     }
@@ -361,8 +382,8 @@ mod tests {
             table.claim(name, holder, Action::Take(TTL)) != Outcome::Full
         };
         assert!((0..3).all(|number| take(1, number)));
-        let granted = (0..).take_while(|number| take(2, *number)).count();
-        assert_eq!(table.quota_of(&[2; 32]), (granted, granted));
+        let granted = (0..).take_while(|number| take(2, *number)).count() as u32;
+        assert_eq!(table.quota_of(&[2; 32]), Use { used: granted, limit: granted });
     }
 
     #[test]
@@ -379,7 +400,7 @@ mod tests {
         });
         assert_eq!(finished.count(), MAX_CLAIMS / 2);
         let lock = after(&mut table, Duration::ZERO, 1, Action::Take(TTL));
-        assert!(matches!(lock, Outcome::Granted(_)), "{lock:?}");
+        assert!(matches!(lock, Outcome::Granted { .. }), "{lock:?}");
         assert_eq!(after(&mut table, Duration::ZERO, 1, Action::Done), Outcome::Full);
     }
 

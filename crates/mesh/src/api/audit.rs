@@ -12,7 +12,7 @@ use super::Mesh;
 use super::freezing::ValueChange;
 use crate::error::Stopped;
 use crate::leaders::validation::check_id;
-use crate::protocol::changes::{CHANGES_PER_PAGE, ChangesQuery, WorkChange, WorkKind};
+use crate::protocol::changes::{CHANGES_PER_PAGE, ChangePage, ChangesQuery, WorkChange, WorkKind};
 use crate::protocol::{ClaimError, Name, typed};
 
 /// The most changes that [`Mesh::changes_by`] returns.
@@ -68,9 +68,8 @@ impl NodeChange {
 
     fn of_work(
         scope: Scope,
-        WorkChange { at_ms, name, id, kind, number, agent }: WorkChange,
+        WorkChange { at_ms, name, id, kind, fence, count, agent }: WorkChange,
     ) -> Self {
-        let has_count = matches!(kind, WorkKind::Cleared | WorkKind::Merged) && number > 0;
         let (kind, action) = match kind {
             WorkKind::Added => ("task", "added"),
             WorkKind::Taken => ("task", "taken"),
@@ -79,7 +78,7 @@ impl NodeChange {
             WorkKind::Cancelled => ("task", "cancelled"),
             WorkKind::Retried => ("task", "retried"),
             WorkKind::Cleared => ("task", "cleared"),
-            WorkKind::Merged if has_count => ("task", "merged"),
+            WorkKind::Merged if count > 0 => ("task", "merged"),
             WorkKind::Merged => ("claim", "merged"),
             WorkKind::Held => ("claim", "held"),
             WorkKind::Done => ("claim", "done"),
@@ -93,8 +92,8 @@ impl NodeChange {
             // Language models read these, so a leader must not be able to inject free text.
             task: Some(id).filter(|id| check_id(id).is_ok()),
             agent: if is_name(&agent) { agent } else { String::new() },
-            fence: (number > 0 && !has_count).then_some(number),
-            count: has_count.then_some(number),
+            fence: (fence > 0).then_some(fence),
+            count: (count > 0).then_some(count),
             at: (at_ms > 0).then_some(WallMs(at_ms)),
         }
     }
@@ -149,7 +148,7 @@ impl Mesh {
         let context = &self.inner.leaders.context;
         let name = Name { region: context.region_of(scope).into(), text: String::new() };
         for _ in 0..=limit / CHANGES_PER_PAGE {
-            let (page, has_gap) = self
+            let ChangePage { changes: page, has_gap } = self
                 .inner
                 .leaders
                 .client

@@ -19,7 +19,7 @@ use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
 use crate::protocol::files::Content;
-use crate::protocol::tasks::Task;
+use crate::protocol::tasks::{Part, Task};
 use crate::protocol::{SavedClaims, content_of};
 use crate::storage::blob_store::RemovalPause;
 use crate::storage::with_files::Head;
@@ -43,13 +43,14 @@ pub(super) fn needed_contents(
     let mut files: Vec<_> = catalogue::all(restored, now).collect();
     files.sort_by_key(|file| Reverse(file.entry.clock));
     let mut seen = BTreeSet::new();
-    let of_tasks = saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|(queue, tasks)| {
-        let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
-        tasks
-            .iter()
-            .flat_map(Task::stored)
-            .map(move |name| (content_of(&name, scope), Some(name.node)))
-    });
+    let of_tasks =
+        saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|Part { queue, tasks }| {
+            let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
+            tasks
+                .iter()
+                .flat_map(Task::stored)
+                .map(move |name| (content_of(&name, scope), Some(name.node)))
+        });
     files
         .into_iter()
         .map(|file| (file.content, None))

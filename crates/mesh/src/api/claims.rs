@@ -134,7 +134,7 @@ impl Mesh {
         nonce: u64,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
-        let op = TaskOp::Paths(Mesh::claims_of_paths(project, paths)?, action);
+        let op = TaskOp::Paths { paths: Mesh::claims_of_paths(project, paths)?, action };
         let root = format!("path:{}", project.to_lowercase());
         let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
         self.inner.leaders.client.act_v2(name, holder, op).await

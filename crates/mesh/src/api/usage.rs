@@ -8,7 +8,7 @@ use knhk_mesh_core::identity::NodeId;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::protocol::{RequestError, typed};
+use crate::protocol::{self, RequestError, typed};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -34,13 +34,14 @@ impl Mesh {
         if node != self.node_id() && protocol.is_none_or(|protocol| protocol < 3) {
             return Ok(None);
         }
-        let (mut quotas, mut unread) =
+        let protocol::Usage { quotas, mut unread } =
             match self.handle().ask(node.0, typed::usage(), TIMEOUT).await {
                 Ok(usage) => usage,
                 Err(RequestError::Stopped) => return Err(Stopped),
                 Err(_) => return Ok(None),
             };
-        quotas.retain(|(name, ..)| is_name(name));
+        let quotas = quotas.into_iter().filter(|quota| is_name(&quota.name));
+        let quotas = quotas.map(|quota| (quota.name, quota.used, quota.limit)).collect();
         unread.retain(|(agent, _)| agent.is_empty() || is_name(agent));
         Ok(Some(Usage { quotas, unread: unread.into_iter().collect() }))
     }

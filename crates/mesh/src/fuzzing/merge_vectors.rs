@@ -21,9 +21,9 @@ fn request(text: &str, op: TaskOp) -> Command {
 fn table() -> Table {
     let (id, after) = ("a".into(), Vec::new());
     let spec = TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit: TTL, trace: None };
-    let mut commands = vec![Command::Begin(800), request("q", TaskOp::Add(vec![spec]))];
+    let mut commands = vec![Command::Begin { random: 800 }, request("q", TaskOp::Add(vec![spec]))];
     for text in ["c", "d"] {
-        let claim = |action| Command::Claim(name(text), holder(), action);
+        let claim = |action| Command::Claim { name: name(text), holder: holder(), action };
         commands.extend([Action::Take(TTL), Action::Done].map(claim));
     }
     commands.push(request("d", TaskOp::Reopen));
@@ -35,7 +35,7 @@ fn table() -> Table {
 
 pub(super) fn all() -> [(&'static str, Samples); 4] {
     let (table, events) = (table(), Events { created: 1, reset: 2, last: 3 });
-    let task = table.tasks_of("eu").remove(0).1.remove(0).into();
+    let task = table.tasks_of("eu").remove(0).tasks.remove(0).into();
     let items = vec![
         MergeItem::Head(4),
         MergeItem::Task { task, events, seen: 5 },
@@ -46,14 +46,19 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let terms = MergeTerms { last_fence: 9, adds_unfinished: true, shared_until_ms: 10 };
     let merge = request("q", TaskOp::MergeCopy(Merge { items, terms }.into()));
-    let query = |query| encode(&Request::Leader("eu".into(), Query::ReadQueue(name("q"), query)));
+    let query = |query| {
+        encode(&Request::Leader {
+            region: "eu".into(),
+            query: Query::ReadQueue { name: name("q"), query },
+        })
+    };
     let end = LogEnd { last: Some(log_id(9)), head: 300 };
     let requests = vec![
-        ("task_events", query(TaskQuery::TaskEvents(2))),
-        ("done_events", query(TaskQuery::DoneEvents(vec!["c".into()]))),
-        ("compare_log", encode(&Request::CompareLog(group(), end))),
-        ("discard_log", encode(&Request::DiscardLog(group(), 8))),
-        ("has_contents", encode(&Request::HasContents(8, 9))),
+        ("task_events", query(TaskQuery::TaskEvents { after: 2 })),
+        ("done_events", query(TaskQuery::DoneEvents { names: vec!["c".into()] })),
+        ("compare_log", encode(&Request::CompareLog { group: group(), end })),
+        ("discard_log", encode(&Request::DiscardLog { group: group(), voter: 8 })),
+        ("has_contents", encode(&Request::HasContents { voter: 8, applied: 9 })),
     ];
     let members = Some(StoredMembership::new(Some(log_id(4)), members()));
     let (id, started_alone) = (Some(8), Some(log_id(4)));
@@ -71,7 +76,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         use MergeOutcome::{Known, Merged, Rejected, Unmerged};
         Outcome::Task(TaskOutcome::Merged(vec![Known, Merged, Unmerged, Rejected]))
     };
-    let rows = table.task_query(&name("q"), &TaskQuery::TaskEvents(0), Duration::ZERO);
+    let rows = table.task_query(&name("q"), &TaskQuery::TaskEvents { after: 0 }, Duration::ZERO);
     let answers = vec![
         ("events", encode(&Answer::TaskReply(rows))),
         ("merged", encode(&Answer::Outcome(outcomes))),

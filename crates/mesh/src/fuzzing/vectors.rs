@@ -17,12 +17,13 @@ use super::decode;
 use crate::agents::index_of;
 use crate::leaders::raft::log::{Meta, Owner};
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
+use crate::protocol::quotas::{GroupQuotas, Use};
 use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};
 use crate::protocol::{
-    Action, Agent, AgentState, Announcement, Answer, Batch, Command, Filter, GroupId, Holder,
-    Import, Lease, Name, NodeKey, Outcome, Query, Request, Rpc, Seat, SeatState, StopOutcome,
-    Types, encode,
+    Action, Agent, AgentState, Announcement, Answer, Batch, ClaimRequest, Command, Filter, GroupId,
+    Holder, Holding, Import, Lease, MailTrace, Name, NodeKey, Outcome, Position, Query, Request,
+    Rpc, Seat, SeatState, StopOutcome, Term, Types, VoterAddress, encode,
 };
 use crate::protocol::{Inbound, InboxRequest, Question, Standing, Unanswerable};
 
@@ -43,7 +44,7 @@ pub(super) fn holder() -> Holder {
 }
 
 fn claim(text: &str, action: Action) -> Command {
-    Command::Claim(name(text), holder(), action)
+    Command::Claim { name: name(text), holder: holder(), action }
 }
 
 fn vote() -> Vote<u64> {
@@ -78,7 +79,7 @@ fn table() -> Table {
     let mut table = Table::default();
     let first = vec![
         Command::Import(table.export(None, 1).remove(0)),
-        Command::Appoint("us".into(), 8, [2; 32]),
+        Command::Appoint { region: "us".into(), voter: 8, node: [2; 32] },
         claim("done", Action::Take(TTL)),
         claim("done", Action::Done),
         claim("expired", Action::Take(TTL)),
@@ -112,7 +113,7 @@ fn agents() -> Vec<Agent> {
 }
 
 fn requests() -> Samples {
-    let query = |query| encode(&Request::Leader("eu".into(), query));
+    let query = |query| encode(&Request::Leader { region: "eu".into(), query });
     let post = |request| {
         let bytes = encode(&Request::Inbox(request));
         assert!(matches!(Inbound::decode(&bytes), Inbound::Inbox(Some(_))));
@@ -122,7 +123,7 @@ fn requests() -> Samples {
     let context = crate::protocol::TraceContext::sampled([7; 24]);
     let (payload, trace) = (vec![1, 2], Some(context));
     let question = Question { from_agent, to_agent, within_ms: 30_000, payload, trace };
-    let rpc = |rpc| encode(&Request::Voter(8, Box::new(rpc)));
+    let rpc = |rpc| encode(&Request::Voter { voter: 8, rpc: Box::new(rpc) });
     let append = AppendEntriesRequest {
         vote: vote(),
         prev_log_id: Some(log_id(9)),
@@ -137,35 +138,44 @@ fn requests() -> Samples {
         region: Some("eu".into()),
         limit: 200,
     };
+    let done = ClaimRequest { name: name("a"), holder: holder(), action: Action::Done };
+    let trace = MailTrace { incarnation: 2, seq: 300, context };
     vec![
-        ("claim", query(Query::Claim(name("a"), holder(), Action::Take(TTL)))),
-        ("claims", query(Query::Claims(vec![(name("a"), holder(), Action::Done)]))),
-        ("list", query(Query::List(name("a"), Some(name("ab"))))),
-        ("changes", query(Query::Changes(name("a"), Some((group(), 11))))),
+        (
+            "claim",
+            query(Query::Claim { name: name("a"), holder: holder(), action: Action::Take(TTL) }),
+        ),
+        ("claims", query(Query::Claims(vec![done]))),
+        ("list", query(Query::List { prefix: name("a"), after: Some(name("ab")) })),
+        ("changes", query(Query::Changes { prefix: name("a"), since: Some(position()) })),
         ("silent", query(Query::Silent)),
-        ("room", query(Query::Quota(name(""), [2; 32]))),
+        ("room", query(Query::Quota { name: name(""), node: [2; 32] })),
         ("join", encode(&Request::Join(group()))),
         ("heartbeat", rpc(Rpc::Heartbeat { vote: vote(), has_quorum: false })),
-        ("pre_vote", rpc(Rpc::PreVote(Some(log_id(9))))),
+        ("pre_vote", rpc(Rpc::PreVote { last: Some(log_id(9)) })),
         ("vote", rpc(Rpc::Vote(VoteRequest::new(Vote::new(4, 7), Some(log_id(9)))))),
         ("append", rpc(Rpc::Append(append))),
         ("snapshot", rpc(Rpc::Snapshot(snapshot))),
         ("found", rpc(Rpc::FoundGroup(import()))),
-        ("agents", encode(&Request::Agents(filter, "ada".into()))),
+        ("agents", encode(&Request::Agents { filter, after: "ada".into() })),
         ("totals", encode(&Request::Totals)),
-        ("survey", encode(&Request::Survey(vec![[3; 32]]))),
-        ("seat", encode(&Request::Seat("eu".into(), 8))),
-        ("has_leader", encode(&Request::HasLeader("eu".into()))),
+        ("survey", encode(&Request::Survey { path: vec![[3; 32]] })),
+        ("seat", encode(&Request::Seat { region: "eu".into(), voter: 8 })),
+        ("has_leader", encode(&Request::HasLeader { region: "eu".into() })),
         ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
         ("campaign", rpc(Rpc::Campaign(vote()))),
         ("holdings", encode(&Request::Holdings)),
         ("question", post(InboxRequest::Question(question))),
-        ("traces", post(InboxRequest::Traces(vec![((2, 300), context)]))),
-        ("withdraw", post(InboxRequest::Withdraw(300))),
+        ("traces", post(InboxRequest::Traces(vec![trace]))),
+        ("withdraw", post(InboxRequest::Withdraw { request_id: 300 })),
         ("seen_at", encode(&Request::SeenAt)),
         ("unled", encode(&Request::KnowsNoGroup)),
-        ("standing", post(InboxRequest::Standing("eve".into()))),
+        ("standing", post(InboxRequest::Standing { agent: "eve".into() })),
     ]
+}
+
+fn position() -> Position {
+    Position { group: group(), changed: 11 }
 }
 
 fn answers() -> Samples {
@@ -177,6 +187,7 @@ fn answers() -> Samples {
         written_ms: 1_800_000_000_000,
         after_ms: 12,
     };
+    let holding = |byte, entries| Holding { hash: [byte; 32], entries };
     let links = vec![([2; 8], false)];
     let report = Report { root: [1; 8], is_partitioned: true, links, arrivals: vec![arrival] };
     let mismatch = SnapshotMismatch { expect: ("a", 1).into(), got: ("b", 2).into() };
@@ -186,7 +197,7 @@ fn answers() -> Samples {
     let all = [
         ("no", Answer::No),
         ("yes", Answer::Yes),
-        ("granted", Answer::Outcome(Outcome::Granted(500))),
+        ("granted", Answer::Outcome(Outcome::Granted { fence: 500 })),
         ("applied", Answer::Outcome(Outcome::Applied)),
         ("taken", Answer::Outcome(Outcome::Taken(Box::new(leases().remove(0))))),
         ("outcomes", Answer::Outcomes(vec![Some(Outcome::Applied), None])),
@@ -194,9 +205,9 @@ fn answers() -> Samples {
         ("full", Answer::Outcome(Outcome::Full)),
         ("elsewhere", Answer::Outcome(Outcome::Elsewhere)),
         ("leases", Answer::Leases(leases())),
-        ("changes", Answer::Changes(Some(leases()), (group(), 11))),
+        ("changes", Answer::Changes { page: Some(leases()), next: position() }),
         ("silent", Answer::Silent(vec![[2; 32]])),
-        ("room", Answer::Quota(3, 300)),
+        ("room", Answer::Quota(Use { used: 3, limit: 300 })),
         ("joined", Answer::Joined(8)),
         ("heartbeat", Answer::Heartbeat { vote: vote(), applied: Some(log_id(9)) }),
         ("vote", Answer::Vote(voted)),
@@ -216,7 +227,7 @@ fn answers() -> Samples {
         ("released", Answer::StopOutcome(StopOutcome::Released)),
         ("no_spare", Answer::StopOutcome(StopOutcome::NoSpare)),
         ("no_successor", Answer::StopOutcome(StopOutcome::NoSuccessor)),
-        ("holdings", Answer::Holdings([([1; 32], 5), ([2; 32], 6)])),
+        ("holdings", Answer::Holdings([holding(1, 5), holding(2, 6)])),
     ];
     all.into_iter().chain(answers_of_post()).map(|(name, answer)| (name, encode(&answer))).collect()
 }
@@ -243,7 +254,7 @@ fn entries() -> Samples {
         ("blank", entry(EntryPayload::Blank)),
         ("members", entry(EntryPayload::Membership(members()))),
         ("claims", batch(actions.map(|action| claim("a", action)).into())),
-        ("appoint", batch(vec![Command::Appoint("us".into(), 8, [2; 32])])),
+        ("appoint", batch(vec![Command::Appoint { region: "us".into(), voter: 8, node: [2; 32] }])),
         ("import", batch(vec![Command::Import(import())])),
         ("tick", batch(vec![Command::Tick])),
     ];
@@ -251,9 +262,16 @@ fn entries() -> Samples {
 }
 
 pub(super) fn announcement() -> Announcement {
-    let voters = vec![(7, [1; 32]), (8, [2; 32])];
+    let voters = vec![VoterAddress { id: 7, node: [1; 32] }, VoterAddress { id: 8, node: [2; 32] }];
     let trailer = Trailer::default();
-    Announcement { group: group(), term: (3, 7), index: 4, leader: [1; 32], voters, trailer }
+    Announcement {
+        group: group(),
+        term: Term { number: 3, winner: 7 },
+        index: 4,
+        leader: [1; 32],
+        voters,
+        trailer,
+    }
 }
 
 fn of_copies() -> [(&'static str, Samples); 3] {
@@ -264,8 +282,8 @@ fn of_copies() -> [(&'static str, Samples); 3] {
     let announced = Announcement { trailer: Trailer { learners, origin }, ..announcement() };
     let offer = Offer { goes_first: true, copy: Some(copy), announced: Some(announcement()) };
     let requests = vec![
-        ("recover", encode(&Request::Recover("eu".into()))),
-        ("copy_part", encode(&Request::CopyPart("eu".into(), copy, 300))),
+        ("recover", encode(&Request::Recover { region: "eu".into() })),
+        ("copy_part", encode(&Request::CopyPart { region: "eu".into(), copy, offset: 300 })),
     ];
     let answers = vec![
         ("offer", encode(&Answer::Offer(offer.into()))),
@@ -276,17 +294,21 @@ fn of_copies() -> [(&'static str, Samples); 3] {
 }
 
 fn of_quotas_and_workers() -> [(&'static str, Samples); 2] {
-    let query = |query| encode(&Request::Leader("eu".into(), query));
+    let query = |query| encode(&Request::Leader { region: "eu".into(), query });
     let requests = vec![
-        ("group_quotas", query(Query::GroupQuotas(name(""), [2; 32]))),
-        ("worker_disconnected", query(Query::WorkerDisconnected(name("q"), holder(), 5))),
+        ("group_quotas", query(Query::GroupQuotas { name: name(""), node: [2; 32] })),
+        (
+            "worker_disconnected",
+            query(Query::WorkerDisconnected { name: name("q"), holder: holder(), worker: 5 }),
+        ),
     ];
-    let quotas = crate::protocol::quotas::GroupQuotas {
-        claims: (1, 2),
-        tasks: (3, 4),
-        fullest: ("q".into(), Some([2; 32])),
-        queues: (5, 6),
-        finished: (7, 8),
+    let quotas = GroupQuotas {
+        claims: Use { used: 1, limit: 2 },
+        tasks: Use { used: 3, limit: 4 },
+        fullest_queue: "q".into(),
+        fullest_author: Some([2; 32]),
+        queues: Use { used: 5, limit: 6 },
+        finished: Use { used: 7, limit: 8 },
     };
     let answers = vec![("group_quotas", encode(&Answer::GroupQuotas(quotas.into())))];
     [("request", requests), ("answer", answers)]
@@ -299,8 +321,8 @@ fn stream_messages() -> Samples {
     let open = Kind::Open { from_agent: "ada".into(), to_agent: "web".into() };
     vec![
         ("open", message(true, open, b"")),
-        ("data", message(false, Kind::Data(5), b"hi")),
-        ("ack", message(true, Kind::Ack(8), b"")),
+        ("data", message(false, Kind::Data { segment: 5 }, b"hi")),
+        ("ack", message(true, Kind::Ack { segments: 8 }, b"")),
         ("reset", message(false, Kind::Reset(StreamError::NotAllowed), b"")),
     ]
 }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use super::members::{is_gone, reaches, reads_version_2};
 use crate::dropped::Dropped;
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, VoterId};
+use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, VoterAddress, VoterId};
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
@@ -39,7 +39,7 @@ pub(crate) struct Anchor {
 impl Announcement {
     /// Whether `node` votes or leads. A leader that hands over has no seat any more.
     pub(crate) fn names(&self, node: NodeKey) -> bool {
-        self.leader == node || self.voters.iter().any(|(_, voter)| *voter == node)
+        self.leader == node || self.voter_nodes().any(|voter| voter == node)
     }
 }
 
@@ -79,7 +79,7 @@ fn records(node: &Node) -> Vec<Announcement> {
 
 /// Writes the voters of a group to the audit log.
 fn log_voters(of: &Announcement) {
-    let voters = Vec::from_iter(of.voters.iter().map(|(_, node)| NodeId(*node).to_string()));
+    let voters = Vec::from_iter(of.voter_nodes().map(|node| NodeId(node).to_string()));
     let region = &of.group.region;
     let epoch = of.group.epoch;
     let voters = voters.join(",");
@@ -179,7 +179,7 @@ impl Announcements {
     /// The voters of all groups.
     pub(crate) fn roles(&self) -> Roles {
         let groups = self.groups.borrow();
-        let voters = |group: &Announcement| group.voters.iter().map(|v| NodeId(v.1)).collect();
+        let voters = |group: &Announcement| group.voter_nodes().map(NodeId).collect();
         let mut aggregators: BTreeMap<_, _> =
             groups.iter().map(|(region, group)| (region.clone(), voters(group))).collect();
         Roles { coordinators: aggregators.remove("").unwrap_or_default(), aggregators }
@@ -189,9 +189,9 @@ impl Announcements {
         let describe = |announced: &Announcement| Group {
             region: Some(announced.group.region.clone()).filter(|region| !region.is_empty()),
             epoch: announced.group.epoch,
-            term: announced.term.0,
+            term: announced.term.number,
             leader: NodeId(announced.leader),
-            voters: announced.voters.iter().map(|(_, node)| NodeId(*node)).collect(),
+            voters: announced.voter_nodes().map(NodeId).collect(),
         };
         self.groups.borrow().values().map(describe).collect()
     }
@@ -355,11 +355,11 @@ impl Announcements {
     pub(crate) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
         let own = self.own_log(&known.group).map(|log| log.id);
         let seats = self.seats.lock();
-        let is_lost = |(id, node): &&(VoterId, NodeKey)| match *node == self.me {
+        let is_lost = |VoterAddress { id, node }: &&VoterAddress| match *node == self.me {
             true => own != Some(*id),
             false => matches!(seats.get(id), Some(SeatState::Lost | SeatState::Copy)),
         };
-        known.voters.iter().filter(is_lost).map(|(id, _)| *id).collect()
+        known.voters.iter().filter(is_lost).map(|voter| voter.id).collect()
     }
 
     /// Whether `author` may have become a voter after `known` although no record shows it: the
@@ -377,15 +377,15 @@ impl Announcements {
                 key != me && (node.is_excluded(&NodeId(key)) || node.member(&NodeId(key)).is_none())
             };
             let has_ended =
-                |(id, key): &(VoterId, NodeKey)| lost.contains(id) || is_gone(node, *key);
-            let may_tell = |voter: &&(VoterId, NodeKey)| {
-                !has_ended(voter) && reaches(view, voter.1) != Some(false)
+                |voter: &VoterAddress| lost.contains(&voter.id) || is_gone(node, voter.node);
+            let may_tell = |voter: &&VoterAddress| {
+                !has_ended(voter) && reaches(view, voter.node) != Some(false)
             };
             let voters = &known.voters;
             let learners = &known.trailer.learners;
             let was_learner =
                 learners.in_sync.contains(&author) || learners.behind.contains(&author);
-            voters.iter().any(|(_, key)| is_erased(*key))
+            known.voter_nodes().any(is_erased)
                 || (2 * voters.iter().filter(may_tell).count() <= voters.len()
                     && (was_learner || voters.iter().any(has_ended)))
         });

@@ -145,8 +145,8 @@ impl Context {
         let Some(known) = self.announcements.deciding(self.region_of(scope)) else {
             return Vec::new();
         };
-        let [(_, voter)] = known.voters[..] else { return Vec::new() };
-        let all = known.trailer.learners.in_sync.into_iter().chain([voter]);
+        let [voter] = known.voters[..] else { return Vec::new() };
+        let all = known.trailer.learners.in_sync.into_iter().chain([voter.node]);
         all.filter(|node| *node != self.me).map(NodeId).collect()
     }
 

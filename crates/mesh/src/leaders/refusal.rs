@@ -114,7 +114,7 @@ impl RefusalCause {
     pub(crate) fn outcome(&self) -> Option<Outcome> {
         match self {
             Self::MissingRight { position, .. } => {
-                Some(Outcome::Refused(Refusal::MissingRight(*position)))
+                Some(Outcome::Refused(Refusal::MissingRight { path_index: *position }))
             }
             Self::NotRevocable => Some(Outcome::Refused(Refusal::NotRevocable)),
             Self::NotMergeable => Some(Outcome::Refused(Refusal::NotMergeable)),

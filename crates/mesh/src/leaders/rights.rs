@@ -11,21 +11,23 @@ const REVOKE_DOMAIN: &[u8] = b"knhk-mesh revoke v1\0";
 /// The verb that a request needs. Giving something up needs none.
 pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
     Some(match op {
-        TaskOp::GiveBack | TaskOp::Paths(_, Action::Release) => return None,
+        TaskOp::GiveBack | TaskOp::Paths { action: Action::Release, .. } => return None,
         TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_) | TaskOp::MergeCopy(_) => Verb::Add,
-        TaskOp::Act(_, TaskAction::Cancel | TaskAction::Retry) => Verb::Manage,
+        TaskOp::Act { action: TaskAction::Cancel | TaskAction::Retry, .. } => Verb::Manage,
         TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
-        TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Log(..) => Verb::Work,
-        TaskOp::Act(..) | TaskOp::Finish(..) | TaskOp::FinishAndTake(_) => Verb::Work,
-        TaskOp::Prefetch(_) | TaskOp::Confirm(..) => Verb::Work,
-        TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke(..) => Verb::Claim,
+        TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Log { .. } => Verb::Work,
+        TaskOp::Act { .. } | TaskOp::Finish { .. } | TaskOp::FinishAndTake(_) => Verb::Work,
+        TaskOp::Prefetch(_) | TaskOp::Confirm { .. } => Verb::Work,
+        TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke { .. } => {
+            Verb::Claim
+        }
     })
 }
 
 /// The names for which a request needs its verb.
 pub(crate) fn names(request: &TaskRequest) -> &[String] {
     match &request.op {
-        TaskOp::Paths(paths, _) => paths,
+        TaskOp::Paths { paths, .. } => paths,
         _ => std::slice::from_ref(&request.name.text),
     }
 }
@@ -34,7 +36,7 @@ pub(crate) fn names(request: &TaskRequest) -> &[String] {
 /// inject text.
 pub(crate) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
     match refusal {
-        Refusal::MissingRight(at) => {
+        Refusal::MissingRight { path_index: at } => {
             match (needed(&request.op), names(request).get(usize::from(at))) {
                 (Some(verb), Some(name)) => MissingRight::new(verb, name).into(),
                 _ => ClaimError::Unavailable,

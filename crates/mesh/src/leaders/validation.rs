@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 
-use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, TakeRequest};
+use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest};
 use crate::protocol::merge::MergeItem;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
@@ -121,14 +121,14 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
 pub(crate) fn check_request(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
     let action = match op {
-        TaskOp::Take(ttl)
-        | TaskOp::Confirm(.., ttl)
-        | TaskOp::Act(_, TaskAction::Renew(_, ttl)) => Action::Take(*ttl),
-        TaskOp::Paths(_, action) => *action,
+        TaskOp::Take { ttl }
+        | TaskOp::Confirm { ttl, .. }
+        | TaskOp::Act { action: TaskAction::Renew(_, ttl), .. } => Action::Take(*ttl),
+        TaskOp::Paths { action, .. } => *action,
         _ => op.take_request().map_or(Action::Release, |take| Action::Take(take.ttl)),
     };
     match op {
-        TaskOp::Paths(paths, _) => {
+        TaskOp::Paths { paths, .. } => {
             require(action != Action::Done, "a path is released, and never done")?;
             require((1..=MAX_PATHS).contains(&paths.len()), "a reservation has 1 to 64 paths")?;
             let fits = |path: &String| path.len() <= MAX_PATH && path.starts_with(&name.text);
@@ -138,7 +138,9 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
             require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;
         }
         TaskOp::Reopen => {}
-        TaskOp::Revoke(_, signature) => require(signature.len() <= 64, "a signature is too long")?,
+        TaskOp::Revoke { signature, .. } => {
+            require(signature.len() <= 64, "a signature is too long")?;
+        }
         _ => check_queue(&name.text)?,
     }
     check_claim(name, holder, action)?;
@@ -148,15 +150,17 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
             require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;
             specs.iter().try_for_each(|spec| check_spec(spec).and(check_payload(&spec.body)))
         }
-        TaskOp::Act(id, TaskAction::Finish(_, result)) => check_id(id).and(check_payload(result)),
-        TaskOp::Act(id, TaskAction::Fail(_, error)) => {
+        TaskOp::Act { id, action: TaskAction::Finish(_, result) } => {
+            check_id(id).and(check_payload(result))
+        }
+        TaskOp::Act { id, action: TaskAction::Fail(_, error) } => {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
         }
-        TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => check_id(id),
+        TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),
         TaskOp::Submit(tasks) => {
             require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;
-            tasks.iter().try_for_each(|(spec, schedule)| {
-                schedule.signature.as_deref().map_or(Ok(()), check_signature)?;
+            tasks.iter().try_for_each(|Submission { spec, schedule, signature }| {
+                signature.as_deref().map_or(Ok(()), check_signature)?;
                 check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
             })
         }
@@ -168,14 +172,14 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
             require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
             merge.items.iter().try_for_each(|item| check_merge_item(name, item))
         }
-        TaskOp::Finish(id, _, result, signature) => {
+        TaskOp::Finish { id, result, signature, .. } => {
             check_id(id).and(check_payload(result)).and(check_signature(signature))
         }
         TaskOp::FinishAndTake(both) => check_id(&both.id)
             .and(check_payload(&both.result))
             .and(check_signature(&both.signature)),
-        TaskOp::Log(id, _, logs) => logs.iter().try_for_each(|(_, tail)| {
-            check_id(id).and(require(tail.weight() <= MAX_INLINE_LOG, "a log is too long"))
+        TaskOp::Log { id, logs, .. } => logs.iter().try_for_each(|tail| {
+            check_id(id).and(require(tail.bytes.weight() <= MAX_INLINE_LOG, "a log is too long"))
         }),
         _ => Ok(()),
     }

@@ -10,6 +10,7 @@ use knhk_mesh_core::node::Node;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::protocol::attempts::Author;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::Task;
 use crate::protocol::{Answer, Name, encode};
@@ -98,8 +99,10 @@ impl Verifier {
     /// Verifies the signature of a prefetched task, so that its worker does not wait for that.
     pub(crate) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
         let details = &task.details;
-        if let (Some((node, agent)), Some(signature)) = (&details.author, &details.signature) {
-            let leaf = signature.leaf_of_task(queue, &task.spec, (agent, details.priority));
+        if let (Some(Author { node, agent }), Some(signature)) =
+            (&details.author, &details.signature)
+        {
+            let leaf = signature.leaf_of_task(queue, &task.spec, agent, details.priority);
             self.verify(mesh, &NodeId(*node), leaf, signature);
         }
     }

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::client::Client;
 use super::group::voters::Voters;
+use crate::protocol::typed::Changes;
 use crate::protocol::{ClaimError, ClaimInfo, Name, PAGE, Position};
 
 /// How often a watcher asks a leader on another node for changes.
@@ -53,7 +54,7 @@ async fn until_own_table(
 pub(crate) async fn until_finished(voters: &Voters, queue: &Name, id: &str) -> bool {
     let is_finished = |table: &Table| {
         let task = table.tasks.queue(queue).and_then(|queue| queue.find_shown(id));
-        task.is_none_or(|task| task.state.is_finished())
+        task.is_none_or(|task| task.state().is_finished())
     };
     until_own_table(voters, &queue.region, &is_finished).await
 }
@@ -67,11 +68,11 @@ async fn forward_changes(
     to: &mpsc::Sender<Result<ClaimInfo, ClaimError>>,
 ) {
     while !to.is_closed() {
-        let (page, next) = match client.changes(prefix, Some(position.clone())).await {
+        let Changes { page, next } = match client.changes(prefix, Some(position.clone())).await {
             Ok(answer) => answer,
             Err(ClaimError::Stopped(_)) => break,
             // The position is kept, so nothing is lost during an election.
-            Err(_) => (Some(Vec::new()), position),
+            Err(_) => Changes { page: Some(Vec::new()), next: position },
         };
         position = next;
         let is_full = page.as_ref().is_some_and(|page| page.len() == PAGE);
@@ -83,7 +84,7 @@ async fn forward_changes(
             }
         }
         if !is_full {
-            let is_due = |table: &Table| table.changed() != position.1 || to.is_closed();
+            let is_due = |table: &Table| table.changed() != position.changed || to.is_closed();
             if !until_own_table(voters, &prefix.region, &is_due).await {
                 sleep(POLL_EVERY).await;
             }
@@ -101,7 +102,7 @@ impl ClaimChanges {
         client: Arc<Client>,
         prefix: Name,
     ) -> Result<Self, ClaimError> {
-        let (_, position) = client.changes(&prefix, None).await?;
+        let position = client.changes(&prefix, None).await?.next;
         let (changes, received) = mpsc::channel(PAGE);
         tokio::spawn(boxed(async move {
             forward_changes(&voters, &client, &prefix, position, &changes).await;

@@ -21,7 +21,7 @@ use crate::dropped::Dropped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Holdings, TO_FORWARD, typed};
+use crate::protocol::{Holding, Holdings, TO_FORWARD, typed};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -93,7 +93,10 @@ impl Handover {
 /// Answers [`Request::Holdings`]: for each scope, the hash of the records of `author` and the total
 /// number of entries. Returns `None` if this node is about to leave itself.
 pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings> {
-    let held = |scope| (view.node.holdings(scope, author).1, view.node.store(scope).len() as u64);
+    let held = |scope| Holding {
+        hash: view.node.holdings(scope, author).1,
+        entries: view.node.store(scope).len() as u64,
+    };
     (!view.is_leaving()).then(|| Scope::ALL.map(held))
 }
 
@@ -320,7 +323,7 @@ impl Unconfirmed {
     }
 
     fn confirm(&mut self, held: &Holdings) {
-        for (at, (hash, entries)) in held.iter().enumerate() {
+        for (at, Holding { hash, entries }) in held.iter().enumerate() {
             self.hashes[at].take_if(|own| own == hash);
             if *entries >= self.entries[at] {
                 self.entries[at] = 0;

@@ -40,7 +40,7 @@ use crate::multiplexer::Streams;
 use crate::node_task::observer::Services;
 use crate::node_task::spans::Spans;
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{Group, Usage};
+use crate::protocol::{Group, NamedQuota, Usage};
 
 /// [`Mesh::health`] does not ask a leader that has answered within this time.
 const FRESH: Duration = Duration::from_millis(500);
@@ -168,9 +168,14 @@ impl Monitor {
     /// The answer to a peer that asks for the quotas and the unread messages.
     pub(crate) async fn usage(self: &Arc<Self>, handle: &NodeHandle) -> Option<Usage> {
         let quotas = self.health(handle).await?.quotas.into_iter();
-        let quotas = quotas.map(|it| (it.kind.name().into(), it.used as u64, it.limit as u64));
+        let quotas = quotas.map(|it| NamedQuota {
+            name: it.kind.name().into(),
+            used: it.used as u64,
+            limit: it.limit as u64,
+        });
         let unread = handle.unread_counts().await?.into_iter().take(MAX_REPORTED_AGENTS);
-        Some((quotas.collect(), unread.map(|(agent, count)| (agent, count as u64)).collect()))
+        let unread = unread.map(|(agent, count)| (agent, count as u64));
+        Some(Usage { quotas: quotas.collect(), unread: unread.collect() })
     }
 
     /// Like [`Monitor::health`], and probes the leaders in the background if that is due.

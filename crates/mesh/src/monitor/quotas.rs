@@ -8,7 +8,7 @@ use knhk_mesh_core::node::SlotUse;
 use super::{Monitor, Names, name_of};
 use crate::health::{Problem, Quota, QuotaKind, Undelivered};
 use crate::node_task::NodeView;
-use crate::protocol::quotas::GroupQuotas;
+use crate::protocol::quotas::{GroupQuotas, Use};
 
 pub(super) fn all(
     view: &NodeView<'_>,
@@ -29,9 +29,10 @@ pub(super) fn all(
     for (scope, _) in monitor.leaders.context.led_scopes() {
         let known = monitor.leaders.client.known(scope);
         // A leader of protocol version 1 only reports when its table is full.
-        let room = known.room.or(known.is_full.then_some((0, 0)));
-        let quota =
-            |(used, limit)| Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize);
+        let room = known.room.or(known.is_full.then_some(Use::default()));
+        let quota = |Use { used, limit }| {
+            Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize)
+        };
         all.extend(room.map(quota));
         all.extend(known.quotas.iter().flat_map(|quotas| of_tasks(scope, quotas, names)));
     }
@@ -62,16 +63,18 @@ pub(super) fn all(
 }
 
 fn of_tasks(scope: Scope, quotas: &GroupQuotas, names: &Names<'_>) -> [Quota; 3] {
-    let mut tasks = Quota::of_u64(QuotaKind::Tasks(scope), quotas.tasks);
+    let quota = |kind, Use { used, limit }| Quota::of_u64(kind, (used, limit));
+    let mut tasks = quota(QuotaKind::Tasks(scope), quotas.tasks);
     if tasks.is_short() {
         // The name comes from the leader, which must not be able to inject free text.
-        let (queue, author) = &quotas.fullest;
+        let queue = &quotas.fullest_queue;
         let queue = if is_name(queue) { &queue[..] } else { "?" };
-        let author = author.map(|node| format!("of {} ", name_of(names, &NodeId(node))));
+        let author =
+            quotas.fullest_author.map(|node| format!("of {} ", name_of(names, &NodeId(node))));
         tasks.whose = format!("{}in the queue {queue}", author.unwrap_or_default());
     }
-    let queues = Quota::of_u64(QuotaKind::Queues(scope), quotas.queues);
-    [tasks, queues, Quota::of_u64(QuotaKind::FinishedTasks(scope), quotas.finished)]
+    let queues = quota(QuotaKind::Queues(scope), quotas.queues);
+    [tasks, queues, quota(QuotaKind::FinishedTasks(scope), quotas.finished)]
 }
 
 /// The problem that members differ in the setting `small_room`.

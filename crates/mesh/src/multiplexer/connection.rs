@@ -99,11 +99,13 @@ impl Shared {
                         is_name(&to_agent) && (from_agent.is_empty() || is_name(&from_agent));
                     state.agents = is_valid.then_some((from_agent, to_agent));
                 }
-                Kind::Data(number) if (state.taken..state.taken + WINDOW).contains(&number) => {
+                Kind::Data { segment: number }
+                    if (state.taken..state.taken + WINDOW).contains(&number) =>
+                {
                     state.received.insert(number, segment.to_vec());
                 }
-                Kind::Data(_) => {}
-                Kind::Ack(count) => state.acknowledged = state.acknowledged.max(count),
+                Kind::Data { .. } => {}
+                Kind::Ack { segments: count } => state.acknowledged = state.acknowledged.max(count),
                 Kind::Reset(why) => {
                     state.error = state.error.or(Some(why));
                     state.is_reset_by_peer = true;
@@ -227,7 +229,7 @@ impl Connection {
             });
             let (segment, taken) = next.await;
             if taken % (WINDOW / 4) == 0 {
-                self.notify(Kind::Ack(taken));
+                self.notify(Kind::Ack { segments: taken });
             }
             // If the user has dropped its end, the rest is discarded.
             let _ = match segment.is_empty() {
@@ -263,21 +265,24 @@ impl Connection {
                 self.send(to.as_ref(), Lane::Bulk, message).await;
             };
             tokio::select! {
-                            biased;
-                            new = replaced => (link, sent) = (Some(new), 0),
-                            freed = freed => {
-                                unacknowledged.drain(..freed as usize);
-            first += freed;
-            sent = sent.saturating_sub(freed as usize);
-                            }
-                            () = sending => sent += 1,
-                            read = reader.read(&mut buffer), if may_read => {
-                                let segment = &buffer[..read.unwrap_or(0)];
-                                has_ended = segment.is_empty();
-                                let header = self.header(Kind::Data(first + count));
-                                unacknowledged.push_back(header.encode(segment));
-                            }
-                        }
+                biased;
+                new = replaced => {
+                    link = Some(new);
+                    sent = 0;
+                }
+                freed = freed => {
+                    unacknowledged.drain(..freed as usize);
+                    first += freed;
+                    sent = sent.saturating_sub(freed as usize);
+                }
+                () = sending => sent += 1,
+                read = reader.read(&mut buffer), if may_read => {
+                    let segment = &buffer[..read.unwrap_or(0)];
+                    has_ended = segment.is_empty();
+                    let header = self.header(Kind::Data { segment: first + count });
+                    unacknowledged.push_back(header.encode(segment));
+                }
+            }
         }
     }
 
@@ -303,7 +308,7 @@ impl Connection {
             if silent_ticks > SILENT_TICKS {
                 return StreamError::Lost;
             }
-            self.notify(Kind::Ack(taken));
+            self.notify(Kind::Ack { segments: taken });
         }
     }
 }
@@ -374,7 +379,10 @@ mod tests {
     fn only_segments_within_the_window_are_kept() {
         let shared = Shared::default();
         shared.state.lock().taken = 5;
-        (0..1_000).rev().chain([u64::MAX]).for_each(|at| shared.receive(Kind::Data(at), b"x"));
+        (0..1_000)
+            .rev()
+            .chain([u64::MAX])
+            .for_each(|at| shared.receive(Kind::Data { segment: at }, b"x"));
         let kept: Vec<u64> = shared.state.lock().received.keys().copied().collect();
         assert_eq!(kept, Vec::from_iter(5..5 + WINDOW));
     }

@@ -180,17 +180,17 @@ impl Streams {
             (Some(shared), _) => Ok(shared),
             (None, Kind::Reset(_)) => return,
             // A segment may overtake the `Open` of its stream.
-            (None, Kind::Open { .. } | Kind::Data(_)) if is_from_opener => {
+            (None, Kind::Open { .. } | Kind::Data { .. }) if is_from_opener => {
                 let inserted = self.table.lock().insert(side, id);
                 inserted.inspect(|shared| {
                     let new = Connection::new(self, side, id, Arc::clone(shared), link.cloned());
                     tokio::spawn(boxed(new.accept()));
                     // A `Reset` may also overtake a segment. The opener then answers this with
                     // another one, which frees the place.
-                    if matches!(kind, Kind::Data(_)) {
+                    if matches!(kind, Kind::Data { .. }) {
                         self.notify(
                             link,
-                            &Header { id, is_from_opener: false, kind: Kind::Ack(0) },
+                            &Header { id, is_from_opener: false, kind: Kind::Ack { segments: 0 } },
                         );
                     }
                 })

@@ -12,9 +12,9 @@ use knhk_mesh_core::node::Node;
 
 use super::TaskContext;
 use super::spans::{MAX_CONTEXTS, Step};
-use crate::protocol::{InboxRequest, Request, TraceContext, encode};
+use crate::protocol::{InboxRequest, MailTrace, Request, TraceContext, encode};
 
-/// A [`MailId`] as it is serialised in a request.
+/// The incarnation and the sequence number of a [`MailId`].
 type Id = (u64, u64);
 
 const fn plain(id: MailId) -> Id {
@@ -71,7 +71,9 @@ impl MailTraces {
 
     /// The message that has to go ahead of `batch`, if there is one.
     pub(super) fn ahead_of(&mut self, batch: &[Mail]) -> Option<Message> {
-        let with_context = |id| Some((id, *self.queued.get(&id)?));
+        let with_context = |id @ (incarnation, seq): Id| {
+            Some(MailTrace { incarnation, seq, context: *self.queued.get(&id)? })
+        };
         let all: Vec<_> = batch.iter().filter_map(|mail| with_context(plain(mail.id))).collect();
         if all.is_empty() {
             return None;
@@ -82,8 +84,10 @@ impl MailTraces {
     }
 
     /// Keeps the contexts of the batch that `from` sends next.
-    pub(super) fn receive(&mut self, from: NodeId, contexts: Vec<(Id, TraceContext)>) {
-        contexts.into_iter().for_each(|(id, context)| self.note(from, id, context));
+    pub(super) fn receive(&mut self, from: NodeId, contexts: Vec<MailTrace>) {
+        for MailTrace { incarnation, seq, context } in contexts {
+            self.note(from, (incarnation, seq), context);
+        }
     }
 
     fn note(&mut self, from: NodeId, id: Id, context: TraceContext) {

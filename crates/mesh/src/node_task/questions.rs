@@ -236,7 +236,11 @@ impl TaskContext<'_> {
         };
         for asker in withdrawn {
             if self.effects.requests.remove_question(asker).is_some() {
-                self.tell(asker, false, encode(&Request::Inbox(InboxRequest::Withdraw(asker.1))));
+                self.tell(
+                    asker,
+                    false,
+                    encode(&Request::Inbox(InboxRequest::Withdraw { request_id: asker.1 })),
+                );
             }
         }
         failed.into_iter().for_each(|(asker, why)| self.refuse(asker, why));
@@ -259,10 +263,10 @@ impl TaskContext<'_> {
                     self.refuse(asker, why);
                 }
             }
-            Some(InboxRequest::Withdraw(id)) => {
+            Some(InboxRequest::Withdraw { request_id: id }) => {
                 self.effects.inboxes.lock().end_of(from, id..=id, Ending::Late);
             }
-            Some(InboxRequest::Standing(agent)) => {
+            Some(InboxRequest::Standing { agent }) => {
                 let standing = self.effects.inboxes.lock().standing(&agent);
                 self.tell(asker, true, encode(&Answer::Standing(standing)));
             }
@@ -347,7 +351,11 @@ impl TaskContext<'_> {
                 let _ = waiting.send(Err(Unanswerable::LinkLost));
             }
             if self.is_linked(&node) {
-                self.tell(asker, false, encode(&Request::Inbox(InboxRequest::Withdraw(asker.1))));
+                self.tell(
+                    asker,
+                    false,
+                    encode(&Request::Inbox(InboxRequest::Withdraw { request_id: asker.1 })),
+                );
             }
         }
         let askers = self.effects.inboxes.lock().end_of(node, 0..=u64::MAX, Ending::LinkLost);

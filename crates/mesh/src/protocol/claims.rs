@@ -17,29 +17,42 @@ use crate::error::{Stopped, VersionError};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
     /// Takes, renews or ends a claim.
-    Claim(Name, Holder, Action),
+    Claim { name: Name, holder: Holder, action: Action },
     /// The claims under a prefix that follow a name.
-    List(Name, Option<Name>),
+    List { prefix: Name, after: Option<Name> },
     /// The changes under a prefix since a position. Without one, only the present position.
-    Changes(Name, Option<Position>),
+    Changes { prefix: Name, since: Option<Position> },
     /// The voters that do not answer.
     Silent,
     /// The claim quota of a node in the scope of a name. Since version 2.
-    Quota(Name, NodeKey),
+    Quota { name: Name, node: NodeKey },
     /// Several of [`Query::Claim`], which are applied in order. Since version 2.
-    Claims(Vec<(Name, Holder, Action)>),
+    Claims(Vec<ClaimRequest>),
     /// Task requests, which are applied in order. Since version 2.
     TaskRequests(Vec<TaskRequest>),
     /// Reads a queue. From version 2 on.
-    ReadQueue(Name, TaskQuery),
+    ReadQueue { name: Name, query: TaskQuery },
     /// The quotas of a node for claims and tasks, in the scope of a name. Since version 4.
-    GroupQuotas(Name, NodeKey),
+    GroupQuotas { name: Name, node: NodeKey },
     /// The worker with this id on a queue has lost its connection with its node. Since version 4.
-    WorkerDisconnected(Name, Holder, u64),
+    WorkerDisconnected { name: Name, holder: Holder, worker: u64 },
 }
 
-/// A position in the stream of claim changes: the group, and the number of changes so far.
-pub(crate) type Position = (GroupId, u64);
+/// One of the actions of a [`Query::Claims`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ClaimRequest {
+    pub(crate) name: Name,
+    pub(crate) holder: Holder,
+    pub(crate) action: Action,
+}
+
+/// A position in the stream of the claim changes of a group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) group: GroupId,
+    /// The number of changes so far.
+    pub(crate) changed: u64,
+}
 
 /// The claims in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -39,17 +39,29 @@ pub(crate) struct Origin {
     pub(crate) source: Option<LogPosition>,
 }
 
+/// The fields of a [`GroupId`] that tell the groups of one scope apart, and order them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct ShortGroupId {
+    pub(crate) epoch: u16,
+    pub(crate) random: u64,
+}
+
+impl ShortGroupId {
+    pub(crate) const fn of(group: &GroupId) -> Self {
+        ShortGroupId { epoch: group.epoch, random: group.random }
+    }
+}
+
 /// The group of a log, and its last entry. Of two copies, the greater one is the newer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct LogPosition {
-    /// The epoch and the random number of the group's id.
-    pub(crate) group: (u16, u64),
+    pub(crate) group: ShortGroupId,
     pub(crate) last: Option<LogId<VoterId>>,
 }
 
 impl LogPosition {
     pub(crate) const fn new(group: &GroupId, last: Option<LogId<VoterId>>) -> Self {
-        LogPosition { group: (group.epoch, group.random), last }
+        LogPosition { group: ShortGroupId::of(group), last }
     }
 
     /// Whether this log has all that was committed in `other`.

@@ -10,7 +10,7 @@ use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::raft_runtime::RaftRuntime;
-use super::{Batch, Import, Outcome, VoterId};
+use super::{Batch, Import, Outcome, VoterAddress, VoterId};
 
 pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
 
@@ -19,19 +19,31 @@ openraft::declare_raft_types!(
     SnapshotData = Cursor<Vec<u8>>, AsyncRuntime = RaftRuntime
 );
 
+/// A Raft term, and the voter that won it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Term {
+    pub(crate) number: u64,
+    pub(crate) winner: VoterId,
+}
+
 /// What a leader tells the mesh about its group. A greater announcement is a newer one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Announcement {
     pub(crate) group: GroupId,
-    /// The term and the voter that won it.
-    pub(crate) term: (u64, VoterId),
+    pub(crate) term: Term,
     /// The index of the entry that names the voters.
     pub(crate) index: u64,
     pub(crate) leader: NodeKey,
-    pub(crate) voters: Vec<(VoterId, NodeKey)>,
+    pub(crate) voters: Vec<VoterAddress>,
     /// Since version 3. Because of it, an announcement has to be the last field of its message.
     #[serde(with = "super::copies::trailer")]
     pub(crate) trailer: super::copies::Trailer,
+}
+
+impl Announcement {
+    pub(crate) fn voter_nodes(&self) -> impl Iterator<Item = NodeKey> {
+        self.voters.iter().map(|voter| voter.node)
+    }
 }
 
 /// A call from one voter to another of the same group.
@@ -42,7 +54,9 @@ pub(crate) enum Rpc {
         has_quorum: bool,
     },
     /// Asks whether the receiver would vote for a log that ends here.
-    PreVote(Option<LogId<VoterId>>),
+    PreVote {
+        last: Option<LogId<VoterId>>,
+    },
     Vote(VoteRequest<VoterId>),
     Append(AppendEntriesRequest<Types>),
     Snapshot(InstallSnapshotRequest<Types>),

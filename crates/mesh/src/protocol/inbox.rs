@@ -8,13 +8,24 @@ use super::{AgentState, TraceContext};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InboxRequest {
     Question(Question),
-    /// Cancels the question with this request id. This has no answer.
-    Withdraw(u64),
-    /// Asks for the [`Standing`] of the agent with this name.
-    Standing(String),
-    /// The trace contexts of the direct messages that follow, each with the incarnation and
-    /// sequence number of its id. This has no answer.
-    Traces(Vec<((u64, u64), TraceContext)>),
+    /// Cancels a question. This has no answer.
+    Withdraw {
+        request_id: u64,
+    },
+    /// Asks for the [`Standing`] of an agent.
+    Standing {
+        agent: String,
+    },
+    /// The trace contexts of the direct messages that follow. This has no answer.
+    Traces(Vec<MailTrace>),
+}
+
+/// The trace context of the direct message whose id has this incarnation and sequence number.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MailTrace {
+    pub(crate) incarnation: u64,
+    pub(crate) seq: u64,
+    pub(crate) context: TraceContext,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

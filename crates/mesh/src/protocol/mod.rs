@@ -19,17 +19,19 @@ use std::net::SocketAddr;
 
 pub use agents::{Agent, AgentState, Filter};
 pub use claims::{ClaimError, ClaimInfo};
-pub(crate) use claims::{Position, Query, SavedClaims};
+pub(crate) use claims::{ClaimRequest, Position, Query, SavedClaims};
 pub use groups::Group;
-pub(crate) use groups::{Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Types};
+pub(crate) use groups::{
+    Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Term, Types,
+};
 pub use inbox::Unanswerable;
-pub(crate) use inbox::{InboxRequest, Question, Standing};
+pub(crate) use inbox::{InboxRequest, MailTrace, Question, Standing};
 pub(crate) use knhk_mesh_base::protocol::files;
 use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
-    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterId,
-    attempts, changes, encode, inspection, merge, quotas, signatures, tasks,
+    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
+    VoterId, attempts, changes, encode, inspection, merge, quotas, signatures, tasks,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
@@ -44,11 +46,32 @@ use survey::Report;
 /// leaves.
 pub(crate) const TO_FORWARD: &str = knhk_mesh_core::mail::TO_FORWARD;
 
-/// Per scope: the hash of one author's records, and the total number of entries.
-pub(crate) type Holdings = [([u8; 32], u64); 2];
+/// What a node holds of the records of one scope.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Holding {
+    /// The hash of the records of the node that asks.
+    pub(crate) hash: [u8; 32],
+    /// The number of entries by all authors.
+    pub(crate) entries: u64,
+}
 
-/// The name, the use and the limit of each quota, and the unread messages of each agent.
-pub(crate) type Usage = (Vec<(String, u64, u64)>, Vec<(String, u64)>);
+/// One for each scope.
+pub(crate) type Holdings = [Holding; 2];
+
+/// The answer to [`Request::Usage`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    pub(crate) quotas: Vec<NamedQuota>,
+    /// The number of unread messages of each agent.
+    pub(crate) unread: Vec<(String, u64)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NamedQuota {
+    pub(crate) name: String,
+    pub(crate) used: u64,
+    pub(crate) limit: u64,
+}
 
 const _: () = assert!(StoredName::MAX_SIZE == files::MAX_FILE_SIZE);
 
@@ -61,22 +84,22 @@ pub(crate) const fn content_of(name: &StoredName, scope: Scope) -> files::Conten
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// From any member to the leader of the group of a region, or of the mesh if that is empty.
-    Leader(String, Query),
+    Leader { region: String, query: Query },
     /// Asks a node to keep a log for this group.
     Join(GroupId),
     /// From a voter to another one of its group.
-    Voter(VoterId, Box<Rpc>),
+    Voter { voter: VoterId, rpc: Box<Rpc> },
     /// From any member to any other: its agents that match and are sorted after this name.
-    Agents(Filter, String),
+    Agents { filter: Filter, after: String },
     /// From any member to a coordinator.
     Totals,
     /// From any member to any other: its report, or that of the node at the end of this path.
-    Survey(Vec<NodeKey>),
+    Survey { path: Vec<NodeKey> },
     /// From any member to a voter of the group of a region: its state. Since version 2, like all
     /// that follow.
-    Seat(String, VoterId),
+    Seat { region: String, voter: VoterId },
     /// From any member to any other: whether it reaches a working leader of this group.
-    HasLeader(String),
+    HasLeader { region: String },
     /// From a voter to its leader: it is about to stop.
     Stop { region: String, for_good: bool },
     /// From a member that leaves to any other: which of the sender's records the receiver holds.
@@ -90,21 +113,21 @@ pub(crate) enum Request {
     KnowsNoGroup,
     /// From any member to the node of a worker: the output of the attempt with this fence in this
     /// queue, from these positions on. Since version 3.
-    LiveLog(Name, u64, [u64; 2]),
+    LiveLog { queue: Name, fence: u64, offsets: [u64; 2] },
     /// From a node that wants to recover the group of a region to any member that may lead.
-    Recover(String),
+    Recover { region: String },
     /// From the same node: the table of the copy that was offered, from this byte on.
-    CopyPart(String, copies::LogPosition, u64),
+    CopyPart { region: String, copy: copies::LogPosition, offset: u64 },
     /// From any member to any other: its quotas, and the unread messages of its agents.
     Usage,
     /// From the only voter of a group to any member that may lead: how that member's log relates to
     /// one with this end. Since version 4, like all that follow.
-    CompareLog(GroupId, copies::LogEnd),
+    CompareLog { group: GroupId, end: copies::LogEnd },
     /// From the same voter: the log with this id has diverged, and has to be merged and replaced.
-    DiscardLog(GroupId, VoterId),
+    DiscardLog { group: GroupId, voter: VoterId },
     /// From a leader to a voter or learner: whether it has the long bodies and results of the
     /// entries up to this index.
-    HasContents(VoterId, u64),
+    HasContents { voter: VoterId, applied: u64 },
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -138,8 +161,11 @@ pub(crate) enum Answer {
     Yes,
     Outcome(Outcome),
     Leases(Vec<Lease>),
-    /// `None` if changes were missed.
-    Changes(Option<Vec<Lease>>, Position),
+    Changes {
+        /// `None` if changes were missed.
+        page: Option<Vec<Lease>>,
+        next: Position,
+    },
     Silent(Vec<NodeKey>),
     Joined(VoterId),
     Heartbeat {
@@ -153,7 +179,7 @@ pub(crate) enum Answer {
     Totals(Vec<u8>),
     Survey(Report),
     /// The number of claims of a node, and its limit.
-    Quota(u32, u32),
+    Quota(quotas::Use<u32>),
     Seat(Box<Seat>),
     StopOutcome(StopOutcome),
     Holdings(Holdings),

@@ -28,9 +28,9 @@ pub(crate) enum Kind {
     /// This is never repeated, so a stream reaches its agent at most once.
     Open { from_agent: String, to_agent: String },
     /// The segment with this number. An empty one ends its direction.
-    Data(u64),
+    Data { segment: u64 },
     /// So many segments have left the receiver's window. It is also the keep-alive.
-    Ack(u64),
+    Ack { segments: u64 },
     /// Ends both directions at once.
     Reset(StreamError),
 }
@@ -74,7 +74,7 @@ impl Header {
     pub(crate) fn decode(message: &[u8]) -> Option<(Header, &[u8])> {
         let (header, segment) =
             postcard::take_from_bytes::<Header>(message.strip_prefix(&[STREAM_TAG])?).ok()?;
-        let limit = if matches!(header.kind, Kind::Data(_)) { SEGMENT_BYTES } else { 0 };
+        let limit = if matches!(header.kind, Kind::Data { .. }) { SEGMENT_BYTES } else { 0 };
         (segment.len() <= limit).then_some((header, segment))
     }
 }

@@ -11,13 +11,13 @@ use openraft::raft::{
 use openraft::{LogId, Vote};
 
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
-use super::changes::{ChangesQuery, WorkChange};
+use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
-use super::inspection::{FailureGroup, LastHour, Search};
+use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
-use super::quotas::GroupQuotas;
+use super::quotas::{GroupQuotas, Use};
 use super::survey::Report;
-use super::tasks::{Counts, Task, TaskQuery, TaskReply, TaskRequest};
+use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
     Action, Agent, Answer, Filter, GroupId, Holder, Holdings, InboxRequest, Lease, Name, NodeKey,
     Outcome, Position, Query, Request, Rpc, Seat, Standing, StopOutcome, Types, VoterId,
@@ -62,21 +62,24 @@ pub(crate) struct Typed<R, B = Request> {
 impl<R> Typed<R, Query> {
     /// Addresses the query to the leader of the group of `region`.
     pub(crate) fn for_group(self, region: String) -> Typed<R> {
-        Typed { body: Request::Leader(region, self.body), read_reply: self.read_reply }
+        Typed { body: Request::Leader { region, query: self.body }, read_reply: self.read_reply }
     }
 }
 
 impl<R> Typed<R, TaskQuery> {
     /// Addresses the query to the queue `name`.
     pub(crate) fn for_queue(self, name: Name) -> Typed<R, Query> {
-        Typed { body: Query::ReadQueue(name, self.body), read_reply: self.read_reply }
+        Typed { body: Query::ReadQueue { name, query: self.body }, read_reply: self.read_reply }
     }
 }
 
 impl<R> Typed<R, Rpc> {
     /// Addresses the call to the voter `id`.
     pub(crate) fn for_voter(self, id: VoterId) -> Typed<R> {
-        Typed { body: Request::Voter(id, Box::new(self.body)), read_reply: self.read_reply }
+        Typed {
+            body: Request::Voter { voter: id, rpc: Box::new(self.body) },
+            read_reply: self.read_reply,
+        }
     }
 }
 
@@ -96,11 +99,11 @@ macro_rules! typed {
 // Requests to any member.
 
 pub(crate) fn agents(filter: Filter, after: String) -> Typed<Vec<Agent>> {
-    typed!(Request::Agents(filter, after), Answer::Agents(page) => page)
+    typed!(Request::Agents { filter, after }, Answer::Agents(page) => page)
 }
 
 pub(crate) fn standing(agent: String) -> Typed<Option<Standing>> {
-    typed!(Request::Inbox(InboxRequest::Standing(agent)), Answer::Standing(standing) => standing)
+    typed!(Request::Inbox(InboxRequest::Standing { agent }), Answer::Standing(standing) => standing)
 }
 
 pub(crate) fn totals() -> Typed<Vec<u8>> {
@@ -108,7 +111,7 @@ pub(crate) fn totals() -> Typed<Vec<u8>> {
 }
 
 pub(crate) fn survey(path: Vec<NodeKey>) -> Typed<Report> {
-    typed!(Request::Survey(path), Answer::Survey(report) => report)
+    typed!(Request::Survey { path }, Answer::Survey(report) => report)
 }
 
 pub(crate) fn holdings() -> Typed<Holdings> {
@@ -124,7 +127,7 @@ pub(crate) fn seen_at() -> Typed<SocketAddr> {
 }
 
 pub(crate) fn live_log(queue: Name, fence: u64, offsets: [u64; 2]) -> Typed<Box<Logs>> {
-    typed!(Request::LiveLog(queue, fence, offsets), Answer::LiveLog(tails) => tails)
+    typed!(Request::LiveLog { queue, fence, offsets }, Answer::LiveLog(tails) => tails)
 }
 
 // Requests about Raft groups.
@@ -134,11 +137,11 @@ pub(crate) fn join(group: GroupId) -> Typed<VoterId> {
 }
 
 pub(crate) fn seat(region: String, id: VoterId) -> Typed<Seat> {
-    typed!(Request::Seat(region, id), Answer::Seat(seat) => *seat)
+    typed!(Request::Seat { region, voter: id }, Answer::Seat(seat) => *seat)
 }
 
 pub(crate) fn has_leader(region: String) -> Typed<()> {
-    typed!(Request::HasLeader(region), Answer::Yes => ())
+    typed!(Request::HasLeader { region }, Answer::Yes => ())
 }
 
 pub(crate) fn knows_no_group() -> Typed<()> {
@@ -150,33 +153,38 @@ pub(crate) fn stop(region: String, for_good: bool) -> Typed<StopOutcome> {
 }
 
 pub(crate) fn recover(region: String) -> Typed<Offer> {
-    typed!(Request::Recover(region), Answer::Offer(offer) => *offer)
+    typed!(Request::Recover { region }, Answer::Offer(offer) => *offer)
 }
 
 pub(crate) fn copy_part(region: String, copy: LogPosition, offset: u64) -> Typed<Vec<u8>> {
-    typed!(Request::CopyPart(region, copy, offset), Answer::CopyPart(bytes) => bytes)
+    typed!(Request::CopyPart { region, copy, offset }, Answer::CopyPart(bytes) => bytes)
 }
 
 pub(crate) fn compare_log(group: GroupId, end: LogEnd) -> Typed<LogComparison> {
-    typed!(Request::CompareLog(group, end), Answer::LogComparison(comparison) => *comparison)
+    typed!(Request::CompareLog { group, end }, Answer::LogComparison(comparison) => *comparison)
 }
 
 pub(crate) fn discard_log(group: GroupId, id: VoterId) -> Typed<()> {
-    typed!(Request::DiscardLog(group, id), Answer::Yes => ())
+    typed!(Request::DiscardLog { group, voter: id }, Answer::Yes => ())
 }
 
 pub(crate) fn has_contents(id: VoterId, applied: u64) -> Typed<()> {
-    typed!(Request::HasContents(id, applied), Answer::Yes => ())
+    typed!(Request::HasContents { voter: id, applied }, Answer::Yes => ())
 }
 
 // Calls between voters.
 
-/// The vote of a voter, and the last entry that it has applied.
-pub(crate) type Progress = (Vote<VoterId>, Option<LogId<VoterId>>);
+/// The reply to a heartbeat.
+#[derive(Clone, Copy)]
+pub(crate) struct Progress {
+    pub(crate) vote: Vote<VoterId>,
+    /// The last entry that the voter has applied.
+    pub(crate) applied: Option<LogId<VoterId>>,
+}
 
 pub(crate) fn heartbeat(vote: Vote<VoterId>, has_quorum: bool) -> Typed<Progress, Rpc> {
     let rpc = Rpc::Heartbeat { vote, has_quorum };
-    typed!(rpc, Answer::Heartbeat { vote, applied } => (vote, applied))
+    typed!(rpc, Answer::Heartbeat { vote, applied } => Progress { vote, applied })
 }
 
 pub(crate) fn vote(request: VoteRequest<VoterId>) -> Typed<VoteResponse<VoterId>, Rpc> {
@@ -203,7 +211,7 @@ pub(crate) fn yes_or_no(rpc: Rpc) -> Typed<(), Rpc> {
 // Queries to a leader.
 
 pub(crate) fn claim(name: Name, holder: Holder, action: Action) -> Typed<Outcome, Query> {
-    typed!(Query::Claim(name, holder, action), Answer::Outcome(outcome) => outcome)
+    typed!(Query::Claim { name, holder, action }, Answer::Outcome(outcome) => outcome)
 }
 
 pub(crate) fn task_request(request: TaskRequest) -> Typed<Outcome, Query> {
@@ -216,27 +224,30 @@ pub(crate) fn batch(query: Query) -> Typed<Vec<Option<Outcome>>, Query> {
 }
 
 pub(crate) fn leases(prefix: Name, after: Option<Name>) -> Typed<Vec<Lease>, Query> {
-    typed!(Query::List(prefix, after), Answer::Leases(page) => page)
+    typed!(Query::List { prefix, after }, Answer::Leases(page) => page)
 }
 
-/// A page of changes, which is `None` if some were missed, and the next position.
-pub(crate) type Changes = (Option<Vec<Lease>>, Position);
+/// The reply to a [`Query::Changes`].
+pub(crate) struct Changes {
+    /// `None` if some were missed.
+    pub(crate) page: Option<Vec<Lease>>,
+    pub(crate) next: Position,
+}
 
 pub(crate) fn changes(prefix: Name, since: Option<Position>) -> Typed<Changes, Query> {
-    typed!(Query::Changes(prefix, since), Answer::Changes(page, next) => (page, next))
+    typed!(Query::Changes { prefix, since }, Answer::Changes { page, next } => Changes { page, next })
 }
 
 pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {
     typed!(Query::Silent, Answer::Silent(voters) => voters)
 }
 
-/// The reply has the number of claims of `node`, and its limit.
-pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<(u32, u32), Query> {
-    typed!(Query::Quota(name, node), Answer::Quota(used, limit) => (used, limit))
+pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<Use<u32>, Query> {
+    typed!(Query::Quota { name, node }, Answer::Quota(claims) => claims)
 }
 
 pub(crate) fn group_quotas(name: Name, node: NodeKey) -> Typed<GroupQuotas, Query> {
-    typed!(Query::GroupQuotas(name, node), Answer::GroupQuotas(quotas) => *quotas)
+    typed!(Query::GroupQuotas { name, node }, Answer::GroupQuotas(quotas) => *quotas)
 }
 
 // Queries about a queue.
@@ -246,7 +257,7 @@ pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
     typed!(
         query,
         Answer::TaskReply(TaskReply::Counts(counts)) => counts,
-        Answer::TaskReply(TaskReply::AllCounts(all, forgotten, epoch)) => {
+        Answer::TaskReply(TaskReply::AllCounts { counts: all, forgotten, epoch }) => {
             let mut counts = all.in_epoch(epoch);
             counts.forgotten = forgotten;
             counts
@@ -271,16 +282,14 @@ pub(crate) fn compare(tasks: Vec<(String, Fingerprint)>) -> Typed<Vec<Novelty>, 
     typed!(TaskQuery::Compare(tasks), Answer::TaskReply(TaskReply::Compared(all)) => all)
 }
 
-/// The reply also tells whether the leaders have dropped some of these changes.
-pub(crate) fn changes_by(query: ChangesQuery) -> Typed<(Vec<WorkChange>, bool), TaskQuery> {
+pub(crate) fn changes_by(query: ChangesQuery) -> Typed<ChangePage, TaskQuery> {
     let query = TaskQuery::ChangesBy(Box::new(query));
-    typed!(query, Answer::TaskReply(TaskReply::Changes(page, has_gap)) => (page, has_gap))
+    typed!(query, Answer::TaskReply(TaskReply::Changes(page)) => page)
 }
 
-/// The reply also has the number after which the search goes on.
-pub(crate) fn search(search: &Search, limit: u16) -> Typed<(Vec<Task>, Option<u64>), TaskQuery> {
-    let query = TaskQuery::Search(Box::new(search.clone()), limit);
-    typed!(query, Answer::TaskReply(TaskReply::Found(tasks, next)) => (tasks, next))
+pub(crate) fn search(search: &Search, limit: u16) -> Typed<SearchStep, TaskQuery> {
+    let query = TaskQuery::Search { search: Box::new(search.clone()), limit };
+    typed!(query, Answer::TaskReply(TaskReply::Found(step)) => step)
 }
 
 pub(crate) fn failures() -> Typed<Vec<FailureGroup>, TaskQuery> {
@@ -291,9 +300,9 @@ pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {
     typed!(TaskQuery::LastHour, Answer::TaskReply(TaskReply::LastHour(hour)) => *hour)
 }
 
-pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<(Vec<bool>, u64), TaskQuery> {
+pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<ContentUse, TaskQuery> {
     let query = TaskQuery::InUse(contents);
-    typed!(query, Answer::TaskReply(TaskReply::InUse(answers, digest)) => (answers, digest))
+    typed!(query, Answer::TaskReply(TaskReply::InUse(reply)) => reply)
 }
 
 /// `query` is one of those that are answered with events.

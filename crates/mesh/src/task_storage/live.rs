@@ -49,7 +49,10 @@ impl Buffer {
     fn read(&self, offset: u64) -> Tail {
         let offset = offset.max(self.start);
         let skipped = (offset.min(self.end()) - self.start) as usize;
-        (offset, Payload::Bytes(self.bytes.range(skipped..).copied().collect()))
+        Tail {
+            start: offset,
+            bytes: Payload::Bytes(self.bytes.range(skipped..).copied().collect()),
+        }
     }
 }
 
@@ -96,23 +99,24 @@ mod tests {
     use super::*;
 
     proptest! {
-            #[test]
-            fn a_buffer_has_the_end_of_its_stream_whatever_is_repeated_or_skipped(
-                writes in prop::collection::vec((0..150_000_usize, 1..70_000_usize), 1..8),
-            ) {
-                let stream = Vec::from_iter((0..220_000).map(|at| (at % 251) as u8));
-    let mut buffer = Buffer::default();
-    let mut end = 0;
-                for (offset, len) in writes {
-                    buffer.write(offset as u64, &stream[offset..offset + len]);
-                    end = end.max(offset + len);
-                    let (start, tail) = buffer.read(0);
-                    prop_assert!(tail == stream[start as usize..end].into());
-                    prop_assert!(end - start as usize <= MAX_LOG);
-                }
-                let start = end.saturating_sub(MAX_LOG);
-                buffer.write(start as u64, &stream[start..end]);
-                prop_assert!(buffer.read(0) == (start as u64, stream[start..end].into()));
+        #[test]
+        fn a_buffer_has_the_end_of_its_stream_whatever_is_repeated_or_skipped(
+            writes in prop::collection::vec((0..150_000_usize, 1..70_000_usize), 1..8),
+        ) {
+            let stream = Vec::from_iter((0..220_000).map(|at| (at % 251) as u8));
+            let mut buffer = Buffer::default();
+            let mut end = 0;
+            for (offset, len) in writes {
+                buffer.write(offset as u64, &stream[offset..offset + len]);
+                end = end.max(offset + len);
+                let Tail { start, bytes } = buffer.read(0);
+                prop_assert!(bytes == stream[start as usize..end].into());
+                prop_assert!(end - start as usize <= MAX_LOG);
             }
+            let start = end.saturating_sub(MAX_LOG);
+            buffer.write(start as u64, &stream[start..end]);
+            let tail = Tail { start: start as u64, bytes: stream[start..end].into() };
+            prop_assert!(buffer.read(0) == tail);
         }
+    }
 }

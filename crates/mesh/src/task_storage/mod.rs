@@ -103,14 +103,14 @@ async fn collect(blobs: &Blobs, leaders: &Leaders, scope: Scope) -> Option<()> {
         let question =
             typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
         let reply = leaders.client.task_query(&region, question).await.ok();
-        reply.filter(|(answers, _)| answers.len() == contents.len())
+        reply.filter(|reply| reply.are_used.len() == contents.len())
     };
     let merges = leaders.voters.superseded.merged_copies();
-    let (_, digest) = ask(&[]).await?;
+    let digest = ask(&[]).await?.digest;
     let (mut candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
     for page in candidates.contents.chunks(PAGE) {
-        let (are_in_use, digest) = ask(page).await?;
-        answers.extend(are_in_use.into_iter().map(|is_in_use| (is_in_use, digest)));
+        let reply = ask(page).await?;
+        answers.extend(reply.are_used.into_iter().map(|is_in_use| (is_in_use, reply.digest)));
     }
     candidates.protect_unused(&answers, |content| leaders.voters.needs_content(content));
     // The answers may be from before the merge of a copy that is gone now.

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::changes::Marks;
 use super::signatures::Signature;
-use super::tasks::{Payload, TaskOp};
+use super::tasks::{Payload, TaskOp, TaskSpec};
 use super::{Holder, NodeKey};
 
 /// How many bytes of the end of each output stream are kept for an attempt.
@@ -36,15 +36,22 @@ pub fn worker_key(holder: &Holder, id: u64) -> WorkerKey {
     }))
 }
 
-/// The last field of a task. In version 2 it is only `blocked_by`, and it keeps that encoding while
-/// all other fields have their defaults. So logs, snapshots and backups need no second format.
+/// Who has added a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Author {
+    /// The node that sent the request.
+    pub node: NodeKey,
+    /// Its agent; empty for the node itself.
+    pub agent: String,
+}
+
+/// The fields of a task that version 2 lacks, apart from `blocked_by`.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub struct Details {
     /// The dependency because of which the task failed.
     pub blocked_by: Option<String>,
-    /// The node and the agent that added it.
-    pub author: Option<(NodeKey, String)>,
+    /// `None` if it was added before version 3.
+    pub author: Option<Author>,
     /// When it was added, in milliseconds since 1970.
     pub added_ms: u64,
     /// Of the ready tasks, one with a higher priority is taken first.
@@ -96,41 +103,6 @@ impl Details {
             .iter()
             .filter(|attempt| matches!(attempt.end, Some(Failed | Timeout | Lost)));
         failed.map(|attempt| attempt.worker)
-    }
-}
-
-/// Postcard encodes the first two variants as it does an `Option<String>`.
-#[derive(Serialize, Deserialize)]
-enum Encoded<Text, All> {
-    Empty,
-    BlockedBy(Text),
-    All(All),
-}
-
-#[derive(Serialize)]
-struct Borrowed<'a>(#[serde(serialize_with = "Details::serialize")] &'a Details);
-
-#[derive(Deserialize)]
-struct Owned(#[serde(deserialize_with = "Details::deserialize")] Details);
-
-impl Serialize for Details {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let encoded = match &self.blocked_by {
-            _ if self.needs_version_3() => Encoded::All(Borrowed(self)),
-            Some(id) => Encoded::BlockedBy(id),
-            None => Encoded::Empty,
-        };
-        encoded.serialize(to)
-    }
-}
-
-impl<'de> Deserialize<'de> for Details {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Ok(match Encoded::deserialize(from)? {
-            Encoded::Empty => Details::default(),
-            Encoded::BlockedBy(id) => Details { blocked_by: Some(id), ..Details::default() },
-            Encoded::All(Owned(details)) => details,
-        })
     }
 }
 
@@ -203,30 +175,50 @@ impl AttemptRecord {
     }
 }
 
-/// The end of an output stream, and the position of its first byte in the stream.
-pub type Tail = (u64, Payload);
+/// The end of an output stream.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Tail {
+    /// The position of its first byte in the stream.
+    pub start: u64,
+    /// Inline, or stored if they are many.
+    pub bytes: Payload,
+}
+
 /// The ends of standard output and of standard error.
 pub type Logs = [Tail; 2];
 
 pub(crate) fn weight_of_logs(logs: &Logs) -> usize {
-    logs.iter().map(|(_, tail)| 16 + tail.weight()).sum()
+    logs.iter().map(|tail| 16 + tail.bytes.weight()).sum()
 }
 
-/// What version 3 adds to a new task.
-#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// When a new task is to run.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Schedule {
     /// Of the ready tasks, one with a higher priority is taken first.
     pub priority: i32,
     /// For how long no worker gets the task.
     pub delay: Duration,
+}
+
+/// A new task in a [`TaskOp::Submit`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Submission {
+    /// What is to run.
+    pub spec: TaskSpec,
+    /// When it is to run.
+    pub schedule: Schedule,
     /// By its author.
     pub signature: Option<Box<Signature>>,
 }
 
-impl Schedule {
-    /// An upper bound of its encoded length in bytes.
-    pub fn weight(&self) -> usize {
-        18 + self.signature.as_deref().map_or(0, Signature::weight)
+impl Submission {
+    /// A submission without a signature.
+    pub const fn new(spec: TaskSpec, schedule: Schedule) -> Self {
+        Submission { spec, schedule, signature: None }
+    }
+
+    pub(crate) fn weight(&self) -> usize {
+        self.spec.weight() + 18 + self.signature.as_deref().map_or(0, Signature::weight)
     }
 }
 
@@ -286,13 +278,18 @@ pub struct FinishAndTake {
 impl FinishAndTake {
     /// Adds `take` to a [`TaskOp::Finish`].
     pub fn of(finish: TaskOp, take: TakeRequest, is_prefetch: bool) -> TaskOp {
-        let TaskOp::Finish(id, fence, result, signature) = finish else { return finish };
+        let TaskOp::Finish { id, fence, result, signature } = finish else { return finish };
         TaskOp::FinishAndTake(Box::new(Self { id, fence, result, signature, take, is_prefetch }))
     }
 
     /// The [`TaskOp::Finish`] that it contains.
     pub fn without_take(&self) -> TaskOp {
-        TaskOp::Finish(self.id.clone(), self.fence, self.result.clone(), self.signature.clone())
+        TaskOp::Finish {
+            id: self.id.clone(),
+            fence: self.fence,
+            result: self.result.clone(),
+            signature: self.signature.clone(),
+        }
     }
 }
 

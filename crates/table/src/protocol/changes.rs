@@ -30,11 +30,27 @@ pub struct Marks {
     pub is_hidden: bool,
     /// It was cancelled only to hide it, or had failed because of a dependency.
     pub was_open: bool,
-    /// The last node that cancelled or retried it, the state before that node did so, and the fence
-    /// at that time.
-    pub managed: Option<(NodeKey, TaskState, u64)>,
-    /// The node whose exclusion changed its state, and the state and the attempts before that.
-    pub undone: Option<(NodeKey, TaskState, u32)>,
+    /// The last cancellation or retry.
+    pub managed: Option<Managed>,
+    /// Set while an exclusion has changed its state.
+    pub undone: Option<Undone>,
+}
+
+/// That a node has cancelled or retried a task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Managed {
+    pub(crate) by: NodeKey,
+    pub(crate) state_before: TaskState,
+    /// The fence of the task at that time.
+    pub(crate) fence: u64,
+}
+
+/// What a task gets back when the exclusion of the node `by` ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Undone {
+    pub(crate) by: NodeKey,
+    pub(crate) state: TaskState,
+    pub(crate) attempts: u32,
 }
 
 /// The kind of a change to a task or a claim.
@@ -66,6 +82,7 @@ pub enum WorkKind {
 
 /// A change to a task or a claim. A greater one is newer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(from = "EncodedChange", into = "EncodedChange")]
 pub struct WorkChange {
     /// In milliseconds since 1970; 0 for a claim that is held or done, which has no time.
     pub at_ms: u64,
@@ -75,10 +92,53 @@ pub struct WorkChange {
     pub id: String,
     /// What was done.
     pub kind: WorkKind,
-    /// The number of tasks that were cleared or merged, or the fence of the attempt or the claim.
-    pub number: u64,
+    /// The fence of the attempt or the claim; 0 for the other kinds.
+    pub fence: u64,
+    /// How many tasks were cleared or merged; 0 for the other kinds.
+    pub count: u64,
     /// The agent that did it; empty for the node itself.
     pub agent: String,
+}
+
+/// A [`WorkChange`] in messages and snapshots, where its kind tells what the number is.
+#[derive(Serialize, Deserialize)]
+struct EncodedChange {
+    at_ms: u64,
+    name: String,
+    id: String,
+    kind: WorkKind,
+    number: u64,
+    agent: String,
+}
+
+impl WorkKind {
+    const fn has_count(self) -> bool {
+        matches!(self, WorkKind::Cleared | WorkKind::Merged)
+    }
+}
+
+impl From<WorkChange> for EncodedChange {
+    fn from(WorkChange { at_ms, name, id, kind, fence, count, agent }: WorkChange) -> Self {
+        let number = if kind.has_count() { count } else { fence };
+        EncodedChange { at_ms, name, id, kind, number, agent }
+    }
+}
+
+impl From<EncodedChange> for WorkChange {
+    fn from(EncodedChange { at_ms, name, id, kind, number, agent }: EncodedChange) -> Self {
+        let fence = if kind.has_count() { 0 } else { number };
+        let count = if kind.has_count() { number } else { 0 };
+        WorkChange { at_ms, name, id, kind, fence, count, agent }
+    }
+}
+
+/// The reply to a [`ChangesQuery`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ChangePage {
+    /// The newest first.
+    pub changes: Vec<WorkChange>,
+    /// Whether the leaders have dropped some of the changes that were asked for.
+    pub has_gap: bool,
 }
 
 /// Asks for a page of the changes of a node, the newest first.

@@ -94,7 +94,7 @@ pub struct Holder {
     pub nonce: u64,
 }
 
-/// A claim with its holder, as the table of a group keeps it.
+/// A claim with its holder, as readers and other tables get it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
     /// What is claimed.
@@ -105,14 +105,38 @@ pub struct Lease {
     pub fence: u64,
     /// In the table, a claim is held or done. A change can also have the other states.
     pub state: ClaimState,
-    /// The remaining time. Inside the table, this is the expiry time on the table's clock instead.
+    /// The time until it is free.
     pub left: Duration,
 }
 
 impl Lease {
-    /// A copy for a reader, whose time counts from `clock`.
-    pub fn seen_at(&self, clock: Duration) -> Lease {
-        Lease { left: self.left.saturating_sub(clock), ..self.clone() }
+    /// A copy that is older by `elapsed`.
+    #[must_use]
+    pub fn seen_at(&self, elapsed: Duration) -> Lease {
+        Lease { left: self.left.saturating_sub(elapsed), ..self.clone() }
+    }
+
+    pub(crate) fn stored_at(self, clock: Duration) -> StoredLease {
+        let Lease { name, holder, fence, state, left } = self;
+        StoredLease { name, holder, fence, state, expires_at: left.saturating_add(clock) }
+    }
+}
+
+/// A [`Lease`] as a table keeps it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredLease {
+    pub(crate) name: Name,
+    pub(crate) holder: Holder,
+    pub(crate) fence: u64,
+    pub(crate) state: ClaimState,
+    /// On the clock of the table.
+    pub(crate) expires_at: Duration,
+}
+
+impl StoredLease {
+    pub(crate) fn seen_at(&self, clock: Duration) -> Lease {
+        let StoredLease { name, holder, fence, state, expires_at } = self.clone();
+        Lease { name, holder, fence, state, left: expires_at.saturating_sub(clock) }
     }
 }
 
@@ -131,10 +155,24 @@ pub struct Import {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Takes, renews or ends a claim.
-    Claim(Name, Holder, Action),
+    Claim {
+        /// The claim.
+        name: Name,
+        /// Who asks.
+        holder: Holder,
+        /// What to do with it.
+        action: Action,
+    },
     /// Names the founder of a region's group, unless there is one. From then on, the claims of the
     /// region do not change here.
-    Appoint(String, VoterId, NodeKey),
+    Appoint {
+        /// The region that gets a group.
+        region: String,
+        /// The id of the first voter.
+        voter: VoterId,
+        /// Its node.
+        node: NodeKey,
+    },
     /// A chunk of the initial claims of a new group.
     Import(Import),
     /// Only advances the clock.
@@ -147,15 +185,24 @@ pub enum Command {
     /// A chunk of the initial tasks of a new group.
     Tasks(Part),
     /// Forgets the tasks of a region, whose own group has them now.
-    Moved(String),
-    /// The leader's time in milliseconds since 1970, for the history of tasks. It also marks the
-    /// table as one of version 3. Voters of version 2 cannot read it.
-    WallClock(u64),
+    Moved {
+        /// The name of the region.
+        region: String,
+    },
+    /// Sets the time for the history of tasks, and marks the table as one of version 3. Voters of
+    /// version 2 cannot read it.
+    WallClock {
+        /// The leader's time in milliseconds since 1970.
+        unix_ms: u64,
+    },
     /// Replaces the list of the nodes that are frozen or denied. Since version 3.
     Exclude(Excluded),
-    /// The random number from which this leader counts the ids of events. It also marks the table
-    /// as one of version 4. Older voters cannot read it, or the next command.
-    Begin(u64),
+    /// Starts new ids for events, and marks the table as one of version 4. Older voters cannot read
+    /// it, or the next command.
+    Begin {
+        /// The number from which this leader counts.
+        random: u64,
+    },
     /// A chunk of the events of the group that a new one continues.
     Events(EventChunk),
 }
@@ -164,9 +211,9 @@ impl Command {
     /// An estimate of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         match self {
-            Command::Claim(name, holder, _) => 64 + name.text.len() + holder.agent.len(),
+            Command::Claim { name, holder, .. } => 64 + name.text.len() + holder.agent.len(),
             Command::TaskRequest(request) => request.weight(),
-            Command::Tasks((_, tasks)) => tasks.iter().map(Task::weight).sum(),
+            Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
             Command::Events(_) => PART_BYTES,
             _ => 64,
@@ -177,8 +224,11 @@ impl Command {
 /// The result of applying a [`Command`] to the table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The caller holds the claim with this fence.
-    Granted(u64),
+    /// The caller holds the claim.
+    Granted {
+        /// Greater than that of every earlier holder.
+        fence: u64,
+    },
     /// Any other command was carried out.
     Applied,
     /// Somebody else holds this claim, or it is done.
@@ -200,9 +250,11 @@ pub enum Outcome {
 /// Why a leader refuses a request for good.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The sender lacks the right that the request needs. For paths, this has the index of the
-    /// first one that it may not claim.
-    MissingRight(u8),
+    /// The sender lacks the right that the request needs.
+    MissingRight {
+        /// For paths, the first one that it may not claim.
+        path_index: u8,
+    },
     /// The sender is no admin, or the holder is neither frozen nor denied.
     NotRevocable,
     /// The region has no group, and no member that could start one.

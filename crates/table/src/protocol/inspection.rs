@@ -47,7 +47,8 @@ impl Search {
     /// Returns the test for all conditions except `after`.
     #[doc(hidden)]
     pub fn matcher(&self) -> impl FnMut(&Task) -> bool {
-        let (wanted, mut buffer) = (self.text.to_ascii_lowercase(), String::new());
+        let wanted = self.text.to_ascii_lowercase();
+        let mut buffer = String::new();
         move |task| {
             let contains = |bytes: &[u8]| {
                 buffer.clear();
@@ -55,11 +56,20 @@ impl Search {
                 buffer.make_ascii_lowercase();
                 buffer.contains(&wanted)
             };
-            self.state.is_none_or(|state| state == task.state)
+            self.state.is_none_or(|state| state == task.state())
                 && (wanted.is_empty() || searched_texts(task).any(contains))
                 && self.cause.as_ref().is_none_or(|it| *it == cause_of(main_line(&task.error)))
         }
     }
+}
+
+/// What one step of a [`Search`] has found.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SearchStep {
+    /// In the order of their numbers.
+    pub found: Vec<Task>,
+    /// The number after which the search goes on, unless it has reached the end.
+    pub next: Option<u64>,
 }
 
 pub(crate) fn searched_texts(task: &Task) -> impl Iterator<Item = &[u8]> {
@@ -116,20 +126,33 @@ impl FailureGroup {
 
 /// The largest groups of `failed`, the largest first.
 pub fn group_failures<'a>(failed: impl Iterator<Item = &'a Task>) -> Vec<FailureGroup> {
-    let mut counts: BTreeMap<String, (u64, &Task)> = BTreeMap::new();
+    struct Counted<'a> {
+        count: u64,
+        first: &'a Task,
+    }
+    let mut by_cause = BTreeMap::new();
     for task in failed {
         let cause = cause_of(main_line(&task.error));
-        if counts.len() < MAX_COUNTED_GROUPS || counts.contains_key(&cause) {
-            counts.entry(cause).or_insert((0, task)).0 += 1;
+        if by_cause.len() < MAX_COUNTED_GROUPS || by_cause.contains_key(&cause) {
+            by_cause.entry(cause).or_insert(Counted { count: 0, first: task }).count += 1;
         }
     }
-    let mut all = Vec::from_iter(counts);
-    all.sort_unstable_by_key(|(_, (count, task))| (Reverse(*count), task.number));
-    let group = |(cause, (count, task)): (String, (u64, &Task))| {
-        let example = main_line(&task.error).into();
-        FailureGroup { cause, count, task: task.spec.id.clone(), example }
-    };
-    all.into_iter().take(MAX_GROUPS).map(group).collect()
+    let mut all = Vec::from_iter(by_cause);
+    all.sort_unstable_by_key(|(_, group)| (Reverse(group.count), group.first.number));
+    let largest = all.into_iter().take(MAX_GROUPS).map(|(cause, Counted { count, first })| {
+        let example = main_line(&first.error).into();
+        FailureGroup { cause, count, task: first.spec.id.clone(), example }
+    });
+    largest.collect()
+}
+
+/// How many attempts ended in one interval.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Interval {
+    /// Those with a result.
+    pub done: u32,
+    /// Those that failed, timed out or were lost.
+    pub failed: u32,
 }
 
 /// The attempts of the last hour.
@@ -137,8 +160,8 @@ pub fn group_failures<'a>(failed: impl Iterator<Item = &'a Task>) -> Vec<Failure
 pub struct LastHour {
     /// The time of the answer, in milliseconds since 1970.
     pub now_ms: u64,
-    /// How many attempts succeeded and failed in each interval. The last one contains `now_ms`.
-    pub intervals: Vec<[u32; 2]>,
+    /// The oldest first. The last one contains `now_ms`.
+    pub intervals: Vec<Interval>,
     /// Those that run, and then those that ended last.
     pub spans: Vec<Span>,
 }
@@ -152,8 +175,10 @@ pub struct Span {
     pub number: u32,
     /// The fence that the worker got with the task.
     pub fence: u64,
-    /// The node and the agent that ran it.
-    pub worker: (NodeKey, String),
+    /// The node of the worker.
+    pub node: NodeKey,
+    /// The agent of the worker; empty for the node itself.
+    pub agent: String,
     /// When it began, in milliseconds since 1970.
     pub started_ms: u64,
     /// How long it ran or has run so far, in milliseconds.

@@ -42,11 +42,18 @@ pub struct Reopening {
     pub order: u64,
 }
 
+/// The ids from `first` to `last`, with both.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventRange {
+    pub(crate) first: EventId,
+    pub(crate) last: EventId,
+}
+
 /// A chunk of the events of a table, for its snapshot or for the group that continues it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EventChunk {
-    /// The first and the last id of ranges of known events.
-    Known(Vec<(EventId, EventId)>),
+    /// The events that the table knows.
+    Known(Vec<EventRange>),
     /// The events of the tasks with these numbers.
     Tasks {
         /// The queue of the tasks.

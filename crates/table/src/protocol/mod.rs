@@ -8,16 +8,19 @@ pub mod changes;
 mod claims;
 pub mod inspection;
 pub mod merge;
+mod queries;
 pub mod quotas;
 pub mod signatures;
 mod stored_name;
+mod task;
 pub mod tasks;
 mod trace;
 
+pub(crate) use claims::StoredLease;
 pub use claims::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 pub use stored_name::StoredName;
 pub use trace::{NotATraceparent, TraceContext};
 
@@ -26,6 +29,15 @@ pub type NodeKey = [u8; 32];
 
 /// The Raft id of a voter. It is random, and new with each new log.
 pub type VoterId = u64;
+
+/// A voter, and where to reach it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct VoterAddress {
+    /// Its Raft id.
+    pub id: VoterId,
+    /// The node that has its log.
+    pub node: NodeKey,
+}
 
 /// Encodes `value` with postcard.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {

@@ -25,43 +25,47 @@ pub struct Signature {
     /// The ed25519 signature of the root, in halves because serde has no longer arrays.
     halves: [[u8; 32]; 2],
     index: u8,
-    /// The number of leaves. It is 0 until [`sign_all`] has run, and `path` holds the leaf then.
+    /// The number of leaves. It is 0 until [`sign_all`] has run.
     count: u8,
     path: Vec<Hash>,
     /// The hash of a task's dependencies, which a worker does not get.
     pub dependencies: Option<Hash>,
     /// The hash of the bytes, if the body or result is a file that could be replaced.
     pub file: Option<Hash>,
+    /// The leaf that [`sign_all`] has yet to sign.
+    #[serde(skip)]
+    unsigned_leaf: Option<Box<Hash>>,
 }
 
 impl Signature {
-    /// The signature that a new task is to get. `by` is its agent and its priority.
+    /// The signature that a new task is to get.
     pub fn for_task(
         queue: &Name,
         spec: &TaskSpec,
-        by: (&str, i32),
+        agent: &str,
+        priority: i32,
         file: Option<Hash>,
     ) -> Box<Self> {
         let dependencies = hash_of_dependencies(&spec.after);
         let mut pending = Box::new(Signature { dependencies, file, ..Signature::default() });
-        pending.path = vec![pending.leaf_of_task(queue, spec, by)];
+        pending.unsigned_leaf = Some(pending.leaf_of_task(queue, spec, agent, priority).into());
         pending
     }
 
     /// The signature that the result of an attempt is to get.
     pub fn for_result(attempt: &Hash, result: &Payload, file: Option<Hash>) -> Box<Self> {
         let mut pending = Box::new(Signature { file, ..Signature::default() });
-        pending.path = vec![pending.leaf_of_result(attempt, result)];
+        pending.unsigned_leaf = Some(pending.leaf_of_result(attempt, result).into());
         pending
     }
 
-    /// The hash of all that decides what runs. `by` is the agent and the priority.
-    pub fn leaf_of_task(&self, queue: &Name, spec: &TaskSpec, by: (&str, i32)) -> Hash {
+    /// The hash of all that decides what runs.
+    pub fn leaf_of_task(&self, queue: &Name, spec: &TaskSpec, agent: &str, priority: i32) -> Hash {
         let TaskSpec { id, body, after: _, max_attempts, limit, trace } = spec;
-        hash(
-            &TASK,
-            &(queue, id, body, max_attempts, limit, trace, by, self.dependencies, self.file),
-        )
+        let Signature { dependencies, file, .. } = self;
+        let fields =
+            (queue, id, body, max_attempts, limit, trace, agent, priority, dependencies, file);
+        hash(&TASK, &fields)
     }
 
     /// The hash of `result` as the answer to `attempt`, which [`hash_of_attempt`] computes.
@@ -96,14 +100,17 @@ impl Signature {
 /// that it has signed.
 pub fn sign_all(all: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> Vec<Hash> {
     let sign = |some: &mut [&mut Signature]| {
-        let leaves: Vec<Hash> =
-            some.iter().map(|pending| pending.path.first().copied().unwrap_or_default()).collect();
+        let leaves: Vec<Hash> = some
+            .iter_mut()
+            .map(|pending| *pending.unsigned_leaf.take().unwrap_or_default())
+            .collect();
         let nodes = merkle::tree(&leaves);
         let root = nodes[nodes.len() - 1];
         let bytes = key.sign(&statement(mesh, &root));
         for (index, signature) in (0..).zip(some) {
             signature.halves = [0, 32].map(|half| std::array::from_fn(|at| bytes[half + at]));
-            (signature.index, signature.count) = (index, leaves.len() as u8);
+            signature.index = index;
+            signature.count = leaves.len() as u8;
             signature.path = merkle::path_in(&nodes, leaves.len(), index.into());
         }
         root
@@ -148,21 +155,28 @@ mod tests {
     }
 
     fn spec(id: usize) -> TaskSpec {
-        let (id, after, limit) = (id.to_string(), vec!["x".into()], Duration::from_secs(1));
-        TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit, trace: None }
+        TaskSpec {
+            id: id.to_string(),
+            body: "b".into(),
+            after: vec!["x".into()],
+            max_attempts: 1,
+            limit: Duration::from_secs(1),
+            trace: None,
+        }
     }
 
     #[test]
     fn each_of_many_tasks_is_proved_for_one_signer_and_mesh_and_not_by_its_neighbour() {
         let [key, other] = [1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
-        let (name, count) = (queue("", "q"), MAX_LEAVES + 3);
-        let pending = (0..count).map(|id| *Signature::for_task(&name, &spec(id), ("", 0), None));
+        let name = queue("", "q");
+        let count = MAX_LEAVES + 3;
+        let pending = (0..count).map(|id| *Signature::for_task(&name, &spec(id), "", 0, None));
         let mut all: Vec<_> = pending.collect();
         let weight = all[0].weight();
         assert_eq!(sign_all(&mut Vec::from_iter(&mut all), &MESH, &key).len(), 2);
         for (id, signature) in all.iter().enumerate() {
             let proves = |id, signer: &Keypair, mesh| {
-                let root = signature.root(signature.leaf_of_task(&name, &spec(id), ("", 0)));
+                let root = signature.root(signature.leaf_of_task(&name, &spec(id), "", 0));
                 signature.is_by(&signer.node_id(), &mesh, &root.unwrap())
             };
             assert!(proves(id, &key, MESH));
@@ -175,8 +189,8 @@ mod tests {
 
     #[test]
     fn all_that_decides_what_runs_changes_the_leaf() {
-        let leaf = |name: &Name, spec: &TaskSpec, by, file| {
-            Signature::for_task(name, spec, by, file).path[0]
+        let leaf = |name: &Name, spec: &TaskSpec, agent, priority, file| {
+            Signature::for_task(name, spec, agent, priority, file).unsigned_leaf.unwrap()
         };
         let name = queue("", "q");
         let specs = [
@@ -189,13 +203,13 @@ mod tests {
             TaskSpec { limit: Duration::from_secs(2), ..spec(0) },
             TaskSpec { trace: Some(TraceContext::sampled([7; 24]).into()), ..spec(0) },
         ];
-        let mut leaves: Vec<_> = specs.iter().map(|it| leaf(&name, it, ("", 0), None)).collect();
+        let mut leaves: Vec<_> = specs.iter().map(|it| leaf(&name, it, "", 0, None)).collect();
         leaves.extend([
-            leaf(&queue("eu", "q"), &spec(0), ("", 0), None),
-            leaf(&queue("", "r"), &spec(0), ("", 0), None),
-            leaf(&name, &spec(0), ("agent", 0), None),
-            leaf(&name, &spec(0), ("", 1), None),
-            leaf(&name, &spec(0), ("", 0), Some([1; 32])),
+            leaf(&queue("eu", "q"), &spec(0), "", 0, None),
+            leaf(&queue("", "r"), &spec(0), "", 0, None),
+            leaf(&name, &spec(0), "agent", 0, None),
+            leaf(&name, &spec(0), "", 1, None),
+            leaf(&name, &spec(0), "", 0, Some([1; 32])),
         ]);
         assert_eq!(std::collections::BTreeSet::from_iter(&leaves).len(), leaves.len());
     }

@@ -6,23 +6,20 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{
-    Details, Fingerprint, FinishAndTake, Logs, Novelty, Pause, Schedule, TakeRequest, WorkerRow,
-    weight_of_logs,
+    Fingerprint, FinishAndTake, Logs, Novelty, Pause, Submission, TakeRequest, weight_of_logs,
 };
-use super::changes::{ChangesQuery, Marks, WorkChange};
-use super::inspection::{FailureGroup, LastHour, Search};
-use super::merge::{EventRow, Merge, MergeItem, MergeOutcome};
+use super::merge::{Merge, MergeItem, MergeOutcome};
+pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
-use super::{Action, Holder, Name, NodeKey, StoredName, TraceContext};
+pub use super::task::{Status, Task};
+use super::{Action, Holder, Name, StoredName, TraceContext};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
 /// A request, a chunk of an import or a page takes no further task beyond this many bytes.
 pub const PART_BYTES: usize = 48 << 10;
 /// An upper bound of the encoded length of a request or a task, without its strings.
-const FIXED_BYTES: usize = 80;
-/// The most bytes of a body, a result or an error in a sample.
-const PREVIEW: usize = 200;
+pub(super) const FIXED_BYTES: usize = 80;
 
 /// The state of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -184,102 +181,14 @@ impl TaskSpec {
     }
 }
 
-/// A task, as the table of a group keeps it. There its times count from the start of the table's
-/// clock, and everywhere else from now.
+/// A chunk of the tasks of one queue.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Task {
-    /// Its sequence number in its queue.
-    pub number: u64,
-    /// What was added.
-    pub spec: TaskSpec,
-    /// How far it has come.
-    pub state: TaskState,
-    /// How many attempts count against [`TaskSpec::max_attempts`].
-    pub attempts: u32,
-    /// Who made the last attempt.
-    pub holder: Option<Holder>,
-    /// The fence of the last attempt; 0 before the first one.
-    pub fence: u64,
-    /// When its next timer fires: the end of its backoff, its lease or its retention.
-    pub due: Option<Duration>,
-    /// When the last attempt reaches its limit. Before the first one, the end of its delay.
-    pub ends: Duration,
-    /// What the accepted attempt has produced.
-    pub result: Option<Payload>,
-    /// Why the last attempt that failed did so.
-    pub error: String,
-    /// What protocol version 3 adds.
-    pub details: Details,
+pub struct Part {
+    /// The name of the queue.
+    pub queue: Name,
+    /// In the order of their numbers.
+    pub tasks: Vec<Task>,
 }
-
-impl Task {
-    /// The node that added it; `None` if that was before version 3.
-    pub fn author(&self) -> Option<NodeKey> {
-        self.details.author.as_ref().map(|(node, _)| *node)
-    }
-
-    pub(crate) fn marks(&self) -> Marks {
-        self.details.marks.as_deref().copied().unwrap_or_default()
-    }
-
-    pub(crate) fn change_marks(&mut self, change: impl FnOnce(&mut Marks)) {
-        let mut marks = self.marks();
-        change(&mut marks);
-        self.details.marks = (marks != Marks::default()).then(|| Box::new(marks));
-    }
-
-    /// Whether it counts against the capacity for finished tasks. One that was only hidden keeps
-    /// its room among the others, so that a freeze displaces no results.
-    pub(crate) fn counts_as_finished(&self) -> bool {
-        self.state.is_finished() && !self.details.marks.as_ref().is_some_and(|marks| marks.was_open)
-    }
-
-    /// Whether its author is frozen or denied.
-    pub(crate) fn is_hidden(&self) -> bool {
-        self.details.marks.as_ref().is_some_and(|marks| marks.is_hidden)
-    }
-
-    /// A copy for a reader, whose times count from `clock`.
-    pub fn seen_at(&self, clock: Duration) -> Task {
-        let due = self.due.map(|due| due.saturating_sub(clock));
-        Task { due, ends: self.ends.saturating_sub(clock), ..self.clone() }
-    }
-
-    /// An upper bound of its encoded length in bytes.
-    pub fn weight(&self) -> usize {
-        let agent = self.holder.as_ref().map_or(0, |holder| holder.agent.len());
-        let Details { blocked_by, author, .. } = &self.details;
-        let author = author.as_ref().map_or(0, |(_, agent)| 56 + agent.len());
-        let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
-        let signatures: usize = self.details.signatures().map(Signature::weight).sum();
-        let marks = self.details.marks.as_deref().map_or(0, size_of_val);
-        let texts = agent + self.error.len() + details + signatures + marks;
-        FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
-    }
-
-    /// Cuts its texts for a sample.
-    pub fn shorten(&mut self) {
-        let end_of =
-            |text: &str| (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
-        for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
-            if let Payload::Bytes(bytes) = payload {
-                let end = str::from_utf8(bytes).map_or(PREVIEW, end_of);
-                bytes.truncate(end);
-            }
-        }
-        self.error.truncate(end_of(&self.error));
-    }
-
-    /// The contents that nodes store for its body, its result and its logs.
-    pub fn stored(&self) -> impl Iterator<Item = StoredName> {
-        let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
-        let logs = logs.flatten().map(|(_, tail)| tail);
-        logs.chain([&self.spec.body]).chain(&self.result).filter_map(Payload::stored)
-    }
-}
-
-/// A chunk of the tasks of one queue, in order.
-pub type Part = (Name, Vec<Task>);
 
 /// A request to change the table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -297,47 +206,87 @@ pub struct TaskRequest {
 pub enum TaskOp {
     /// Adds all tasks whose ids are new, or none.
     Add(Vec<TaskSpec>),
-    /// Gets the next task for this time, or the one that the holder has.
-    Take(Duration),
+    /// Gets the next task, or the one that the holder has.
+    Take {
+        /// The length of the lease.
+        ttl: Duration,
+    },
     /// Undoes the [`TaskOp::Take`] of a holder that may not have learned its outcome. The outcome
     /// has the fence of the attempt, if there was one.
     GiveBack,
-    /// Acts on the task with this id.
-    Act(String, TaskAction),
+    /// Acts on one task.
+    Act {
+        /// The id of the task.
+        id: String,
+        /// What to do with it.
+        action: TaskAction,
+    },
     /// Forgets the finished tasks.
     Clear,
-    /// Acts on all of these claims, which stand for paths, or on none.
-    Paths(Vec<String>, Action),
+    /// Acts on several claims that stand for paths, or on none.
+    Paths {
+        /// The names of the claims.
+        paths: Vec<String>,
+        /// What to do with each.
+        action: Action,
+    },
     /// Marks a claim as done for this time.
     DoneFor(Duration),
     /// Frees a claim that is done.
     Reopen,
     /// Like [`TaskOp::Add`], but adds nothing if a known id has another body, and a dependency may
     /// be a batch. Since version 3, like all that follow.
-    Submit(Vec<(TaskSpec, Schedule)>),
+    Submit(Vec<Submission>),
     /// Like [`TaskOp::Take`], with the rules for fair attempts.
     TakeAs(TakeRequest),
-    /// Keeps the output of the attempt with this fence at the task with this id.
-    Log(String, u64, Box<Logs>),
+    /// Keeps the output of an attempt with its task.
+    Log {
+        /// The id of the task.
+        id: String,
+        /// The fence of the attempt.
+        fence: u64,
+        /// The ends of both streams.
+        logs: Box<Logs>,
+    },
     /// Merges the tasks of a backup while the mesh lacks version 4. Only a node that may lead can
     /// ask for it, and most of them only after a recovery.
     Merge(Vec<Task>),
-    /// Like [`TaskAction::Finish`] at the task with this id, with the signature of the worker.
-    Finish(String, u64, Payload, Box<Signature>),
+    /// Like [`TaskAction::Finish`], with a signature.
+    Finish {
+        /// The id of the task.
+        id: String,
+        /// The fence of the attempt.
+        fence: u64,
+        /// What the attempt has produced.
+        result: Payload,
+        /// By the node of the worker.
+        signature: Box<Signature>,
+    },
     /// Like [`TaskOp::Clear`], for the tasks that the holder's node has added. The leader puts it
     /// in place of that one if the node lacks the right to manage the queue.
     ClearOwn,
-    /// Frees the claim of an excluded node, if it has this fence. The bytes are the operator's
-    /// signature, which an admin does not need.
-    Revoke(u64, Vec<u8>),
+    /// Frees the claim of an excluded node.
+    Revoke {
+        /// Nothing happens if the claim has another one.
+        fence: u64,
+        /// By the operator. An admin does not need it.
+        signature: Vec<u8>,
+    },
     /// Has the outcome of its take, unless the result is refused. If the leader gives the worker no
     /// task for now, it puts a [`TaskOp::Finish`] in its place.
     FinishAndTake(Box<FinishAndTake>),
     /// Like [`TaskOp::TakeAs`], for a worker that has not asked yet. It is a long poll, so it has
     /// to be alone in its message.
     Prefetch(TakeRequest),
-    /// The holder has got the prefetched task with this id and fence, and keeps it for this time.
-    Confirm(String, u64, Duration),
+    /// The holder has got a prefetched task, and keeps it.
+    Confirm {
+        /// The id of the task.
+        id: String,
+        /// The fence of the attempt.
+        fence: u64,
+        /// The length of the lease from now.
+        ttl: Duration,
+    },
     /// Merges a part of a diverged copy. Only a node that may lead can ask for it. Since version 4.
     MergeCopy(Box<Merge>),
 }
@@ -347,7 +296,8 @@ impl TaskOp {
     pub const fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
-            Add(_) | Take(_) | GiveBack | Act(..) | Clear | Paths(..) | DoneFor(_) | Reopen => 2,
+            Add(_) | Take { .. } | GiveBack | Act { .. } | Clear => 2,
+            Paths { .. } | DoneFor(_) | Reopen => 2,
             TaskOp::MergeCopy(_) => 4,
             _ => 3,
         }
@@ -367,9 +317,9 @@ impl TaskOp {
     pub fn own_signatures(&mut self) -> Vec<&mut Signature> {
         match self {
             TaskOp::Submit(tasks) => {
-                tasks.iter_mut().filter_map(|task| task.1.signature.as_deref_mut()).collect()
+                tasks.iter_mut().filter_map(|task| task.signature.as_deref_mut()).collect()
             }
-            TaskOp::Finish(.., signature) => vec![&mut **signature],
+            TaskOp::Finish { signature, .. } => vec![&mut **signature],
             TaskOp::FinishAndTake(both) => vec![&mut *both.signature],
             _ => Vec::new(),
         }
@@ -437,20 +387,22 @@ impl TaskRequest {
         let TaskRequest { name, holder, op } = self;
         let own = match op {
             TaskOp::Add(specs) => specs.iter().map(TaskSpec::weight).sum(),
-            TaskOp::Act(id, TaskAction::Finish(_, result)) => id.len() + result.weight(),
-            TaskOp::Act(id, TaskAction::Fail(_, error)) => id.len() + error.len(),
-            TaskOp::Act(id, _) | TaskOp::Confirm(id, ..) => id.len(),
-            TaskOp::Submit(tasks) => tasks.iter().map(|it| it.0.weight() + it.1.weight()).sum(),
-            TaskOp::Finish(id, _, result, by) => id.len() + result.weight() + by.weight(),
+            TaskOp::Act { id, action: TaskAction::Finish(_, result) } => id.len() + result.weight(),
+            TaskOp::Act { id, action: TaskAction::Fail(_, error) } => id.len() + error.len(),
+            TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
+            TaskOp::Submit(tasks) => tasks.iter().map(Submission::weight).sum(),
+            TaskOp::Finish { id, result, signature: by, .. } => {
+                id.len() + result.weight() + by.weight()
+            }
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take.weight(),
             TaskOp::FinishAndTake(both) => {
                 both.id.len() + both.result.weight() + both.signature.weight() + both.take.weight()
             }
-            TaskOp::Log(id, _, logs) => id.len() + weight_of_logs(logs),
+            TaskOp::Log { id, logs, .. } => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
-            TaskOp::Revoke(_, signature) => signature.len(),
-            TaskOp::Paths(names, _) => names.iter().map(|name| name.len() + 2).sum(),
+            TaskOp::Revoke { signature, .. } => signature.len(),
+            TaskOp::Paths { paths: names, .. } => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };
         FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
@@ -460,24 +412,41 @@ impl TaskRequest {
 /// The outcomes that only tasks have.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskOutcome {
-    /// Whether each task was new.
-    Added(Vec<bool>),
+    /// The outcome of a [`TaskOp::Add`].
+    Added {
+        /// Whether each task was new.
+        are_new: Vec<bool>,
+    },
     /// The task without the ids of its dependencies, which could make an answer too long.
     Taken(Box<Task>),
     /// No task is ready.
     Empty(Counts),
-    /// So many finished tasks were forgotten.
-    Removed(u64),
-    /// No task has this id.
-    Unknown(String),
+    /// Finished tasks were forgotten.
+    Removed {
+        /// How many. One request removes a limited number.
+        count: u64,
+    },
+    /// The queue lacks a task.
+    Unknown {
+        /// The id that the request or a dependency has named.
+        id: String,
+    },
     /// The state of the task does not allow the action.
     State(TaskState),
-    /// This dependency has to be done first.
-    Blocked(String),
+    /// A task cannot be retried yet.
+    Blocked {
+        /// The id of the task that has to be done first.
+        dependency: String,
+    },
     /// The outcome of a [`TaskOp::Submit`]. Since version 3, like the next one.
     Submitted(Vec<Novelty>),
     /// The worker gets no task for now.
-    Paused(Pause, Counts),
+    Paused {
+        /// Why, and for how long.
+        pause: Pause,
+        /// Those of its queue.
+        counts: Counts,
+    },
     /// One for each item of a [`TaskOp::MergeCopy`].
     Merged(Vec<MergeOutcome>),
 }
@@ -536,109 +505,4 @@ impl Counts {
     pub const fn is_empty(&self) -> bool {
         self.waiting == 0 && self.held == 0
     }
-}
-
-/// A read-only query about a queue.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum TaskQuery {
-    /// How many tasks are in each state.
-    Counts,
-    /// A long poll for the counts. It returns when a task is ready, with `until_empty` also when
-    /// the queue is empty, and after ten seconds at the latest.
-    Wait {
-        /// Whether an empty queue ends the wait too.
-        until_empty: bool,
-    },
-    /// A page of the queues whose names follow the name.
-    Queues,
-    /// A page of the tasks whose numbers follow this one.
-    Tasks(Option<TaskState>, u64),
-    /// The task with this id.
-    Task(String),
-    /// Some held, failed and done tasks, with the starts of their texts.
-    Sample,
-    /// The counts, the number of forgotten tasks, and the epoch of the group. Since version 3, like
-    /// all that follow.
-    AllCounts,
-    /// Like [`TaskQuery::Tasks`] with the details, and with the history if that is wanted.
-    TasksInFull(Option<TaskState>, u64, bool),
-    /// Like [`TaskQuery::Task`], with the details and the history.
-    TaskInFull(String),
-    /// How these ids and bodies compare with the tasks of the queue.
-    Compare(Vec<(String, Fingerprint)>),
-    /// The workers of the queue, or of all queues of the region if the name is empty.
-    Workers,
-    /// Which of these stored contents a task of the region refers to.
-    InUse(Vec<Fingerprint>),
-    /// Like [`TaskQuery::Sample`], with whole texts and their signatures.
-    SampleInFull,
-    /// What a node did to the claims and the tasks of the region.
-    ChangesBy(Box<ChangesQuery>),
-    /// One step of a search, which returns up to so many tasks.
-    Search(Box<Search>, u16),
-    /// The failed tasks, grouped by the cause of their errors.
-    Failures,
-    /// The attempts of the last hour.
-    LastHour,
-    /// A page of the events of the tasks whose numbers follow this one. Since version 4, like the
-    /// next one.
-    TaskEvents(u64),
-    /// The events of those of these claims that are done.
-    DoneEvents(Vec<String>),
-}
-
-impl TaskQuery {
-    /// The protocol version that has it.
-    pub const fn version(&self) -> u8 {
-        use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
-        match self {
-            Counts | Wait { .. } | Queues | Tasks(..) | Task(_) | Sample => 2,
-            Self::TaskEvents(_) | Self::DoneEvents(_) => 4,
-            _ => 3,
-        }
-    }
-
-    /// Whether its time grows with the size of the table.
-    pub const fn is_scan(&self) -> bool {
-        matches!(self, Self::ChangesBy(_) | Self::Search(..) | Self::Failures | Self::LastHour)
-    }
-
-    /// An estimate of its encoded length in bytes; 0 if it is always short.
-    pub fn weight(&self) -> usize {
-        match self {
-            TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
-            TaskQuery::DoneEvents(names) => names.iter().map(|name| name.len() + 2).sum(),
-            TaskQuery::InUse(contents) => size_of_val(&contents[..]),
-            _ => 0,
-        }
-    }
-}
-
-/// The reply to a [`TaskQuery`].
-#[derive(Debug, Serialize, Deserialize)]
-pub enum TaskReply {
-    /// How many tasks are in each state.
-    Counts(Counts),
-    /// A page of queues, sorted by name.
-    Queues(Vec<(String, Counts)>),
-    /// A page or a sample of tasks, or the one that was asked for.
-    Tasks(Vec<Task>),
-    /// The counts with the fields that version 2 lacks.
-    AllCounts(Counts, u64, u16),
-    /// One for each task of a [`TaskQuery::Compare`].
-    Compared(Vec<Novelty>),
-    /// The workers that the leader knows.
-    Workers(Vec<WorkerRow>),
-    /// Also has a digest of all contents in use. While it stays the same, so do the answers.
-    InUse(Vec<bool>, u64),
-    /// Also tells whether the leaders have dropped some of these changes.
-    Changes(Vec<WorkChange>, bool),
-    /// Also has the number after which the search goes on.
-    Found(Vec<Task>, Option<u64>),
-    /// The largest groups of failures, the largest first.
-    Failures(Vec<FailureGroup>),
-    /// The attempts of the last hour.
-    LastHour(Box<LastHour>),
-    /// A page of the events of tasks or of done claims.
-    Events(Vec<EventRow>),
 }

@@ -56,7 +56,10 @@ impl FromStr for TraceContext {
             let part = parts.next().filter(|part| part.len() == 2 * len);
             part.and_then(|part| HEXLOWER.decode(part.as_bytes()).ok()).ok_or(NotATraceparent)
         };
-        let (version, trace, span, flags) = (next(1)?[0], next(16)?, next(8)?, next(1)?[0]);
+        let version = next(1)?[0];
+        let trace = next(16)?;
+        let span = next(8)?;
+        let flags = next(1)?[0];
         // Only a later version may have further fields.
         let fits = version != 0xff && (version > 0 || parts.next().is_none());
         let has_ids = [&trace, &span].iter().all(|id| id.iter().any(|byte| *byte != 0));

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::Table;
 use crate::protocol::merge::{EventChunk, EventId, EventRow, Events, Reopening};
 use crate::protocol::{ClaimState, Name, PAGE};
@@ -12,7 +14,11 @@ use crate::tasks::events::Cursor;
 const MAX_REOPENED: usize = 16_384;
 
 /// The end of a snapshot of version 4. An older release ignores it.
-pub(super) type Version4 = (Cursor, Vec<EventChunk>);
+#[derive(Serialize, Deserialize)]
+pub(super) struct Version4 {
+    cursor: Cursor,
+    chunks: Vec<EventChunk>,
+}
 
 #[derive(Clone, Default, Debug)]
 pub(super) struct ClaimEvents {
@@ -61,10 +67,12 @@ impl Table {
 
     pub(super) fn version_4(&self) -> Option<Version4> {
         let events = self.tasks.events();
-        events.is_on().then(|| (events.cursor, self.event_chunks(|_| true)))
+        events
+            .is_on()
+            .then(|| Version4 { cursor: events.cursor, chunks: self.event_chunks(|_| true) })
     }
 
-    pub(super) fn restore_events(&mut self, (cursor, chunks): Version4) {
+    pub(super) fn restore_events(&mut self, Version4 { cursor, chunks }: Version4) {
         self.tasks.events_mut().cursor = cursor;
         chunks.into_iter().for_each(|chunk| self.import_events(chunk));
     }

@@ -2,9 +2,10 @@
 //! may still be working under them: they expire, or an admin revokes them.
 
 use super::Table;
-use crate::protocol::changes::{ChangesQuery, Excluded, WorkKind};
+use crate::protocol::changes::{ChangesQuery, Excluded};
 use crate::protocol::tasks::TaskReply;
 use crate::protocol::{ClaimState, Holder, Name, NodeKey, Outcome};
+use crate::tasks::journal::Note;
 
 impl Table {
     /// Replaces the excluded nodes. The done claims that one of them has reopened are done again.
@@ -20,7 +21,7 @@ impl Table {
         }
         for node in nodes.keys().filter(|node| !before.contains_key(*node)) {
             for done in self.tasks.journal.reopened_by(node) {
-                if done.left > self.clock && !self.leases.contains_key(&done.name) {
+                if done.expires_at > self.clock && !self.leases.contains_key(&done.name) {
                     self.note(done.seen_at(self.clock));
                     self.insert(done.seen_at(self.clock));
                 }
@@ -42,9 +43,9 @@ impl Table {
             self.claim_events.note_reopening(name, event, lease.fence);
         }
         if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
-            let what = (WorkKind::Reopened, String::new(), lease.fence);
+            let note = Note::Reopened { fence: lease.fence };
             let of_other = (!is_held && lease.holder.node != by.node).then(|| Box::new(lease));
-            self.tasks.journal.note((at_ms, name, by), what, of_other);
+            self.tasks.journal.note(at_ms, name, by, note, of_other);
         }
         Outcome::Applied
     }
@@ -56,7 +57,6 @@ impl Table {
 
     pub(super) fn changes_by(&self, region: &str, query: &ChangesQuery) -> TaskReply {
         let leases = self.leases.values().filter(|lease| lease.name.region == region);
-        let (page, has_gap) = self.tasks.changes_by(region, leases, query);
-        TaskReply::Changes(page, has_gap)
+        TaskReply::Changes(self.tasks.changes_by(region, leases, query))
     }
 }

@@ -6,13 +6,13 @@
 //! again here.
 
 use super::{MAX_CLAIMS, Table};
-use crate::protocol::changes::WorkKind;
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
 use crate::protocol::merge::{
     EventId, EventRow, Events, Merge, MergeItem, MergeOutcome, MergeTerms,
 };
 use crate::protocol::tasks::TaskOutcome;
 use crate::protocol::{ClaimState, Holder, Lease, Name, Outcome};
+use crate::tasks::journal::Note;
 use crate::tasks::merge::{Step, derived_id};
 
 /// A merge raises the fence up to this number within its epoch, which leaves 2^44 further ones.
@@ -33,7 +33,7 @@ impl Table {
         let mut tasks = 0;
         let merge_one = |item: MergeItem| {
             let is_task = matches!(item, MergeItem::Task { .. } | MergeItem::Cleared { .. });
-            let outcome = self.merge_item((name, by), item, &terms);
+            let outcome = self.merge_item(name, by, item, &terms);
             tasks += u64::from(is_task && outcome == Merged);
             outcome
         };
@@ -56,7 +56,7 @@ impl Table {
             MergeItem::Decided(outcome) => Some(*outcome),
             MergeItem::Head(head) => Some(if self.knows(*head) { Known } else { Unmerged }),
             MergeItem::Task { task, events, seen } => {
-                match self.tasks.step_for(name, (task, *events, *seen), terms) {
+                match self.tasks.step_for(name, task, *events, *seen, terms) {
                     Step::Nothing(outcome) => Some(outcome),
                     _ => None,
                 }
@@ -91,7 +91,8 @@ impl Table {
 
     fn merge_item(
         &mut self,
-        (name, by): (&Name, &Holder),
+        name: &Name,
+        by: &Holder,
         item: MergeItem,
         terms: &MergeTerms,
     ) -> MergeOutcome {
@@ -100,12 +101,12 @@ impl Table {
         }
         match item {
             MergeItem::Task { task, events, seen } => {
-                let theirs = (*task, events, seen);
-                return self.tasks.merge_task((name, by.node), theirs, terms, self.clock);
+                let step = self.tasks.step_for(name, &task, events, seen, terms);
+                return self.tasks.merge_task(name, by.node, *task, events, step, self.clock);
             }
             MergeItem::Cleared { id, last, was_done } => {
                 let number = self.tasks.unchanged(name, &id, last);
-                let clear = |number| self.tasks.merge_clear(name, (number, was_done), self.clock);
+                let clear = |number| self.tasks.merge_clear(name, number, was_done, self.clock);
                 return number.map_or(Known, clear);
             }
             MergeItem::Done { lease, events } => return self.merge_done(*lease, events, by),
@@ -123,7 +124,8 @@ impl Table {
 
     /// If both copies have done the claim, the one that stays done for longer counts.
     fn merge_done(&mut self, lease: Lease, events: Events, by: &Holder) -> MergeOutcome {
-        let (name, event) = (lease.name.clone(), done_event(&lease, events));
+        let name = lease.name.clone();
+        let event = done_event(&lease, events);
         self.tasks.events_mut().insert(event);
         let own = self.leases.get(&name).filter(|own| own.state == ClaimState::Done);
         if own.is_some_and(|own| own.seen_at(self.clock).left >= lease.left) {
@@ -143,8 +145,7 @@ impl Table {
     /// A count of 0 stands for the claim `name`.
     fn note_merge(&mut self, name: &Name, by: &Holder, tasks: u64) {
         if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
-            let what = (WorkKind::Merged, String::new(), tasks);
-            self.tasks.journal.note((at_ms, name, by), what, None);
+            self.tasks.journal.note(at_ms, name, by, Note::Merged { count: tasks }, None);
         }
     }
 
@@ -174,7 +175,8 @@ impl Table {
     pub fn reopened_items(&self, region: &str, theirs: Vec<EventRow>) -> Vec<MergeItem> {
         let item = |EventRow { id, events, .. }| {
             let name = Name { region: region.into(), text: id };
-            let (done, reopened) = (events.created, self.claim_events.of(&name).reset);
+            let done = events.created;
+            let reopened = self.claim_events.of(&name).reset;
             let is_since = self.knows(done) && reopened != events.reset;
             is_since.then_some(MergeItem::Reopened { name: name.text, done, reopened })
         };

@@ -9,7 +9,9 @@ use std::time::Duration;
 use super::events::Version4;
 use super::{MAX_CLAIMS, Table};
 use crate::protocol::tasks::{Counts, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest};
-use crate::protocol::{Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, encode};
+use crate::protocol::{
+    Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, StoredLease, encode,
+};
 use crate::tasks::{Shared, Version3};
 
 /// A cheap copy of a table, which can be encoded without holding the table's lock.
@@ -30,7 +32,7 @@ impl Frozen {
             .iter()
             .map(|(name, tasks)| (name, tasks.iter().map(|task| &**task).collect()))
             .collect();
-        claims.reserve(all.iter().flat_map(|queue| &queue.1).map(|task| task.weight()).sum());
+        claims.reserve(all.iter().flat_map(|(_, tasks)| tasks).map(|task| task.weight()).sum());
         // Encoding fails only for sequences of unknown length.
         let mut bytes = postcard::to_extend(&all, claims).unwrap_or_default();
         bytes.extend(version_3.iter().flat_map(encode));
@@ -43,8 +45,12 @@ impl Table {
     /// Copies the table for a snapshot.
     pub fn freeze(&self) -> Frozen {
         let tasks = self.is_version_2.then(|| self.tasks.share());
-        let (version_3, version_4) = (self.tasks.version_3(), self.version_4());
-        Frozen { claims: encode(self), tasks, version_3, version_4 }
+        Frozen {
+            claims: encode(self),
+            tasks,
+            version_3: self.tasks.version_3(),
+            version_4: self.version_4(),
+        }
     }
 
     /// Reads what [`Frozen::encode`] has written, in this or an earlier protocol version.
@@ -134,7 +140,7 @@ impl Table {
         let lease =
             |table: &Table| table.leases.get(&request.name).map(|lease| lease.seen_at(table.clock));
         match &request.op {
-            TaskOp::Paths(names, action) => {
+            TaskOp::Paths { paths: names, action } => {
                 let name = |text: &String| Name { text: text.clone(), ..request.name.clone() };
                 self.paths(&names.iter().map(name).collect::<Vec<_>>(), &request.holder, *action)
             }
@@ -146,7 +152,9 @@ impl Table {
                 }
             }
             TaskOp::Reopen => self.reopen(&request.name, &request.holder, None),
-            TaskOp::Revoke(fence, _) => self.reopen(&request.name, &request.holder, Some(*fence)),
+            TaskOp::Revoke { fence, .. } => {
+                self.reopen(&request.name, &request.holder, Some(*fence))
+            }
             _ => self.tasks.execute(request, self.clock, &mut self.last_fence),
         }
     }
@@ -169,14 +177,14 @@ impl Table {
         }
         let outcomes = names.iter().map(|name| self.claim(name.clone(), holder.clone(), action));
         let fences = outcomes.filter_map(|outcome| match outcome {
-            Outcome::Granted(fence) => Some(fence),
+            Outcome::Granted { fence } => Some(fence),
             _ => None,
         });
-        fences.max().map_or(Outcome::Applied, Outcome::Granted)
+        fences.max().map_or(Outcome::Applied, |fence| Outcome::Granted { fence })
     }
 
     /// A claim of another holder on this path, on a folder above it, or on a path below it.
-    fn overlap(&self, path: &Name, holder: &Holder) -> Option<&Lease> {
+    fn overlap(&self, path: &Name, holder: &Holder) -> Option<&StoredLease> {
         let named = |text: String| Name { region: path.region.clone(), text };
         let inside = named(format!("{}/", path.text));
         let above = inside.text.match_indices('/');
@@ -193,7 +201,7 @@ impl Table {
     pub fn task_query(&self, name: &Name, task_query: &TaskQuery, elapsed: Duration) -> TaskReply {
         match task_query {
             TaskQuery::ChangesBy(query) => self.changes_by(&name.region, query),
-            TaskQuery::DoneEvents(names) => {
+            TaskQuery::DoneEvents { names } => {
                 TaskReply::Events(self.done_events(&name.region, names))
             }
             _ => self.tasks.task_query(name, task_query, self.clock.saturating_add(elapsed)),
@@ -231,7 +239,7 @@ impl Table {
             let events = self.event_chunks(is_wanted).into_iter().map(Command::Events);
             // The last command opens the table.
             let opening = commands.pop();
-            commands.extend([Command::Begin(random)].into_iter().chain(events).chain(opening));
+            commands.extend([Command::Begin { random }].into_iter().chain(events).chain(opening));
         }
         commands
     }

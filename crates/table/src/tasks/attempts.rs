@@ -10,7 +10,7 @@ use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Task, TaskAction, TaskOutcome};
+use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::{Holder, NodeKey, Outcome};
 
 /// The backoff after the first failed attempt. It doubles with each further one.
@@ -38,10 +38,10 @@ impl QueueMut<'_> {
         };
         if own.is_none() {
             *fence = fence.saturating_add(1);
-            self.begin(number, holder, take, (*fence, false));
+            self.begin(number, holder, take, *fence, false);
         } else {
             let until = self.clock.saturating_add(take.ttl);
-            self.change(number, |task| extend(task, until));
+            self.change(number, |task| hold_until(task, until));
         }
         self.taken(number, detail)
     }
@@ -59,9 +59,11 @@ impl QueueMut<'_> {
         number: u64,
         holder: Holder,
         take: &TakeRequest,
-        (fence, is_prefetched): (u64, bool),
+        fence: u64,
+        is_prefetched: bool,
     ) {
-        let (clock, unix_ms) = (self.clock, self.totals.unix_ms(self.clock));
+        let clock = self.clock;
+        let unix_ms = self.totals.unix_ms(clock);
         let worker = worker_key(&holder, take.worker);
         let beside = self.queue.held_by(worker).filter(|_| take.worker != 0);
         let beside: Vec<_> = beside.take(2).map(|task| task.number).collect();
@@ -92,9 +94,10 @@ impl QueueMut<'_> {
                 });
                 trim_history(task);
             }
-            (task.state, task.holder, task.fence) = (Held, Some(holder), fence);
-            task.ends = clock.saturating_add(task.spec.limit);
-            extend(task, clock.saturating_add(take.ttl));
+            task.holder = Some(holder);
+            task.fence = fence;
+            task.deadline = clock.saturating_add(task.spec.limit);
+            hold_until(task, clock.saturating_add(take.ttl));
         });
     }
 
@@ -106,16 +109,18 @@ impl QueueMut<'_> {
             true => self.undo_prefetch(number),
             false => self.release(number),
         }
-        Outcome::Granted(fence)
+        Outcome::Granted { fence }
     }
 
     pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
         use TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
         let is_managing = matches!(action, Cancel | Retry);
         let Some(task) = self.queue.find(&id).filter(|it| !(is_managing && it.is_hidden())) else {
-            return Outcome::Task(TaskOutcome::Unknown(id));
+            return Outcome::Task(TaskOutcome::Unknown { id });
         };
-        let (number, mut state, clock) = (task.number, task.state, self.clock);
+        let number = task.number;
+        let mut state = task.state();
+        let clock = self.clock;
         if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
             && (*fence != task.fence
                 || task.holder.as_ref().is_none_or(|it| !self.acts_for(by, it.node, &it.agent)))
@@ -137,26 +142,19 @@ impl QueueMut<'_> {
         }
         match (action, state) {
             (Renew(_, ttl), Held) => {
-                self.change(number, |task| {
-                    if is_prefetched(task) {
-                        set_prefetched(task, false);
-                        task.due = None;
-                    }
-                    extend(task, clock.saturating_add(ttl));
-                });
+                self.change(number, |task| renew(task, clock.saturating_add(ttl)));
             }
-            (Finish(_, result), Held) => self.finish(number, |task| {
+            (Finish(_, result), Held) => self.finish(number, Done, |task| {
                 end_attempt(task, AttemptEnd::Done, "", clock);
-                (task.state, task.result) = (Done, Some(result));
+                task.result = Some(result);
                 task.details.result_signature = None;
             }),
             (Fail(_, error), Held) => self.fail(number, AttemptEnd::Failed, error),
             (Release(_), Held) => self.release(number),
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
-                self.finish(number, |task| {
+                self.finish(number, Cancelled, |task| {
                     end_attempt(task, AttemptEnd::Cancelled, "", clock);
-                    task.state = Cancelled;
                 });
             }
             (Fail(_, error), Waiting | Failed) => {
@@ -182,7 +180,7 @@ impl QueueMut<'_> {
 
     fn retry_for(&mut self, number: u64, by: &Holder) -> Outcome {
         if let Some(blocker) = self.blocker(number) {
-            return Outcome::Task(TaskOutcome::Blocked(blocker));
+            return Outcome::Task(TaskOutcome::Blocked { dependency: blocker });
         }
         if self.queue.tasks.get(&number).is_some_and(|task| !self.has_room_to_retry(task)) {
             return Outcome::Full;
@@ -199,8 +197,8 @@ impl QueueMut<'_> {
                 || last.end == Some(AttemptEnd::Lost)
                     && task.attempts.saturating_add(last.is_shared.into()) == last.number
         };
-        task.state == Waiting
-            && self.clock < task.ends
+        task.state() == Waiting
+            && self.clock < task.deadline
             && task.marks().undone.is_none()
             && task.details.history.last().is_some_and(is_lost)
             && task.holder.as_ref().is_some_and(|holder| !self.queue.is_holder(holder))
@@ -215,7 +213,7 @@ impl QueueMut<'_> {
         logs: Box<Logs>,
     ) -> Outcome {
         let Some(task) = self.queue.find(&id) else {
-            return Outcome::Task(TaskOutcome::Unknown(id));
+            return Outcome::Task(TaskOutcome::Unknown { id });
         };
         let is_own =
             |it: &AttemptRecord| it.fence == fence && self.acts_for(by, it.node, &it.agent);
@@ -229,20 +227,21 @@ impl QueueMut<'_> {
 
     /// The lease, the backoff or the delay of a task is over, or the retention of a hidden one.
     pub(super) fn on_timer(&mut self, number: u64) {
-        if self.queue.tasks.get(&number).is_some_and(|task| task.is_hidden()) {
+        let Some(task) = self.queue.tasks.get(&number) else { return };
+        if task.is_hidden() {
             return self.remove(number);
         }
-        if self.queue.tasks.get(&number).is_some_and(|task| is_prefetched(task)) {
+        if is_prefetched(task) {
             return self.expire_prefetch(number);
         }
-        match self.queue.tasks.get(&number).map(|task| (task.state, task.due == Some(task.ends))) {
-            Some((Held, true)) => {
+        match task.status {
+            Status::Held { lease_ends } if lease_ends == Some(task.deadline) => {
                 self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());
             }
-            Some((Held, false)) => {
+            Status::Held { .. } => {
                 self.fail(number, AttemptEnd::Lost, "the worker stopped answering".into());
             }
-            _ => self.change(number, |task| task.due = None),
+            _ => self.change(number, |task| task.status = Status::new(task.state(), None)),
         }
     }
 
@@ -255,12 +254,12 @@ impl QueueMut<'_> {
             }
             end_attempt(task, end, &error, clock);
             let pause = backoff(task.attempts as usize).min(MAX_BACKOFF);
-            (task.state, task.due, task.error) =
-                (Waiting, Some(clock.saturating_add(pause)), error);
+            task.status = Status::Waiting { not_before: Some(clock.saturating_add(pause)) };
+            task.error = error;
         });
         if self.queue.tasks.get(&number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
         {
-            self.finish(number, |task| task.state = Failed);
+            self.finish(number, Failed, |_| ());
         } else {
             self.fail_if_blocked(number);
         }
@@ -275,7 +274,8 @@ impl QueueMut<'_> {
                 last.take_while(|attempt| attempt.end == Some(AttemptEnd::Released)).count();
             let excess = releases.saturating_sub(RELEASES_WITHOUT_BACKOFF);
             let pause = (excess > 0).then(|| backoff(excess).min(MAX_BACKOFF_AFTER_RELEASE));
-            (task.state, task.due) = (Waiting, pause.map(|pause| clock.saturating_add(pause)));
+            let not_before = pause.map(|pause| clock.saturating_add(pause));
+            task.status = Status::Waiting { not_before };
             task.attempts = task.attempts.saturating_sub(1);
         });
         self.fail_if_blocked(number);
@@ -286,8 +286,22 @@ fn backoff(times: usize) -> Duration {
     FIRST_BACKOFF * (1 << times.saturating_sub(1).min(16))
 }
 
-fn extend(task: &mut Task, until: Duration) {
-    task.due = Some(until.max(task.due.unwrap_or_default()).min(task.ends));
+/// Begins or extends the lease. It never gets shorter, and never passes the limit of the attempt.
+fn hold_until(task: &mut Task, until: Duration) {
+    let until = match task.status {
+        Status::Held { lease_ends: Some(earlier) } => until.max(earlier),
+        _ => until,
+    };
+    task.status = Status::Held { lease_ends: Some(until.min(task.deadline)) };
+}
+
+/// The first renewal of a prefetched task replaces its lease, also by a shorter one.
+fn renew(task: &mut Task, until: Duration) {
+    if is_prefetched(task) {
+        set_prefetched(task, false);
+        task.status = Status::Held { lease_ends: None };
+    }
+    hold_until(task, until);
 }
 
 fn running(task: &mut Task) -> Option<&mut AttemptRecord> {
@@ -296,7 +310,7 @@ fn running(task: &mut Task) -> Option<&mut AttemptRecord> {
 
 /// Notes how long the running attempt has taken at `clock`.
 pub(super) fn set_duration(task: &mut Task, clock: Duration) {
-    let duration = task.spec.limit.saturating_sub(task.ends.saturating_sub(clock));
+    let duration = task.spec.limit.saturating_sub(task.deadline.saturating_sub(clock));
     running(task).into_iter().for_each(|attempt| attempt.duration_ms = millis(duration));
 }
 
@@ -304,7 +318,8 @@ fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
     set_duration(task, clock);
     set_prefetched(task, false);
     if let Some(attempt) = running(task) {
-        (attempt.end, attempt.error) = (Some(end), error.into());
+        attempt.end = Some(end);
+        attempt.error = error.into();
         trim_history(task);
     }
 }
@@ -312,10 +327,13 @@ fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
 /// Undoes the expiry of the lease, because the worker is alive.
 fn resume(task: &mut Task) {
     let [earlier @ .., last] = &mut task.details.history[..] else { return };
-    (last.end, last.error, last.is_prefetched) = (None, String::new(), false);
+    last.end = None;
+    last.error = String::new();
+    last.is_prefetched = false;
     let errors = earlier.iter().map(|attempt| &attempt.error);
     task.error = errors.rev().find(|error| !error.is_empty()).cloned().unwrap_or_default();
-    (task.state, task.attempts, task.due) = (Held, last.number, None);
+    task.attempts = last.number;
+    task.status = Status::Held { lease_ends: None };
 }
 
 /// Replaces the leader's timeout error by the worker's, which arrives later and has the end of the
@@ -338,7 +356,8 @@ fn trim_history(task: &mut Task) {
             return;
         }
         bytes -= attempt.weight();
-        (attempt.error, attempt.logs) = (String::new(), None);
+        attempt.error = String::new();
+        attempt.logs = None;
         bytes += attempt.weight();
     }
     while bytes > MAX_HISTORY_BYTES && history.len() > KEPT_WHOLE {

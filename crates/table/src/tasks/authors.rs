@@ -21,15 +21,15 @@ pub(super) struct OpenTasks {
 }
 
 fn signer_of(task: &Task) -> Option<NodeKey> {
-    task.details.signature.as_ref().and(task.details.author.as_ref()).map(|(node, _)| *node)
+    task.author().filter(|_| task.details.signature.is_some())
 }
 
 impl Queue {
     /// Enters a task into the index of its author, or takes it out.
     pub(super) fn index_by_author(&mut self, task: &Task, is_in: bool, is_ready: bool) {
-        let Some(author) = signer_of(task).filter(|_| !task.state.is_finished()) else { return };
+        let Some(author) = signer_of(task).filter(|_| !task.state().is_finished()) else { return };
         let open = self.by_author.entry(author).or_default();
-        let count = if task.state == Held { &mut open.held } else { &mut open.waiting };
+        let count = if task.state() == Held { &mut open.held } else { &mut open.waiting };
         *count = if is_in { *count + 1 } else { *count - 1 };
         set(&mut open.ready, ready_key(task), is_ready);
         if open.waiting + open.held == 0 {
@@ -57,7 +57,8 @@ impl Queue {
         let mut sets: Vec<_> = sets.map(|ready| ready.iter().peekable()).collect();
         std::iter::from_fn(move || {
             let heads = sets.iter_mut().filter_map(|set| Some((set.peek().copied()?, set)));
-            heads.min_by_key(|(head, _)| *head)?.1.next().map(|(_, number)| *number)
+            let (_, first) = heads.min_by_key(|(head, _)| *head)?;
+            first.next().map(|key| key.number)
         })
     }
 
@@ -84,13 +85,14 @@ impl QueueMut<'_> {
         &mut self,
         id: String,
         by: &Holder,
-        (fence, result): (u64, Payload),
+        fence: u64,
+        result: Payload,
         signature: Box<Signature>,
     ) -> Outcome {
-        let open = self.queue.find(&id).filter(|task| task.state != Done).map(|task| task.number);
+        let open = self.queue.find(&id).filter(|task| task.state() != Done).map(|task| task.number);
         let outcome = self.act(id, by, TaskAction::Finish(fence, result));
         let task = open.and_then(|number| self.queue.tasks.get_mut(&number));
-        if let Some(task) = task.filter(|task| task.state == Done) {
+        if let Some(task) = task.filter(|task| task.state() == Done) {
             // No index or capacity depends on it.
             Arc::make_mut(task).details.result_signature = Some(signature);
         }

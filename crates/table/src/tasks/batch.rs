@@ -25,8 +25,8 @@ pub(super) struct Batch {
 
 impl Batch {
     fn index(&mut self, member: &Task, is_in: bool) {
-        let has_failed = matches!(member.state, TaskState::Failed | TaskState::Cancelled);
-        set(&mut self.not_done, member.number, is_in && member.state != TaskState::Done);
+        let has_failed = matches!(member.state(), TaskState::Failed | TaskState::Cancelled);
+        set(&mut self.not_done, member.number, is_in && member.state() != TaskState::Done);
         set(&mut self.failed, member.number, is_in && has_failed);
     }
 
@@ -39,7 +39,7 @@ impl Batch {
     /// The dependents that the new state of `member` may affect. Skipping the others avoids
     /// quadratic time when one batch waits for another.
     pub(super) fn affected_by(&self, member: &Task) -> impl Iterator<Item = u64> {
-        let others = if member.state == TaskState::Done { &self.not_done } else { &self.failed };
+        let others = if member.state() == TaskState::Done { &self.not_done } else { &self.failed };
         let next = others.iter().copied().find(|other| *other != member.number);
         let later = self.dependents.range((Excluded(member.number), Unbounded)).copied();
         later.take_while(move |dependent| next.is_none_or(|next| *dependent <= next))

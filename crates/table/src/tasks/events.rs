@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Tasks;
 use super::queue_mut::QueueMut;
 use crate::protocol::Name;
-use crate::protocol::merge::{EventChunk, EventId, EventRow, Events};
+use crate::protocol::merge::{EventChunk, EventId, EventRange, EventRow, Events};
 
 /// The most ranges: two for each start of a leader, and one for each run of merged tasks. Beyond
 /// it, the shortest are forgotten. A later merge may then bring back their tasks, if they were
@@ -87,8 +87,9 @@ impl EventSet {
         }
     }
 
-    pub(crate) fn import(&mut self, ranges: Vec<(EventId, EventId)>) {
-        self.ranges.extend(ranges.into_iter().filter(|(first, last)| (1..=*last).contains(first)));
+    pub(crate) fn import(&mut self, ranges: Vec<EventRange>) {
+        let valid = ranges.into_iter().filter(|range| (1..=range.last).contains(&range.first));
+        self.ranges.extend(valid.map(|range| (range.first, range.last)));
     }
 }
 
@@ -121,8 +122,9 @@ impl Tasks {
 
     /// The known ranges, and the events of the tasks of the regions that are wanted.
     pub(crate) fn event_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
-        let ranges =
-            Vec::from_iter(self.events().ranges.iter().map(|(first, last)| (*first, *last)));
+        let ranges = Vec::from_iter(
+            self.events().ranges.iter().map(|(&first, &last)| EventRange { first, last }),
+        );
         let mut chunks =
             Vec::from_iter(ranges.chunks(CHUNK).map(|it| EventChunk::Known(it.into())));
         for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {

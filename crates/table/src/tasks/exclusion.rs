@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::queue_mut::QueueMut;
 use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
 use crate::protocol::attempts::AttemptEnd;
-use crate::protocol::changes::{Excluded, Exclusion};
+use crate::protocol::changes::{Excluded, Exclusion, Managed, Undone};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey, Outcome};
@@ -33,17 +33,24 @@ const WITHHELD: &str = "its result is withheld, because its worker was frozen or
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Exclusions {
     pub(crate) nodes: Excluded,
-    /// The queue and the number at which the sweep continues.
-    pub(super) sweep: Option<(Name, u64)>,
+    /// The task at which the sweep continues.
+    sweep: Option<TaskKey>,
     /// Whether tasks were imported or merged that `nodes` has not been applied to.
     pub(crate) is_stale: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct TaskKey {
+    queue: Name,
+    number: u64,
 }
 
 impl Tasks {
     /// Replaces the excluded nodes, and begins a sweep.
     pub(crate) fn exclude(&mut self, nodes: Excluded, clock: Duration) {
         self.totals.origin_ms.get_or_insert(0);
-        let sweep = self.queues.keys().next().map(|first| (first.clone(), 0));
+        let sweep =
+            self.queues.keys().next().map(|first| TaskKey { queue: first.clone(), number: 0 });
         self.exclusions = Exclusions { nodes, sweep, is_stale: false };
         self.sweep(clock);
     }
@@ -61,18 +68,21 @@ impl Tasks {
 
     /// Takes one step of the sweep, if there is one.
     pub(super) fn sweep(&mut self, clock: Duration) {
-        let Some((first, from)) = self.exclusions.sweep.take() else { return };
-        let all = self.queues.range(&first..).flat_map(|(name, queue)| {
-            let from = if *name == first { from } else { 0 };
-            queue.tasks.range(from..).map(move |(number, _)| (name.clone(), *number))
+        let Some(start) = self.exclusions.sweep.take() else { return };
+        let all = self.queues.range(&start.queue..).flat_map(|(name, queue)| {
+            let from = if *name == start.queue { start.number } else { 0 };
+            queue
+                .tasks
+                .range(from..)
+                .map(move |(&number, _)| TaskKey { queue: name.clone(), number })
         });
         let mut step: Vec<_> = all.take(FORGOTTEN_AT_ONCE + 1).collect();
         if step.len() > FORGOTTEN_AT_ONCE {
             self.exclusions.sweep = step.pop();
         }
         let nodes = std::mem::take(&mut self.exclusions.nodes);
-        for (name, number) in step {
-            self.at(&name, clock, |edit| edit.apply_exclusions(number, &nodes));
+        for TaskKey { queue, number } in step {
+            self.at(&queue, clock, |edit| edit.apply_exclusions(number, &nodes));
         }
         self.exclusions.nodes = nodes;
         self.evict(clock);
@@ -84,83 +94,85 @@ impl QueueMut<'_> {
         self.queue.tasks.get(&number).map(Arc::as_ref)
     }
 
-    fn apply_exclusions(&mut self, number: u64, nodes: &Excluded) -> Option<()> {
-        let task = self.task(number)?;
+    fn apply_exclusions(&mut self, number: u64, nodes: &Excluded) {
+        let Some(task) = self.task(number) else { return };
         if let Some(exclusion) = task.author().and_then(|author| nodes.get(&author)) {
             self.hide(number);
             if *exclusion == Exclusion::Final {
                 self.remove(number);
             }
-            return Some(());
+            return;
         }
         self.show(number);
-        if let Some((by, state, attempts)) = self.task(number)?.marks().undone {
-            if nodes.contains_key(&by) {
-                return Some(());
+        if let Some(undone) = self.task(number).and_then(|task| task.marks().undone) {
+            if nodes.contains_key(&undone.by) {
+                return;
             }
-            self.redo(number, state, attempts);
+            self.redo(number, undone.state, undone.attempts);
         }
-        self.undo(number, nodes)
+        self.undo(number, nodes);
     }
 
     /// Cancelling the task stops its worker, and fails the tasks that wait for it.
-    fn hide(&mut self, number: u64) -> Option<()> {
-        let task = self.task(number).filter(|task| !task.is_hidden())?;
+    fn hide(&mut self, number: u64) {
+        let Some(task) = self.task(number).filter(|task| !task.is_hidden()) else { return };
         // The sweep may have cancelled one of its dependencies first.
-        let was_open = !task.state.is_finished() || task.details.blocked_by.is_some();
-        if !task.state.is_finished() {
+        let was_open = !task.state().is_finished() || task.details.blocked_by.is_some();
+        if !task.state().is_finished() {
             self.set_state(number, Cancelled, None);
         }
         self.change(number, |task| {
-            task.change_marks(|marks| (marks.is_hidden, marks.was_open) = (true, was_open));
+            task.change_marks(|marks| {
+                marks.is_hidden = true;
+                marks.was_open = was_open;
+            });
         });
-        Some(())
     }
 
-    fn show(&mut self, number: u64) -> Option<()> {
-        let task = self.task(number).filter(|task| task.is_hidden())?;
+    fn show(&mut self, number: u64) {
+        let Some(task) = self.task(number).filter(|task| task.is_hidden()) else { return };
         let waits = task.marks().was_open;
         self.change(number, |task| {
-            task.change_marks(|marks| (marks.is_hidden, marks.was_open) = (false, false));
+            task.change_marks(|marks| {
+                marks.is_hidden = false;
+                marks.was_open = false;
+            });
         });
         if waits {
             self.set_state(number, Waiting, None);
         }
-        Some(())
     }
 
-    fn undo(&mut self, number: u64, nodes: &Excluded) -> Option<()> {
-        let task = self.task(number).filter(|task| task.details.blocked_by.is_none())?;
+    fn undo(&mut self, number: u64, nodes: &Excluded) {
+        let Some(task) = self.task(number).filter(|task| task.details.blocked_by.is_none()) else {
+            return;
+        };
         let worker = task.holder.as_ref().map(|it| it.node).filter(|it| nodes.contains_key(it));
-        let managed = task.marks().managed.filter(|(by, before, fence)| {
-            nodes.contains_key(by) && *before != task.state && *fence == task.fence
+        let managed = task.marks().managed.filter(|it| {
+            nodes.contains_key(&it.by) && it.state_before != task.state() && it.fence == task.fence
         });
         let has_result =
             task.details.history.last().and_then(|it| it.end) == Some(AttemptEnd::Done);
-        let (by, state) = match (task.state, worker, managed) {
-            (Held, Some(_), _) => {
-                self.release(number);
-                return Some(());
-            }
+        let (by, state) = match (task.state(), worker, managed) {
+            (Held, Some(_), _) => return self.release(number),
             // The work may have had effects, so a person decides whether it runs again.
             (Done, Some(by), _) => (by, Failed),
-            (Waiting | Failed | Cancelled, _, Some((by, before, _))) => (by, before),
+            (Waiting | Failed | Cancelled, _, Some(managed)) => (managed.by, managed.state_before),
             (Failed, Some(by), None) if !has_result => (by, Waiting),
-            _ => return None,
+            _ => return,
         };
-        let kept_for = task.due.unwrap_or_default().saturating_sub(self.clock);
+        let kept_for = task.status.timer().unwrap_or_default().saturating_sub(self.clock);
         if state == Waiting && kept_for < RETENTION - REVIVED_WITHIN {
-            return None;
+            return;
         }
-        let undone = (by, task.state, task.attempts);
+        let undone = Undone { by, state: task.state(), attempts: task.attempts };
         self.set_state(number, state, (state == Waiting).then_some(0));
         self.change(number, |task| {
             task.change_marks(|marks| marks.undone = Some(undone));
-            if undone.1 == Done {
+            if undone.state == Done {
                 task.error = WITHHELD.into();
             }
         });
-        Some(())
     }
 
     fn redo(&mut self, number: u64, state: TaskState, attempts: u32) {
@@ -176,23 +188,22 @@ impl QueueMut<'_> {
 
     /// Moves a task to a state other than held, and its dependents with it. It keeps its attempts
     /// unless a number is given. Instead of waiting for a dependency that has failed, it fails.
-    fn set_state(&mut self, number: u64, state: TaskState, attempts: Option<u32>) -> Option<()> {
-        if self.task(number)?.state == Held {
+    fn set_state(&mut self, number: u64, state: TaskState, attempts: Option<u32>) {
+        if self.task(number).is_some_and(|task| task.state() == Held) {
             self.release(number);
         }
-        let task = self.task(number)?;
+        let Some(task) = self.task(number) else { return };
         let attempts = attempts.unwrap_or(task.attempts);
-        if matches!((task.state, state), (Failed | Cancelled, Waiting | Done))
+        if matches!((task.state(), state), (Failed | Cancelled, Waiting | Done))
             && self.retry(number) != Outcome::Applied
             && state == Waiting
         {
             self.fail_if_blocked(number);
         }
         if state.is_finished() {
-            self.finish(number, |task| (task.state, task.details.blocked_by) = (state, None));
+            self.finish(number, state, |task| task.details.blocked_by = None);
         }
         self.change(number, |task| task.attempts = attempts);
-        Some(())
     }
 
     /// Notes that `by` is about to cancel or retry a task.
@@ -201,10 +212,11 @@ impl QueueMut<'_> {
             return;
         }
         self.change(number, |task| {
-            let (state, fence) =
-                (if task.state == Held { Waiting } else { task.state }, task.fence);
-            let own = task.marks().managed.filter(|earlier| (earlier.0, earlier.2) == (by, fence));
-            task.change_marks(|marks| marks.managed = own.or(Some((by, state, fence))));
+            let state_before = if task.state() == Held { Waiting } else { task.state() };
+            let fence = task.fence;
+            let own = task.marks().managed.filter(|it| it.by == by && it.fence == fence);
+            let managed = own.unwrap_or(Managed { by, state_before, fence });
+            task.change_marks(|marks| marks.managed = Some(managed));
             keep_undone(task);
         });
     }
@@ -213,7 +225,8 @@ impl QueueMut<'_> {
 /// Somebody has acted on the task, so the end of an exclusion does not change it any more.
 pub(super) fn keep_undone(task: &mut Task) {
     if task.marks().undone.is_some() {
-        (task.result, task.details.result_signature) = (None, None);
+        task.result = None;
+        task.details.result_signature = None;
         task.change_marks(|marks| marks.undone = None);
     }
 }

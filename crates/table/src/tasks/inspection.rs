@@ -9,8 +9,8 @@ use super::queue::{Detail, Queue};
 use super::queue_mut::set;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord};
 use crate::protocol::inspection::{
-    FailureGroup, INTERVAL_MS, INTERVALS, LastHour, MAX_SPANS, Search, Span, group_failures,
-    searched_texts,
+    FailureGroup, INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_SPANS, Search, SearchStep, Span,
+    group_failures, searched_texts,
 };
 use crate::protocol::tasks::TaskState::{Done, Failed};
 use crate::protocol::tasks::{PART_BYTES, Task};
@@ -25,10 +25,19 @@ const MAX_GROUPED: usize = 20_000;
 /// they are not found by a scan.
 #[derive(Clone, Default, Debug)]
 pub(super) struct AttemptIndex {
-    /// The end, the number of the task, and the position in its history. Running ones come last.
-    by_end: BTreeSet<(u64, u64, usize)>,
+    by_end: BTreeSet<AttemptKey>,
     /// How many succeeded and failed in each interval since 1970 that has any.
-    intervals: BTreeMap<u64, [u32; 2]>,
+    intervals: BTreeMap<u64, Interval>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct AttemptKey {
+    /// The greatest number while the attempt runs.
+    ended_ms: u64,
+    /// The number of its task.
+    task: u64,
+    /// Its position in the history.
+    at: usize,
 }
 
 impl AttemptIndex {
@@ -39,14 +48,15 @@ impl AttemptIndex {
                 Some(_) => attempt.started_ms.saturating_add(attempt.duration_ms),
                 None => u64::MAX,
             };
-            set(&mut self.by_end, (ended_ms, task.number, at), is_in);
-            let kind = match end_of(task, attempt) {
+            set(&mut self.by_end, AttemptKey { ended_ms, task: task.number, at }, is_in);
+            let is_done = match end_of(task, attempt) {
                 Some(AttemptEnd::Released | AttemptEnd::Cancelled) | None => continue,
-                Some(end) => usize::from(end != AttemptEnd::Done),
+                Some(end) => end == AttemptEnd::Done,
             };
-            let counts = self.intervals.entry(ended_ms / INTERVAL_MS).or_default();
-            counts[kind] = counts[kind].saturating_add_signed(if is_in { 1 } else { -1 });
-            if *counts == [0; 2] {
+            let interval = self.intervals.entry(ended_ms / INTERVAL_MS).or_default();
+            let count = if is_done { &mut interval.done } else { &mut interval.failed };
+            *count = count.saturating_add_signed(if is_in { 1 } else { -1 });
+            if *interval == Interval::default() {
                 self.intervals.remove(&(ended_ms / INTERVAL_MS));
             }
         }
@@ -61,27 +71,25 @@ impl Queue {
         numbers.filter_map(|number| self.tasks.get(number).map(Arc::as_ref))
     }
 
-    /// One step of a search. Unless it has reached the end, it also returns where to go on.
-    pub(super) fn search(
-        &self,
-        search: &Search,
-        limit: usize,
-        clock: Duration,
-    ) -> (Vec<Task>, Option<u64>) {
+    /// One step of a search.
+    pub(super) fn search(&self, search: &Search, limit: usize, clock: Duration) -> SearchStep {
         let later = (Bound::Excluded(search.after), Bound::Unbounded);
         let tasks: Box<dyn Iterator<Item = &Task>> = match search.state {
             Some(state) => Box::new(self.numbered(self.by_state[state as usize].range(later))),
             None => Box::new(self.tasks.range(later).map(|(_, task)| &**task)),
         };
-        let (mut found, mut matches) = (Vec::new(), search.matcher());
-        let (mut last, mut searched, mut bytes) = (search.after, 0, 0);
+        let mut matches = search.matcher();
+        let mut found = Vec::new();
+        let mut last = search.after;
+        let mut searched = 0;
+        let mut bytes = 0;
         for task in tasks {
             if searched >= SEARCHED_BYTES {
-                return (found, Some(last));
+                return SearchStep { found, next: Some(last) };
             }
             if !task.is_hidden() && matches(task) {
                 if found.len() >= limit || bytes >= PART_BYTES {
-                    return (found, Some(last));
+                    return SearchStep { found, next: Some(last) };
                 }
                 let seen = Detail::NoHistory.of(task, clock);
                 bytes += seen.weight();
@@ -90,7 +98,7 @@ impl Queue {
             searched += searched_texts(task).map(<[u8]>::len).sum::<usize>().max(TASK_BYTES);
             last = task.number;
         }
-        (found, None)
+        SearchStep { found, next: None }
     }
 
     pub(super) fn failures(&self) -> Vec<FailureGroup> {
@@ -100,15 +108,17 @@ impl Queue {
     pub(super) fn last_hour(&self, now_ms: u64) -> LastHour {
         let now = now_ms / INTERVAL_MS;
         let first = now.saturating_sub(INTERVALS as u64 - 1);
-        let mut intervals = vec![[0_u32; 2]; INTERVALS];
-        for (at, [done, failed]) in self.attempts.intervals.range(first..) {
+        let mut intervals = vec![Interval::default(); INTERVALS];
+        for (at, interval) in self.attempts.intervals.range(first..) {
             let sum = &mut intervals[INTERVALS - 1 - now.saturating_sub(*at) as usize];
-            *sum = [sum[0] + done, sum[1] + failed];
+            sum.done += interval.done;
+            sum.failed += interval.failed;
         }
-        let latest = self.attempts.by_end.range((first * INTERVAL_MS, 0, 0)..).rev();
-        let spans = latest.take(MAX_SPANS).filter_map(|&(_, number, at)| {
-            let task = self.tasks.get(&number)?;
-            Some(span(task, task.details.history.get(at)?, now_ms))
+        let oldest = AttemptKey { ended_ms: first * INTERVAL_MS, ..AttemptKey::default() };
+        let latest = self.attempts.by_end.range(oldest..).rev();
+        let spans = latest.take(MAX_SPANS).filter_map(|key| {
+            let task = self.tasks.get(&key.task)?;
+            Some(span(task, task.details.history.get(key.at)?, now_ms))
         });
         LastHour { now_ms, intervals, spans: spans.collect() }
     }
@@ -117,7 +127,7 @@ impl Queue {
 /// An attempt whose result is withheld, because its worker is excluded, counts as failed.
 fn end_of(task: &Task, attempt: &AttemptRecord) -> Option<AttemptEnd> {
     match attempt.end? {
-        AttemptEnd::Done if task.state != Done || task.fence != attempt.fence => {
+        AttemptEnd::Done if task.state() != Done || task.fence != attempt.fence => {
             Some(AttemptEnd::Failed)
         }
         end => Some(end),
@@ -131,7 +141,8 @@ fn span(task: &Task, attempt: &AttemptRecord, now_ms: u64) -> Span {
         task: task.spec.id.clone(),
         number,
         fence,
-        worker: (node, attempt.agent.clone()),
+        node,
+        agent: attempt.agent.clone(),
         started_ms,
         duration_ms: if end.is_some() { duration_ms } else { now_ms.saturating_sub(started_ms) },
         end,

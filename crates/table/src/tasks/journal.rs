@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Tasks;
 use crate::protocol::attempts::AttemptEnd;
-use crate::protocol::changes::{CHANGES_PER_PAGE, ChangesQuery, WorkChange, WorkKind};
-use crate::protocol::{ClaimState, Holder, Lease, Name, NodeKey};
+use crate::protocol::changes::{CHANGES_PER_PAGE, ChangePage, ChangesQuery, WorkChange, WorkKind};
+use crate::protocol::{ClaimState, Holder, Name, NodeKey, StoredLease};
 
 /// The most entries. Beyond it, the node with the most loses its oldest one.
 const MAX_ENTRIES: usize = 16_384;
@@ -30,31 +30,66 @@ struct Entries {
 struct Entry {
     region: String,
     change: WorkChange,
-    /// The done claim of another node that was reopened, with its end on the table's clock.
-    reopened: Option<Box<Lease>>,
+    /// The done claim of another node that was reopened.
+    reopened: Option<Box<StoredLease>>,
+}
+
+/// A change that only the journal shows.
+pub(crate) enum Note {
+    Cancelled {
+        id: String,
+    },
+    Retried {
+        id: String,
+    },
+    Cleared {
+        count: u64,
+    },
+    /// A count of 0 stands for a claim.
+    Merged {
+        count: u64,
+    },
+    Reopened {
+        fence: u64,
+    },
+}
+
+impl Note {
+    fn into_change(self, at_ms: u64, name: &Name, by: &Holder) -> WorkChange {
+        let plain = |kind| Row::new(at_ms, &name.text, kind, &by.agent).into_change();
+        match self {
+            Note::Cancelled { id } => WorkChange { id, ..plain(WorkKind::Cancelled) },
+            Note::Retried { id } => WorkChange { id, ..plain(WorkKind::Retried) },
+            Note::Cleared { count } => WorkChange { count, ..plain(WorkKind::Cleared) },
+            Note::Merged { count } => WorkChange { count, ..plain(WorkKind::Merged) },
+            Note::Reopened { fence } => WorkChange { fence, ..plain(WorkKind::Reopened) },
+        }
+    }
 }
 
 impl Journal {
     /// Records that `by` has done something to the queue or the claim `name`.
     pub(crate) fn note(
         &mut self,
-        (at_ms, name, by): (u64, &Name, &Holder),
-        (kind, id, number): (WorkKind, String, u64),
-        reopened: Option<Box<Lease>>,
+        at_ms: u64,
+        name: &Name,
+        by: &Holder,
+        note: Note,
+        reopened: Option<Box<StoredLease>>,
     ) {
-        if kind == WorkKind::Reopened {
+        if matches!(note, Note::Reopened { .. }) {
             // The last one who reopens a claim decides.
             for entry in self.nodes.values_mut().flat_map(|entries| &mut entries.kept) {
                 entry.reopened.take_if(|lease| lease.name == *name);
             }
         }
-        let (text, agent) = (name.text.clone(), by.agent.clone());
-        let change = WorkChange { at_ms, name: text, id, kind, number, agent };
+        let change = note.into_change(at_ms, name, by);
         let entry = Entry { region: name.region.clone(), change, reopened };
         self.nodes.entry(by.node).or_default().kept.push_back(entry);
         if self.count < MAX_ENTRIES {
             self.count += 1;
-        } else if let Some((node, most)) = self.nodes.iter_mut().max_by_key(|it| it.1.kept.len()) {
+        } else if let Some((node, most)) = self.nodes.iter_mut().max_by_key(|(_, it)| it.kept.len())
+        {
             most.dropped_ms = most.kept.pop_front().map(|entry| entry.change.at_ms);
             if most.kept.is_empty() {
                 let node = *node;
@@ -68,7 +103,7 @@ impl Journal {
     }
 
     /// The done claims of others that `node` has reopened.
-    pub(crate) fn reopened_by(&self, node: &NodeKey) -> Vec<Lease> {
+    pub(crate) fn reopened_by(&self, node: &NodeKey) -> Vec<StoredLease> {
         self.of(node).filter_map(|entry| entry.reopened.as_deref().cloned()).collect()
     }
 
@@ -82,28 +117,61 @@ impl Journal {
 }
 
 /// A [`WorkChange`] that borrows its texts, and sorts like one.
-type Row<'a> = (u64, &'a str, &'a str, WorkKind, u64, &'a str);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Row<'a> {
+    at_ms: u64,
+    name: &'a str,
+    id: &'a str,
+    kind: WorkKind,
+    fence: u64,
+    count: u64,
+    agent: &'a str,
+}
 
-fn row(change: &WorkChange) -> Row<'_> {
-    (change.at_ms, &change.name, &change.id, change.kind, change.number, &change.agent)
+impl<'a> Row<'a> {
+    /// A row without a task, a fence or a count.
+    const fn new(at_ms: u64, name: &'a str, kind: WorkKind, agent: &'a str) -> Self {
+        Row { at_ms, name, id: "", kind, fence: 0, count: 0, agent }
+    }
+
+    fn of(change: &'a WorkChange) -> Self {
+        let WorkChange { at_ms, ref name, ref id, kind, fence, count, ref agent } = *change;
+        Row { at_ms, name, id, kind, fence, count, agent }
+    }
+
+    fn into_change(self) -> WorkChange {
+        let Row { at_ms, name, id, kind, fence, count, agent } = self;
+        WorkChange {
+            at_ms,
+            name: name.into(),
+            id: id.into(),
+            kind,
+            fence,
+            count,
+            agent: agent.into(),
+        }
+    }
 }
 
 impl Tasks {
-    /// A page of what a node did in `region`, whose claims are `leases`. Also returns whether the
-    /// journal has dropped some of what was asked for.
+    /// A page of what a node did in `region`, whose claims are `leases`.
     pub(crate) fn changes_by<'a>(
         &'a self,
         region: &'a str,
-        leases: impl Iterator<Item = &'a Lease>,
+        leases: impl Iterator<Item = &'a StoredLease>,
         ChangesQuery { node, since_ms, before }: &ChangesQuery,
-    ) -> (Vec<WorkChange>, bool) {
+    ) -> ChangePage {
         let noted = self.journal.of(node).filter(|entry| entry.region == region);
-        let mut rows: Vec<Row<'_>> = noted.map(|entry| row(&entry.change)).collect();
+        let mut rows: Vec<Row<'_>> = noted.map(|entry| Row::of(&entry.change)).collect();
         for (name, queue) in self.queues.iter().filter(|(name, _)| name.region == region) {
             for task in queue.tasks.values() {
-                let (name, id, details) = (&name.text[..], &task.spec.id[..], &task.details);
-                if let Some((_, agent)) = details.author.as_ref().filter(|it| it.0 == *node) {
-                    rows.push((details.added_ms, name, id, WorkKind::Added, 0, &agent[..]));
+                let details = &task.details;
+                let row = |at_ms, kind, agent: &'a str| Row {
+                    id: &task.spec.id,
+                    ..Row::new(at_ms, &name.text, kind, agent)
+                };
+                if let Some(author) = details.author.as_ref().filter(|it| it.node == *node) {
+                    rows.push(row(details.added_ms, WorkKind::Added, &author.agent));
                 }
                 for attempt in details.history.iter().filter(|attempt| attempt.node == *node) {
                     let (kind, took_ms) = match attempt.end {
@@ -112,27 +180,26 @@ impl Tasks {
                         _ => (WorkKind::Taken, 0),
                     };
                     let at_ms = attempt.started_ms.saturating_add(took_ms);
-                    rows.push((at_ms, name, id, kind, attempt.fence, &attempt.agent[..]));
+                    rows.push(Row { fence: attempt.fence, ..row(at_ms, kind, &attempt.agent) });
                 }
             }
         }
-        rows.retain(|row| row.0 >= *since_ms);
+        rows.retain(|row| row.at_ms >= *since_ms);
         rows.extend(leases.filter(|lease| lease.holder.node == *node).map(|lease| {
             let kind =
                 if lease.state == ClaimState::Done { WorkKind::Done } else { WorkKind::Held };
-            (0, &lease.name.text[..], "", kind, lease.fence, &lease.holder.agent[..])
+            Row { fence: lease.fence, ..Row::new(0, &lease.name.text, kind, &lease.holder.agent) }
         }));
-        rows.retain(|other| before.as_ref().is_none_or(|before| *other < row(before)));
+        rows.retain(|other| before.as_ref().is_none_or(|before| *other < Row::of(before)));
         if rows.len() > CHANGES_PER_PAGE {
             rows.select_nth_unstable_by(CHANGES_PER_PAGE, |a, b| b.cmp(a));
             rows.truncate(CHANGES_PER_PAGE);
         }
         rows.sort_unstable_by(|a, b| b.cmp(a));
-        let owned = |(at_ms, name, id, kind, number, agent): Row<'_>| {
-            let (name, id, agent) = (name.into(), id.into(), agent.into());
-            WorkChange { at_ms, name, id, kind, number, agent }
-        };
         let dropped_ms = self.journal.nodes.get(node).and_then(|entries| entries.dropped_ms);
-        (rows.into_iter().map(owned).collect(), dropped_ms >= Some(*since_ms))
+        ChangePage {
+            changes: rows.into_iter().map(Row::into_change).collect(),
+            has_gap: dropped_ms >= Some(*since_ms),
+        }
     }
 }

@@ -22,7 +22,7 @@ use super::{OPEN_BYTES, RETENTION, Tasks};
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
 use crate::protocol::merge::{EventId, EventRow, Events, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Payload, Task};
+use crate::protocol::tasks::{Payload, Status, Task};
 use crate::protocol::{Name, NodeKey, Outcome, encode};
 
 /// What a merge does with a task of the other copy. A number is that of the task with its id.
@@ -30,9 +30,9 @@ use crate::protocol::{Name, NodeKey, Outcome, encode};
 pub(crate) enum Step {
     Nothing(MergeOutcome),
     Append,
-    Replace(u64),
-    TakeOver(u64),
-    Retry(u64),
+    Replace { number: u64 },
+    TakeOver { number: u64 },
+    Retry { number: u64 },
 }
 
 /// Stands in for the id of an event before version 4, so that it too is merged only once.
@@ -67,7 +67,9 @@ impl Tasks {
     pub(crate) fn step_for(
         &self,
         name: &Name,
-        (theirs, events, seen): (&Task, Events, EventId),
+        theirs: &Task,
+        events: Events,
+        seen: EventId,
         terms: &MergeTerms,
     ) -> Step {
         let known = self.events();
@@ -84,14 +86,14 @@ impl Tasks {
             && (own_events.created == events.created || own_events.created.min(events.created) == 0)
         {
             let may_retry = terms.adds_unfinished || own_events.last == seen;
-            return self.step_for_same((own, own_events), (theirs, events), may_retry);
+            return self.step_for_same(own, own_events, theirs, events, may_retry);
         }
         let was_shared = |task: &Task| (1..=terms.shared_until_ms).contains(&task.details.added_ms);
         let lacks_ids = events.created == 0 || !known.cursor.is_inherited;
         if known.contains(creation_of(name, theirs, events)) || (lacks_ids && was_shared(theirs)) {
             return Step::Nothing(Known);
         }
-        let is_finished = theirs.state.is_finished();
+        let is_finished = theirs.state().is_finished();
         let has_room = self.totals.open_bytes + size_of_task(theirs) <= 2 * OPEN_BYTES;
         let may_add = is_finished || (terms.adds_unfinished && has_room);
         let Some((own, _)) = own else {
@@ -99,11 +101,11 @@ impl Tasks {
         };
         // A backup or a file does not tell what was cleared, so only the times show it.
         if theirs.reuses_id_of(own) && was_shared(own) && terms.adds_unfinished && may_add {
-            return Step::Replace(own.number);
+            return Step::Replace { number: own.number };
         }
         // Somebody has added the task again, and nothing of the other one is missing.
         let is_repeated = has_same_body(own, theirs)
-            && match theirs.state {
+            && match theirs.state() {
                 Done => result_of(own) == result_of(theirs),
                 _ => seen == 0 && !theirs.reuses_id_of(own),
             };
@@ -113,8 +115,10 @@ impl Tasks {
     /// The step if both copies have the same adding of a task.
     fn step_for_same(
         &self,
-        (own, own_events): (&Task, Events),
-        (theirs, events): (&Task, Events),
+        own: &Task,
+        own_events: Events,
+        theirs: &Task,
+        events: Events,
         may_retry: bool,
     ) -> Step {
         let is_retried_there = events.reset != 0 && !self.events().contains(events.reset);
@@ -123,36 +127,39 @@ impl Tasks {
             _ => own_events.reset != events.reset && !is_retried_there,
         };
         let has_later_attempt = own.fence > theirs.fence;
-        match (theirs.state, own.state) {
+        match (theirs.state(), own.state()) {
             _ if own.is_hidden() || theirs.is_hidden() => Step::Nothing(Unmerged),
             (Done, Done) if result_of(own) == result_of(theirs) => Step::Nothing(Known),
             (Done, Done) => Step::Nothing(Unmerged),
             (Done, Cancelled) if !is_retried_there => Step::Nothing(Unmerged),
             (Done, _) if is_retried_here => Step::Nothing(Unmerged),
-            (Done, _) => Step::TakeOver(own.number),
+            (Done, _) => Step::TakeOver { number: own.number },
             // The state of its dependency decides.
             _ if theirs.details.blocked_by.is_some() => Step::Nothing(Known),
-            (Cancelled, Waiting | Held) if !is_retried_here => Step::TakeOver(own.number),
+            (Cancelled, Waiting | Held) if !is_retried_here => {
+                Step::TakeOver { number: own.number }
+            }
             (Failed, Waiting | Held) if !is_retried_here && !has_later_attempt => {
-                Step::TakeOver(own.number)
+                Step::TakeOver { number: own.number }
             }
             (Waiting | Held, Failed | Cancelled) if is_retried_there => match may_retry {
-                true => Step::Retry(own.number),
+                true => Step::Retry { number: own.number },
                 false => Step::Nothing(Unmerged),
             },
             _ => Step::Nothing(Known),
         }
     }
 
-    /// Merges one task, for the node `by`.
+    /// Takes the step that [`Tasks::step_for`] has chosen for a task, for the node `by`.
     pub(crate) fn merge_task(
         &mut self,
-        (name, by): (&Name, NodeKey),
-        (task, events, seen): (Task, Events, EventId),
-        terms: &MergeTerms,
+        name: &Name,
+        by: NodeKey,
+        task: Task,
+        events: Events,
+        step: Step,
         clock: Duration,
     ) -> MergeOutcome {
-        let step = self.step_for(name, (&task, events, seen), terms);
         if matches!(step, Step::Append) && !self.admits_to_queue(name, by) {
             return Unmerged;
         }
@@ -161,14 +168,16 @@ impl Tasks {
         self.at(name, clock, |edit| {
             let number = match step {
                 Step::Nothing(outcome) => return outcome,
-                Step::Retry(number) if edit.retry(number) != Outcome::Applied => return Unmerged,
-                Step::Retry(number) => number,
-                Step::TakeOver(number) => {
+                Step::Retry { number } if edit.retry(number) != Outcome::Applied => {
+                    return Unmerged;
+                }
+                Step::Retry { number } => number,
+                Step::TakeOver { number } => {
                     edit.take_over(number, task);
                     number
                 }
                 Step::Append => edit.append_released(task),
-                Step::Replace(number) => {
+                Step::Replace { number } => {
                     edit.remove(number);
                     edit.append_released(task)
                 }
@@ -190,19 +199,20 @@ impl Tasks {
     pub(crate) fn merge_clear(
         &mut self,
         name: &Name,
-        (number, was_done): (u64, bool),
+        number: u64,
+        was_done: bool,
         clock: Duration,
     ) -> MergeOutcome {
         self.at(name, clock, |edit| {
             let queue = &*edit.queue;
             let Some(task) = queue.tasks.get(&number) else { return Known };
-            if !task.state.is_finished() {
+            if !task.state().is_finished() {
                 let is_awaited =
                     queue.batch_of(task).is_some() || !queue.named_dependents_of(number).is_empty();
                 if is_awaited && !was_done {
                     return Known;
                 }
-                edit.finish(number, |task| task.state = Done);
+                edit.finish(number, Done, |_| ());
             }
             edit.remove(number);
             Merged
@@ -242,11 +252,14 @@ impl Tasks {
         let Some(queue) = self.queue(name) else { return Vec::new() };
         let theirs = BTreeMap::from_iter(theirs.iter().map(|row| (&row.id[..], row.events)));
         let item = |task: &Arc<Task>| {
-            let (events, listed) = (queue.events_of(task), theirs.get(&task.spec.id[..]));
+            let events = queue.events_of(task);
+            let listed = theirs.get(&task.spec.id[..]);
+            if listed == Some(&events) {
+                return None;
+            }
             let mut of_listed = listed.into_iter().flat_map(|it| [it.last, it.created]);
-            let seen = of_listed.find(|event| self.events().contains(*event));
-            let (task, seen) = (|| task.seen_at(clock).into(), seen.unwrap_or(0));
-            (listed != Some(&events)).then(|| MergeItem::Task { task: task(), events, seen })
+            let seen = of_listed.find(|event| self.events().contains(*event)).unwrap_or(0);
+            Some(MergeItem::Task { task: task.seen_at(clock).into(), events, seen })
         };
         queue.tasks.values().filter_map(item).collect()
     }
@@ -254,16 +267,18 @@ impl Tasks {
 
 impl QueueMut<'_> {
     /// Adds a task whose times count from now, and returns its number.
-    pub(super) fn append(&mut self, task: Task) -> u64 {
+    pub(super) fn append(&mut self, mut task: Task) -> u64 {
         let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
-        let due = if task.state.is_finished() { Some(RETENTION) } else { task.due };
-        self.import(Task { number: last.saturating_add(1), due, ..task });
+        if task.state().is_finished() {
+            task.status = Status::new(task.state(), Some(RETENTION));
+        }
+        self.import(Task { number: last.saturating_add(1), ..task });
         last.saturating_add(1)
     }
 
     /// The same, but a running attempt ends without counting: its fence is of the other copy.
     fn append_released(&mut self, task: Task) -> u64 {
-        let is_held = task.state == Held;
+        let is_held = task.state() == Held;
         let number = self.append(task);
         if is_held {
             self.release(number);
@@ -272,15 +287,18 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn take_over(&mut self, number: u64, other: Task) {
-        let state = self.queue.tasks.get(&number).map(|own| own.state);
-        if matches!(state, Some(Failed | Cancelled)) && other.state == Done {
+        let state = self.queue.tasks.get(&number).map(|own| own.state());
+        if matches!(state, Some(Failed | Cancelled)) && other.state() == Done {
             // Its dependents have failed with it.
             self.retry(number);
         }
-        self.finish(number, |task| {
+        self.finish(number, other.state(), |task| {
             task.change_marks(|marks| marks.undone = None);
-            (task.state, task.result, task.error) = (other.state, other.result, other.error);
-            (task.attempts, task.holder, task.fence) = (other.attempts, other.holder, other.fence);
+            task.result = other.result;
+            task.error = other.error;
+            task.attempts = other.attempts;
+            task.holder = other.holder;
+            task.fence = other.fence;
             task.details.blocked_by = other.details.blocked_by;
             task.details.history = other.details.history;
             task.details.result_signature = other.details.result_signature;

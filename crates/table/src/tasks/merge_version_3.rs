@@ -11,7 +11,7 @@ impl Task {
     /// Whether this is another copy of the task `known`, and has an end that `known` lacks. A
     /// result outweighs a failure, and a failure counts unless there was a later attempt.
     pub fn ends_unfinished(&self, known: &Task) -> bool {
-        let is_further = match (self.state, known.state) {
+        let is_further = match (self.state(), known.state()) {
             (_, Done | Cancelled) => false,
             (Done, _) => true,
             (own, theirs) => {
@@ -25,7 +25,7 @@ impl Task {
 
     /// Whether this task was added after `known` had been cleared.
     pub const fn reuses_id_of(&self, known: &Task) -> bool {
-        known.state.is_finished() && known.details.added_ms < self.details.added_ms
+        known.state().is_finished() && known.details.added_ms < self.details.added_ms
     }
 }
 
@@ -33,7 +33,7 @@ impl QueueMut<'_> {
     /// Adds the tasks that the queue lacks, and finishes those that are further in the backup. The
     /// times of `tasks` count from now.
     pub(super) fn merge_backup(&mut self, tasks: Vec<Task>) -> Outcome {
-        let open = tasks.iter().filter(|task| !task.state.is_finished());
+        let open = tasks.iter().filter(|task| !task.state().is_finished());
         let bytes: usize = open.map(size_of_task).sum();
         if bytes > 0 && self.totals.open_bytes + bytes > 2 * OPEN_BYTES {
             return Outcome::Full;

@@ -7,7 +7,7 @@ mod batch;
 pub(crate) mod events;
 mod exclusion;
 mod inspection;
-mod journal;
+pub(crate) mod journal;
 pub(crate) mod merge;
 mod merge_version_3;
 pub(crate) mod prefetch;
@@ -25,17 +25,17 @@ use std::time::Duration;
 
 use events::EventSet;
 use exclusion::Exclusions;
-use journal::Journal;
+use journal::{Journal, Note};
 use queue::Detail;
 pub use queue::Queue;
 use queue_mut::QueueMut;
+use serde::{Deserialize, Serialize};
 use shares::Share;
 
-use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, TakeRequest};
-use crate::protocol::changes::WorkKind;
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
 use crate::protocol::tasks::{
-    Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply,
-    TaskRequest, TaskState,
+    ContentUse, Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
+    TaskReply, TaskRequest, TaskState,
 };
 use crate::protocol::{Name, NodeKey, Outcome, PAGE};
 
@@ -52,14 +52,27 @@ const MAX_QUEUES: usize = 16_384;
 /// The most tasks that are forgotten in one step, which has to be shorter than an election.
 pub const FORGOTTEN_AT_ONCE: usize = 4_096;
 
-/// The due time, the queue and the number of a task.
-type Timer = (Duration, Name, u64);
+/// When the status of a task ends by itself.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Timer {
+    due: Duration,
+    queue: Name,
+    number: u64,
+}
+
 /// All tasks, which a table shares with its snapshot while that is encoded.
 pub type Shared = Vec<(Name, Vec<Arc<Task>>)>;
 
-/// What a snapshot of version 3 has besides the tasks: the time at which the table's clock began,
-/// how many tasks each queue has forgotten, the excluded nodes, and the journal.
-pub(crate) type Version3 = (u64, Vec<(Name, u64)>, Exclusions, Journal);
+/// What a snapshot of version 3 has besides the tasks.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Version3 {
+    /// The time at which the table's clock began, in milliseconds since 1970.
+    origin_ms: u64,
+    /// How many tasks each queue has forgotten.
+    forgotten: Vec<(Name, u64)>,
+    exclusions: Exclusions,
+    journal: Journal,
+}
 
 /// The queues of a table.
 #[derive(Clone, Default, Debug)]
@@ -156,61 +169,66 @@ impl Tasks {
         let managed = self.managed_by(&name, &op);
         let outcome = self.at(&name, clock, |edit| match op {
             TaskOp::Add(specs) => {
-                let tasks = specs.into_iter().map(|spec| (spec, Schedule::default()));
+                let tasks =
+                    specs.into_iter().map(|spec| Submission::new(spec, Schedule::default()));
                 edit.add(&holder, tasks.collect(), 2)
             }
             TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
-            TaskOp::Take(ttl) => edit.take(
+            TaskOp::Take { ttl } => edit.take(
                 holder.clone(),
                 &TakeRequest { ttl, ..TakeRequest::default() },
                 Detail::Version2,
                 fence,
             ),
             TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
-            TaskOp::Log(id, fence, logs) => edit.keep_logs(id, &holder, fence, logs),
+            TaskOp::Log { id, fence, logs } => edit.keep_logs(id, &holder, fence, logs),
             TaskOp::Merge(tasks) => edit.merge_backup(tasks),
             TaskOp::GiveBack => edit.give_back(&holder),
-            TaskOp::Act(id, action) => edit.act(id, &holder, action),
-            TaskOp::Finish(id, fence, result, signature) => {
-                edit.finish_signed(id, &holder, (fence, result), signature)
+            TaskOp::Act { id, action } => edit.act(id, &holder, action),
+            TaskOp::Finish { id, fence, result, signature } => {
+                edit.finish_signed(id, &holder, fence, result, signature)
             }
             TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
             TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
-            TaskOp::Confirm(id, fence, ttl) => edit.confirm(id, &holder, (fence, ttl)),
+            TaskOp::Confirm { id, fence, ttl } => edit.confirm(id, &holder, fence, ttl),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
             // The table executes these.
-            TaskOp::Paths(..) | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
-            TaskOp::Revoke(..) | TaskOp::MergeCopy(_) => Outcome::Applied,
+            TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
+            TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) => Outcome::Applied,
         });
-        let what = match outcome {
+        let note = match outcome {
             Outcome::Applied => managed,
-            Outcome::Task(TaskOutcome::Removed(count @ 1..)) => {
-                Some((WorkKind::Cleared, String::new(), count))
+            Outcome::Task(TaskOutcome::Removed { count: count @ 1.. }) => {
+                Some(Note::Cleared { count })
             }
             _ => None,
         };
-        if let Some((what, at_ms)) = what.zip(self.unix_ms(clock)) {
-            self.journal.note((at_ms, &name, &holder), what, None);
+        if let Some((note, at_ms)) = note.zip(self.unix_ms(clock)) {
+            self.journal.note(at_ms, &name, &holder, note, None);
         }
         self.evict(clock);
         outcome
     }
 
     /// The entry for the journal, if `op` merges tasks, or really cancels or retries one.
-    fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<(WorkKind, String, u64)> {
+    fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<Note> {
         if let TaskOp::Merge(tasks) = op {
-            return Some((WorkKind::Merged, String::new(), tasks.len() as u64));
+            return Some(Note::Merged { count: tasks.len() as u64 });
         }
-        let TaskOp::Act(id, action @ (TaskAction::Cancel | TaskAction::Retry)) = op else {
+        let TaskOp::Act { id, action: action @ (TaskAction::Cancel | TaskAction::Retry) } = op
+        else {
             return None;
         };
-        let kind = match (action, self.queues.get(name)?.find(id)?.state) {
-            (TaskAction::Cancel, TaskState::Waiting | TaskState::Held) => WorkKind::Cancelled,
-            (TaskAction::Retry, TaskState::Failed | TaskState::Cancelled) => WorkKind::Retried,
-            _ => return None,
-        };
-        Some((kind, id.clone(), 0))
+        match (action, self.queues.get(name)?.find(id)?.state()) {
+            (TaskAction::Cancel, TaskState::Waiting | TaskState::Held) => {
+                Some(Note::Cancelled { id: id.clone() })
+            }
+            (TaskAction::Retry, TaskState::Failed | TaskState::Cancelled) => {
+                Some(Note::Retried { id: id.clone() })
+            }
+            _ => None,
+        }
     }
 
     /// Forgets finished tasks while they exceed their capacity.
@@ -225,8 +243,8 @@ impl Tasks {
         }
     }
 
-    fn forget(&mut self, (_, name, number): Timer, clock: Duration) {
-        self.at(&name, clock, |edit| {
+    fn forget(&mut self, Timer { queue, number, .. }: Timer, clock: Duration) {
+        self.at(&queue, clock, |edit| {
             let is_shown = edit.queue.tasks.get(&number).is_some_and(|task| !task.is_hidden());
             edit.remove(number);
             let counts = u64::from(is_shown && edit.totals.origin_ms.is_some());
@@ -255,14 +273,19 @@ impl Tasks {
     pub(crate) fn version_3(&self) -> Option<Version3> {
         let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
         let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
-        let origin_ms = self.totals.origin_ms?;
-        Some((origin_ms, forgotten.collect(), self.exclusions.clone(), self.journal.clone()))
+        Some(Version3 {
+            origin_ms: self.totals.origin_ms?,
+            forgotten: forgotten.collect(),
+            exclusions: self.exclusions.clone(),
+            journal: self.journal.clone(),
+        })
     }
 
-    pub(crate) fn restore(&mut self, (origin_ms, forgotten, exclusions, journal): Version3) {
-        (self.totals.origin_ms, self.exclusions, self.journal) =
-            (Some(origin_ms), exclusions, journal);
-        for (name, count) in forgotten {
+    pub(crate) fn restore(&mut self, saved: Version3) {
+        self.totals.origin_ms = Some(saved.origin_ms);
+        self.exclusions = saved.exclusions;
+        self.journal = saved.journal;
+        for (name, count) in saved.forgotten {
             self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
         }
     }
@@ -276,11 +299,11 @@ impl Tasks {
     pub(crate) fn advance(&mut self, clock: Duration) {
         self.sweep(clock);
         let is_due =
-            |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.0 <= clock);
+            |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.due <= clock);
         while is_due(&self.totals.timers)
-            && let Some((_, name, number)) = self.totals.timers.pop_first()
+            && let Some(Timer { queue, number, .. }) = self.totals.timers.pop_first()
         {
-            self.at(&name, clock, |edit| edit.on_timer(number));
+            self.at(&queue, clock, |edit| edit.on_timer(number));
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
             let due = self.totals.finished.iter_mut().find(|timers| is_due(timers));
@@ -291,13 +314,13 @@ impl Tasks {
 
     pub(crate) fn next_due(&self) -> Option<Duration> {
         let Totals { timers, finished, .. } = &self.totals;
-        finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.0).min()
+        finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
     }
 
     /// The counts of the queue, if the request is for a task and would get none.
     pub fn counts_if_no_task_for(&self, request: &TaskRequest) -> Option<Counts> {
         let take = match &request.op {
-            TaskOp::Take(_) => &TakeRequest::default(),
+            TaskOp::Take { .. } => &TakeRequest::default(),
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take,
             _ => return None,
         };
@@ -332,18 +355,11 @@ impl Tasks {
             TaskQuery::Counts | TaskQuery::Wait { .. } => {
                 return TaskReply::Counts(self.counts(name));
             }
-            TaskQuery::Queues => {
-                let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
-                let later = later.take_while(|(other, _)| other.region == name.region);
-                let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
-                return TaskReply::Queues(
-                    page.map(|(queue_name, of)| (queue_name.text.clone(), of.counts())).collect(),
-                );
-            }
+            TaskQuery::Queues => return TaskReply::Queues(self.queues_after(name)),
             TaskQuery::AllCounts => {
                 // The voter fills in the epoch.
                 let forgotten = queue.map_or(0, |queue| queue.forgotten);
-                return TaskReply::AllCounts(self.counts(name), forgotten, 0);
+                return TaskReply::AllCounts { counts: self.counts(name), forgotten, epoch: 0 };
             }
             TaskQuery::Compare(tasks) => {
                 let novelty = |(id, body): &(String, Fingerprint)| {
@@ -352,20 +368,20 @@ impl Tasks {
                 return TaskReply::Compared(tasks.iter().map(novelty).collect());
             }
             TaskQuery::InUse(contents) => {
-                let are_used = contents.iter().map(|content| self.uses(&name.region, *content));
-                return TaskReply::InUse(are_used.collect(), self.totals.in_use_digest);
+                let are_used = contents.iter().map(|it| self.uses(&name.region, *it)).collect();
+                let digest = self.totals.in_use_digest;
+                return TaskReply::InUse(ContentUse { are_used, digest });
             }
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
-            TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents(_) => None,
-            TaskQuery::TaskEvents(after) => {
+            TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents { .. } => None,
+            TaskQuery::TaskEvents { after } => {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
-            TaskQuery::Search(search, limit) => {
+            TaskQuery::Search { search, limit } => {
                 let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
-                let (found, next) = step.unwrap_or_default();
-                return TaskReply::Found(found, next);
+                return TaskReply::Found(step.unwrap_or_default());
             }
             TaskQuery::Failures => {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
@@ -375,15 +391,24 @@ impl Tasks {
                 let hour = queue.unwrap_or(&Queue::default()).last_hour(now_ms);
                 return TaskReply::LastHour(Box::new(hour));
             }
-            TaskQuery::Tasks(state, after) => page(*state, *after, Detail::Version2),
-            TaskQuery::TasksInFull(state, after, false) => page(*state, *after, Detail::NoHistory),
-            TaskQuery::TasksInFull(state, after, true) => page(*state, *after, Detail::All),
-            TaskQuery::Task(id) => one(id, Detail::Version2),
-            TaskQuery::TaskInFull(id) => one(id, Detail::All),
+            TaskQuery::Tasks { state, after } => page(*state, *after, Detail::Version2),
+            TaskQuery::TasksInFull { state, after, with_history } => {
+                page(*state, *after, if *with_history { Detail::All } else { Detail::NoHistory })
+            }
+            TaskQuery::Task { id } => one(id, Detail::Version2),
+            TaskQuery::TaskInFull { id } => one(id, Detail::All),
             TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
         TaskReply::Tasks(tasks.unwrap_or_default())
+    }
+
+    /// A page of the queues that follow `name` in its region, with their counts.
+    fn queues_after(&self, name: &Name) -> Vec<(String, Counts)> {
+        let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
+        let later = later.take_while(|(other, _)| other.region == name.region);
+        let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
+        page.map(|(name, queue)| (name.text.clone(), queue.counts())).collect()
     }
 
     /// Whether a task of `region` refers to this stored content.
@@ -403,12 +428,12 @@ impl Tasks {
     }
 
     /// Adds tasks whose times count from `clock`, except those that are here already.
-    pub(crate) fn import(&mut self, (name, tasks): Part, clock: Duration) {
+    pub(crate) fn import(&mut self, Part { queue, tasks }: Part, clock: Duration) {
         if tasks.iter().any(|task| task.details.needs_version_3()) {
             self.totals.origin_ms.get_or_insert(0);
         }
         self.exclusions.is_stale |= tasks.iter().any(|task| task.details.marks.is_some());
-        self.at(&name, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
+        self.at(&queue, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
     }
 
     /// The tasks of the regions that are wanted, in parts that fit into a message.
@@ -418,11 +443,11 @@ impl Tasks {
             let mut bytes = PART_BYTES;
             for task in queue.tasks.values() {
                 if bytes >= PART_BYTES {
-                    parts.push((name.clone(), Vec::new()));
+                    parts.push(Part { queue: name.clone(), tasks: Vec::new() });
                     bytes = 0;
                 }
                 bytes += task.weight();
-                parts.last_mut().into_iter().for_each(|part| part.1.push(task.seen_at(clock)));
+                parts.last_mut().into_iter().for_each(|part| part.tasks.push(task.seen_at(clock)));
             }
         }
         parts

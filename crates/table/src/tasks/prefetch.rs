@@ -14,18 +14,24 @@ use super::Tasks;
 use super::queue::{Detail, Queue};
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{FinishAndTake, TakeRequest};
-use crate::protocol::tasks::TaskState::{Held, Waiting};
-use crate::protocol::tasks::{Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
+use crate::protocol::tasks::TaskState::Held;
+use crate::protocol::tasks::{
+    Status, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskRequest,
+};
 use crate::protocol::{Holder, Name, Outcome};
 
 /// A take that waits for less does not outlast the prefetches of others by itself.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
-/// A queue, and the fence of its last prefetched task at some moment.
-pub type Pending = (Name, u64);
+/// The tasks of a queue that were prefetched at some moment.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Pending {
+    queue: Name,
+    last_fence: u64,
+}
 
 pub(super) fn is_prefetched(task: &Task) -> bool {
-    task.state == Held && task.details.history.last().is_some_and(|last| last.is_prefetched)
+    task.state() == Held && task.details.history.last().is_some_and(|last| last.is_prefetched)
 }
 
 pub(super) fn set_prefetched(task: &mut Task, is_prefetched: bool) {
@@ -41,7 +47,7 @@ impl QueueMut<'_> {
         last_fence: &mut u64,
     ) -> Outcome {
         let FinishAndTake { id, fence, result, signature, take, is_prefetch } = request;
-        match self.finish_signed(id, &holder, (fence, result), signature) {
+        match self.finish_signed(id, &holder, fence, result, signature) {
             Outcome::Applied if is_prefetch => self.prefetch(holder, &take, last_fence),
             Outcome::Applied => self.take(holder, &take, Detail::NoHistory, last_fence),
             refusal => refusal,
@@ -63,7 +69,7 @@ impl QueueMut<'_> {
                 return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
             };
             *last_fence = last_fence.saturating_add(1);
-            self.begin(number, holder, take, (*last_fence, true));
+            self.begin(number, holder, take, *last_fence, true);
             return self.taken(number, Detail::NoHistory);
         }
         self.take(holder, take, Detail::NoHistory, last_fence)
@@ -74,7 +80,8 @@ impl QueueMut<'_> {
         &mut self,
         id: String,
         holder: &Holder,
-        (fence, ttl): (u64, Duration),
+        fence: u64,
+        ttl: Duration,
     ) -> Outcome {
         let number = self.queue.find(&id).map(|task| task.number);
         let outcome = self.act(id, holder, TaskAction::Renew(fence, ttl));
@@ -90,8 +97,12 @@ impl QueueMut<'_> {
     /// No worker has seen the task, so it is as it was before.
     pub(super) fn undo_prefetch(&mut self, number: u64) {
         self.change(number, |task| {
-            (task.state, task.attempts, task.holder, task.fence) = (Waiting, 0, None, 0);
-            (task.due, task.ends, task.details.history) = (None, Duration::ZERO, Vec::new());
+            task.status = Status::Waiting { not_before: None };
+            task.attempts = 0;
+            task.holder = None;
+            task.fence = 0;
+            task.deadline = Duration::ZERO;
+            task.details.history = Vec::new();
         });
         self.fail_if_blocked(number);
     }
@@ -117,13 +128,13 @@ impl Queue {
 impl Tasks {
     fn pending_in(&self, name: &Name) -> Option<Pending> {
         let (fence, _) = self.queues.get(name)?.prefetched.last()?;
-        Some((name.clone(), *fence))
+        Some(Pending { queue: name.clone(), last_fence: *fence })
     }
 
     /// Whether all that was prefetched up to then has been confirmed or given back.
-    pub fn is_settled(&self, (name, until): &Pending) -> bool {
-        let first = self.queues.get(name).and_then(|queue| queue.prefetched.first());
-        first.is_none_or(|(fence, _)| fence > until)
+    pub fn is_settled(&self, pending: &Pending) -> bool {
+        let first = self.queues.get(&pending.queue).and_then(|queue| queue.prefetched.first());
+        first.is_none_or(|(fence, _)| *fence > pending.last_fence)
     }
 
     /// The prefetches on which the outcome of `request` may depend. Workers that prefetch
@@ -135,12 +146,12 @@ impl Tasks {
     ) -> Option<Pending> {
         let queue = self.queues.get(name).filter(|queue| !queue.prefetched.is_empty())?;
         let depends = match op {
-            TaskOp::Act(id, TaskAction::Cancel) => queue.is_prefetched(id),
+            TaskOp::Act { id, action: TaskAction::Cancel } => queue.is_prefetched(id),
             TaskOp::Submit(tasks) => {
-                let highest = tasks.iter().map(|(_, schedule)| schedule.priority).max();
+                let highest = tasks.iter().map(|task| task.schedule.priority).max();
                 highest > queue.lowest_prefetched_priority()
             }
-            TaskOp::Take(_) => true,
+            TaskOp::Take { .. } => true,
             TaskOp::TakeAs(take) => {
                 !prefetches(take)
                     || (take.wait < SHORT_WAIT && queue.select(holder, take).is_none())
@@ -157,10 +168,10 @@ impl Tasks {
             Queues | Workers if name.text.is_empty() => {
                 return self.names_in(&name.region).filter_map(|it| self.pending_in(it)).collect();
             }
-            TaskQuery::Task(id) | TaskQuery::TaskInFull(id) => {
+            TaskQuery::Task { id } | TaskQuery::TaskInFull { id } => {
                 self.queues.get(name).is_some_and(|queue| queue.is_prefetched(id))
             }
-            TaskQuery::Tasks(_, after) | TasksInFull(_, after, _) => *after == 0,
+            TaskQuery::Tasks { after, .. } | TasksInFull { after, .. } => *after == 0,
             Counts | AllCounts | Workers | Sample | SampleInFull => true,
             _ => false,
         };

@@ -12,7 +12,7 @@ use super::inspection::AttemptIndex;
 use super::shares::QueueShare;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::merge::Events;
-use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
+use crate::protocol::tasks::{Counts, PART_BYTES, Status, Task, TaskState};
 use crate::protocol::{Holder, NodeKey};
 
 /// The most retried tasks that are searched for an expired lease.
@@ -22,10 +22,14 @@ const SAMPLED: [(TaskState, usize); 3] =
     [(TaskState::Held, 20), (TaskState::Failed, 5), (TaskState::Done, 5)];
 
 /// The sort key of ready tasks: by priority, and then by number.
-pub(super) type ReadyKey = (Reverse<i32>, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct ReadyKey {
+    priority: Reverse<i32>,
+    pub(super) number: u64,
+}
 
 pub(super) const fn ready_key(task: &Task) -> ReadyKey {
-    (Reverse(task.details.priority), task.number)
+    ReadyKey { priority: Reverse(task.details.priority), number: task.number }
 }
 
 /// How much of a task a reader gets.
@@ -39,9 +43,10 @@ pub(super) enum Detail {
 impl Detail {
     pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
         let mut seen = task.seen_at(clock);
-        if seen.details.marks.take().is_some() && seen.state != TaskState::Done {
+        if seen.details.marks.take().is_some() && seen.state() != TaskState::Done {
             // Its worker is excluded.
-            (seen.result, seen.details.result_signature) = (None, None);
+            seen.result = None;
+            seen.details.result_signature = None;
         }
         match self {
             Detail::Version2 => seen.details = task.details.for_version_2(),
@@ -132,12 +137,16 @@ impl Queue {
 
     /// A dependency that failed or was cancelled.
     pub(super) fn obstacle<'a>(&'a self, of: &'a Task) -> Option<&'a Task> {
-        self.dependencies(of)
-            .find(|dependency| matches!(dependency.state, TaskState::Failed | TaskState::Cancelled))
+        self.dependencies(of).find(|dependency| {
+            matches!(dependency.state(), TaskState::Failed | TaskState::Cancelled)
+        })
     }
 
     pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
-        self.dependents.range((number, 0)..=(number, u64::MAX)).map(|pair| pair.1).collect()
+        self.dependents
+            .range((number, 0)..=(number, u64::MAX))
+            .map(|(_, dependent)| *dependent)
+            .collect()
     }
 
     /// The tasks that the present state of this one may affect.
@@ -180,9 +189,8 @@ impl Queue {
     }
 
     pub(super) fn is_ready(&self, task: &Task) -> bool {
-        task.state == TaskState::Waiting
-            && task.due.is_none()
-            && self.dependencies(task).all(|dependency| dependency.state == TaskState::Done)
+        matches!(task.status, Status::Waiting { not_before: None })
+            && self.dependencies(task).all(|dependency| dependency.state() == TaskState::Done)
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -204,7 +212,8 @@ impl Queue {
             Some(state) => Box::new(self.by_state[state as usize].range(later)),
             None => Box::new(self.tasks.range(later).map(|(number, _)| number)),
         };
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         let tasks = numbers.filter_map(|number| self.tasks.get(number));
         for task in tasks.filter(|task| !task.is_hidden()) {
             let seen = detail.of(task, clock);

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use super::batch::batch_name;
 use super::queue::{Queue, ready_key};
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals};
-use crate::protocol::attempts::{Details, Novelty, Schedule};
+use super::{FORGOTTEN_AT_ONCE, RETENTION, Timer, Totals};
+use crate::protocol::attempts::{Author, Details, Novelty, Submission};
 use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Task, TaskOutcome, TaskSpec, fingerprint};
+use crate::protocol::tasks::{Status, Task, TaskOutcome, TaskSpec, TaskState, fingerprint};
 use crate::protocol::{Holder, Name, NodeKey, Outcome};
 
 /// The memory that is charged for a task besides its strings: its fields and index entries.
@@ -58,9 +58,9 @@ impl QueueMut<'_> {
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
         queue.attempts.index(task, is_in);
-        set(&mut queue.by_state[task.state as usize], task.number, is_in && !task.is_hidden());
+        set(&mut queue.by_state[task.state() as usize], task.number, is_in && !task.is_hidden());
         let timers = if task.counts_as_finished() {
-            let of = usize::from(task.state != Done);
+            let of = usize::from(task.state() != Done);
             count(&mut totals.finished_bytes[of]);
             &mut totals.finished[of]
         } else {
@@ -68,10 +68,10 @@ impl QueueMut<'_> {
             count(&mut queue.open_bytes);
             &mut totals.timers
         };
-        if let Some(due) = task.due {
-            set(timers, (due, Name::clone(name), task.number), is_in);
+        if let Some(due) = task.status.timer() {
+            set(timers, Timer { due, queue: Name::clone(name), number: task.number }, is_in);
         }
-        if let Some(holder) = task.holder.as_ref().filter(|_| task.state == Held) {
+        if let Some(holder) = task.holder.as_ref().filter(|_| task.state() == Held) {
             let _ = match is_in {
                 true => queue.holders.insert(holder.clone(), task.number),
                 false => queue.holders.remove(holder),
@@ -82,7 +82,7 @@ impl QueueMut<'_> {
                 set(&mut queue.prefetched, (task.fence, task.number), is_prefetched);
             }
         }
-        if !task.state.is_finished() && task.details.failed_at().next().is_some() {
+        if !task.state().is_finished() && task.details.failed_at().next().is_some() {
             set(&mut queue.retried, task.number, is_in);
         }
         for stored in task.stored() {
@@ -101,7 +101,7 @@ impl QueueMut<'_> {
     fn insert(&mut self, mut task: Task) {
         self.queue.add_to_batches(&task);
         // The pages of a backup are read one after the other, so they may disagree.
-        if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state == Waiting) {
+        if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state() == Waiting) {
             let obstacle = obstacle.spec.id.clone();
             block(&mut task, obstacle, self.clock);
         }
@@ -114,11 +114,11 @@ impl QueueMut<'_> {
         self.queue.tasks.insert(task.number, Arc::new(task));
     }
 
-    pub(super) fn import(&mut self, task: Task) {
+    pub(super) fn import(&mut self, mut task: Task) {
         let is_last = self.queue.tasks.keys().next_back().is_none_or(|last| *last < task.number);
         if is_last && !self.queue.by_id.contains_key(&task.spec.id) {
-            let due = task.due.map(|due| due.saturating_add(self.clock));
-            self.insert(Task { due, ends: task.ends.saturating_add(self.clock), ..task });
+            task.shift_times(|time| time.saturating_add(self.clock));
+            self.insert(task);
         }
     }
 
@@ -138,17 +138,12 @@ impl QueueMut<'_> {
     }
 
     /// Adds the tasks whose ids are new, all or none. `version` is that of the request.
-    pub(super) fn add(
-        &mut self,
-        by: &Holder,
-        mut tasks: Vec<(TaskSpec, Schedule)>,
-        version: u8,
-    ) -> Outcome {
+    pub(super) fn add(&mut self, by: &Holder, mut tasks: Vec<Submission>, version: u8) -> Outcome {
         let novelties = self.compare(&tasks, version);
         let outcome = Outcome::Task(match version {
-            2 => TaskOutcome::Added(
-                novelties.iter().map(|novelty| *novelty == Novelty::New).collect(),
-            ),
+            2 => TaskOutcome::Added {
+                are_new: novelties.iter().map(|novelty| *novelty == Novelty::New).collect(),
+            },
             _ => TaskOutcome::Submitted(novelties.clone()),
         });
         if novelties.contains(&Novelty::OtherBody) {
@@ -157,20 +152,20 @@ impl QueueMut<'_> {
         let mut novelties = novelties.into_iter();
         tasks.retain(|_| novelties.next() == Some(Novelty::New));
         if let Some(unknown) = self.unknown_dependency(&tasks, version) {
-            return Outcome::Task(TaskOutcome::Unknown(unknown));
+            return Outcome::Task(TaskOutcome::Unknown { id: unknown });
         }
-        let bytes: usize = tasks.iter().map(|(spec, _)| size_of_spec(spec)).sum();
+        let bytes: usize = tasks.iter().map(|task| size_of_spec(&task.spec)).sum();
         if bytes > 0 && !self.has_room(Some(by.node), bytes) {
             return Outcome::Full;
         }
-        for (spec, schedule) in tasks {
+        for submission in tasks {
             // An excluded node does not keep an id from the others.
-            if let Some(hidden) = self.queue.find(&spec.id) {
+            if let Some(hidden) = self.queue.find(&submission.spec.id) {
                 self.remove(hidden.number);
             }
             let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
-            let task = self.new_task(number, spec, schedule, by);
+            let task = self.new_task(number, submission, by);
             self.insert(task);
             self.note_event(number, |events, id| events.created = id);
         }
@@ -178,24 +173,26 @@ impl QueueMut<'_> {
     }
 
     /// Compares each task with the queue and with those before it. Version 2 ignores the bodies.
-    fn compare(&self, tasks: &[(TaskSpec, Schedule)], version: u8) -> Vec<Novelty> {
+    fn compare(&self, tasks: &[Submission], version: u8) -> Vec<Novelty> {
         let mut earlier = BTreeMap::new();
-        let novelties = tasks.iter().map(|(TaskSpec { id, body, .. }, _)| {
-            let known = self.queue.find_shown(id).map(|task| &task.spec.body);
-            match known.or_else(|| earlier.get(id).copied()) {
-                None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
-                Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
-                    Novelty::SameBody
+        let novelties =
+            tasks.iter().map(|Submission { spec: TaskSpec { id, body, .. }, .. }| {
+                let known = self.queue.find_shown(id).map(|task| &task.spec.body);
+                match known.or_else(|| earlier.get(id).copied()) {
+                    None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
+                    Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
+                        Novelty::SameBody
+                    }
+                    Some(_) => Novelty::OtherBody,
                 }
-                Some(_) => Novelty::OtherBody,
-            }
-        });
+            });
         novelties.collect()
     }
 
-    fn unknown_dependency(&self, tasks: &[(TaskSpec, Schedule)], version: u8) -> Option<String> {
-        let (mut ids, mut batches) = (BTreeSet::new(), BTreeSet::new());
-        for (spec, _) in tasks {
+    fn unknown_dependency(&self, tasks: &[Submission], version: u8) -> Option<String> {
+        let mut ids = BTreeSet::new();
+        let mut batches = BTreeSet::new();
+        for Submission { spec, .. } in tasks {
             for id in &spec.after {
                 if ids.contains(id) || self.queue.by_id.contains_key(id) {
                     continue;
@@ -213,25 +210,26 @@ impl QueueMut<'_> {
         None
     }
 
-    fn new_task(&self, number: u64, mut spec: TaskSpec, schedule: Schedule, by: &Holder) -> Task {
+    fn new_task(&self, number: u64, submission: Submission, by: &Holder) -> Task {
+        let Submission { mut spec, schedule, signature } = submission;
         let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
         let mut details = Details::default();
         if let Some(added_ms) = self.totals.unix_ms(self.clock) {
             let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
             details.after_batches = spec.after.extract_if(.., is_batch).collect();
-            details.author = Some((by.node, by.agent.clone()));
-            (details.added_ms, details.priority) = (added_ms, schedule.priority);
-            details.signature = schedule.signature;
+            details.author = Some(Author { node: by.node, agent: by.agent.clone() });
+            details.added_ms = added_ms;
+            details.priority = schedule.priority;
+            details.signature = signature;
         }
         Task {
             number,
             spec,
-            state: Waiting,
+            status: Status::Waiting { not_before: start },
             attempts: 0,
             holder: None,
             fence: 0,
-            due: start,
-            ends: start.unwrap_or_default(),
+            deadline: start.unwrap_or_default(),
             result: None,
             error: String::new(),
             details,
@@ -245,20 +243,20 @@ impl QueueMut<'_> {
         if of.is_none() {
             self.queue.forgotten = 0;
         }
-        Outcome::Task(TaskOutcome::Removed(finished.len() as u64))
+        Outcome::Task(TaskOutcome::Removed { count: finished.len() as u64 })
     }
 
-    /// Finishes a task, and then makes its dependents ready or fails them.
-    pub(super) fn finish(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
+    /// Moves a task to a finished `state`, and then makes its dependents ready or fails them.
+    pub(super) fn finish(&mut self, number: u64, state: TaskState, change: impl FnOnce(&mut Task)) {
         let clock = self.clock;
         self.change(number, |task| {
             change(task);
-            task.due = Some(clock.saturating_add(RETENTION));
+            task.status = Status::new(state, Some(clock.saturating_add(RETENTION)));
         });
         self.note_event(number, |_, _| ());
         let mut left = self.queue.dependents_of(number);
         while let Some(number) = left.pop() {
-            let waiting = self.queue.tasks.get(&number).filter(|task| task.state == Waiting);
+            let waiting = self.queue.tasks.get(&number).filter(|task| task.state() == Waiting);
             let Some(task) = waiting else { continue };
             if let Some(obstacle) =
                 self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone())
@@ -284,20 +282,20 @@ impl QueueMut<'_> {
     /// a dependency only in version 3, after an exclusion.
     pub(super) fn fail_if_blocked(&mut self, number: u64) {
         let Some(task) = self.queue.tasks.get(&number) else { return };
-        let blocker = match task.state {
+        let blocker = match task.state() {
             Waiting => self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone()),
             _ => self.blocker(number),
         };
         if let Some(blocker) = blocker.filter(|_| self.totals.origin_ms.is_some()) {
             let clock = self.clock;
-            self.finish(number, |task| block(task, blocker, clock));
+            self.finish(number, Failed, |task| block(task, blocker, clock));
         }
     }
 
     /// Makes a task wait again, and also the dependents that failed because of it.
     pub(super) fn retry(&mut self, number: u64) -> Outcome {
         if let Some(blocker) = self.blocker(number) {
-            return Outcome::Task(TaskOutcome::Blocked(blocker));
+            return Outcome::Task(TaskOutcome::Blocked { dependency: blocker });
         }
         let mut left = BTreeSet::from([number]);
         while let Some(number) = left.pop_first() {
@@ -308,8 +306,9 @@ impl QueueMut<'_> {
             }
             let clock = self.clock;
             self.change(number, |task| {
-                let delay = Some(task.ends).filter(|start| task.fence == 0 && *start > clock);
-                (task.state, task.attempts, task.due) = (Waiting, 0, delay);
+                let not_before = task.delay_end().filter(|end| *end > clock);
+                task.status = Status::Waiting { not_before };
+                task.attempts = 0;
                 if task.details.blocked_by.take().is_some() {
                     task.error.clear();
                 }
@@ -326,6 +325,6 @@ impl QueueMut<'_> {
 
 fn block(task: &mut Task, obstacle: String, clock: Duration) {
     task.error = format!("its dependency {obstacle} failed or was cancelled");
-    (task.state, task.details.blocked_by) = (Failed, Some(obstacle));
-    task.due = Some(clock.saturating_add(RETENTION));
+    task.details.blocked_by = Some(obstacle);
+    task.status = Status::Failed { kept_until: Some(clock.saturating_add(RETENTION)) };
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::queue_mut::{QueueMut, set, size_of_task};
 use super::{FINISHED_BYTES, FINISHED_BYTES_3, MAX_QUEUES, OPEN_BYTES, Tasks, Timer};
-use crate::protocol::quotas::GroupQuotas;
+use crate::protocol::quotas::{GroupQuotas, Use};
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey};
 
@@ -30,16 +30,18 @@ impl QueueMut<'_> {
     /// Counts a task for its author, or takes it out.
     pub(super) fn index_share(&mut self, task: &Task, is_in: bool) {
         let count = |sum: &mut usize, part| *sum = if is_in { *sum + part } else { *sum - part };
-        let (author, size) = (task.author(), size_of_task(task));
+        let author = task.author();
+        let size = size_of_task(task);
         let share = self.totals.shares.entry(author).or_default();
         let here = self.queue.shares.entry(author).or_default();
         count(&mut here.tasks, 1);
         count(&mut share.queues, usize::from(here.tasks == usize::from(is_in)));
         if task.counts_as_finished() {
-            let of = usize::from(task.state != TaskState::Done);
+            let of = usize::from(task.state() != TaskState::Done);
             count(&mut share.finished_bytes[of], size);
-            if let Some(due) = task.due {
-                set(&mut share.finished[of], (due, self.name.clone(), task.number), is_in);
+            if let Some(due) = task.status.timer() {
+                let timer = Timer { due, queue: self.name.clone(), number: task.number };
+                set(&mut share.finished[of], timer, is_in);
             }
         } else {
             count(&mut share.open_bytes, size);
@@ -71,7 +73,8 @@ impl QueueMut<'_> {
         if self.totals.origin_ms.is_none() {
             return true;
         }
-        let (mut seen, mut left) = (BTreeSet::new(), vec![task]);
+        let mut seen = BTreeSet::new();
+        let mut left = vec![task];
         let mut bytes = 0;
         while let Some(next) = left.pop() {
             bytes += size_of_task(next);
@@ -101,7 +104,8 @@ impl Tasks {
 
     /// How full the shares of `node` are, by the rules above. For `None`, the fullest of all nodes.
     pub fn quotas(&self, node: Option<NodeKey>) -> GroupQuotas {
-        let (totals, is_version_3) = (&self.totals, self.is_version_3());
+        let totals = &self.totals;
+        let is_version_3 = self.is_version_3();
         let is_wanted = |author: &Option<NodeKey>| node.is_none() || *author == node;
         let open_limit = |own: usize, here: usize| {
             let of_node = match is_version_3 {
@@ -110,13 +114,18 @@ impl Tasks {
             };
             of_node.saturating_sub(own - here) as u64 / 2
         };
-        let (mut tasks, mut fullest) = ((0, open_limit(0, 0)), ("", None));
+        let mut tasks = Use { used: 0, limit: open_limit(0, 0) };
+        let mut fullest_queue = "";
+        let mut fullest_author = None;
         for (name, queue) in &self.queues {
             for (author, here) in queue.shares.iter().filter(|(author, _)| is_wanted(author)) {
                 let own = totals.shares.get(author).map_or(here.open_bytes, |it| it.open_bytes);
-                let (used, limit) = (here.open_bytes as u64, open_limit(own, here.open_bytes));
-                if used * tasks.1 > tasks.0 * limit || (tasks.0 == 0 && used > 0) {
-                    (tasks, fullest) = ((used, limit), (&name.text[..], *author));
+                let used = here.open_bytes as u64;
+                let limit = open_limit(own, here.open_bytes);
+                if used * tasks.limit > tasks.used * limit || (tasks.used == 0 && used > 0) {
+                    tasks = Use { used, limit };
+                    fullest_queue = &name.text;
+                    fullest_author = *author;
                 }
             }
         }
@@ -131,9 +140,10 @@ impl Tasks {
         let capacity = if is_version_3 { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         GroupQuotas {
             tasks,
-            fullest: (fullest.0.into(), fullest.1),
-            queues: (queues as u64, most_queues as u64),
-            finished: (finished as u64, capacity as u64),
+            fullest_queue: fullest_queue.into(),
+            fullest_author,
+            queues: Use { used: queues as u64, limit: most_queues as u64 },
+            finished: Use { used: finished as u64, limit: capacity as u64 },
             ..GroupQuotas::default()
         }
     }

@@ -50,14 +50,14 @@ impl Bench {
     }
 
     fn take(&mut self, nonce: u64) -> Option<(String, u64)> {
-        match self.request(nonce, TaskOp::Take(TTL)) {
+        match self.request(nonce, TaskOp::Take { ttl: TTL }) {
             Outcome::Task(TaskOutcome::Taken(task)) => Some((task.spec.id, task.fence)),
             _ => None,
         }
     }
 
     fn act(&mut self, id: &str, action: TaskAction) -> Outcome {
-        self.request(0, TaskOp::Act(id.into(), action))
+        self.request(0, TaskOp::Act { id: id.into(), action })
     }
 
     fn task(&self, id: &str) -> &Task {
@@ -65,7 +65,7 @@ impl Bench {
     }
 
     fn states(&self) -> Vec<TaskState> {
-        self.0.tasks.queues[&name()].tasks.values().map(|task| task.state).collect()
+        self.0.tasks.queues[&name()].tasks.values().map(|task| task.state()).collect()
     }
 }
 
@@ -73,7 +73,7 @@ impl Bench {
 fn repetitions_change_nothing_and_the_result_of_an_old_attempt_is_refused() {
     let mut bench = Bench::with(vec![spec("a", &[]), spec("b", &["a"])]);
     let again = bench.request(0, TaskOp::Add(vec![spec("a", &["unknown"])]));
-    assert_eq!(again, Outcome::Task(TaskOutcome::Added(vec![false])));
+    assert_eq!(again, Outcome::Task(TaskOutcome::Added { are_new: vec![false] }));
     let first = bench.take(1);
     assert_eq!((bench.take(1), bench.take(2)), (first, None));
     bench.pass(TTL);
@@ -102,7 +102,10 @@ fn pauses_grow_and_a_failure_reaches_the_dependents_until_it_is_retried() {
     assert_eq!(bench.states(), [Failed; 3]);
     assert_eq!(bench.task("a").error, "error 3");
     assert!(bench.task("c").error.contains("dependency b"));
-    assert_eq!(bench.act("c", Retry), Outcome::Task(TaskOutcome::Blocked("b".into())));
+    assert_eq!(
+        bench.act("c", Retry),
+        Outcome::Task(TaskOutcome::Blocked { dependency: "b".into() })
+    );
     bench.act("a", Retry);
     assert_eq!((bench.take(4), bench.take(5)), (Some(("a".into(), 4)), None));
     assert_eq!(bench.states(), [Held, Waiting, Waiting]);
@@ -124,7 +127,7 @@ fn renewals_end_at_the_limit_and_a_released_attempt_does_not_count() {
         bench.pass(TTL / 2);
     }
     let task = bench.task("a");
-    assert!(task.state == Waiting && task.attempts == 1 && task.error.contains("time limit"));
+    assert!(task.state() == Waiting && task.attempts == 1 && task.error.contains("time limit"));
 }
 
 #[test]
@@ -145,9 +148,9 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
         totals.open_bytes == 0 && totals.finished_bytes.iter().sum::<usize>() <= FINISHED_BYTES
     );
     assert!(queues[&name()].find("0").is_none() && queues[&name()].find("15000").is_some());
-    assert_eq!(bench.task("1").state, Cancelled, "results do not displace what went wrong");
+    assert_eq!(bench.task("1").state(), Cancelled, "results do not displace what went wrong");
     let removed = bench.request(0, TaskOp::Clear);
-    assert_eq!(removed, Outcome::Task(TaskOutcome::Removed(FORGOTTEN_AT_ONCE as u64)));
+    assert_eq!(removed, Outcome::Task(TaskOutcome::Removed { count: FORGOTTEN_AT_ONCE as u64 }));
 }
 
 proptest! {
@@ -176,8 +179,8 @@ proptest! {
             let copy = Table::decode(&bench.0.freeze().encode()).unwrap();
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
             for queue in bench.0.tasks.queues.values() {
-                for task in queue.tasks.values().filter(|task| task.state == Held) {
-                    prop_assert!(queue.dependencies(task).all(|other| other.state == Done));
+                for task in queue.tasks.values().filter(|task| task.state() == Held) {
+                    prop_assert!(queue.dependencies(task).all(|other| other.state() == Done));
                 }
             }
         }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use super::{Added, NewTask, Purpose, Queue, TaskError};
 use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
-use crate::protocol::attempts::{Fingerprint, Novelty, Schedule};
+use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
 use crate::protocol::tasks::{MAX_INLINE, PART_BYTES, Payload, TaskOp, TaskOutcome, TaskSpec};
 use crate::protocol::{ClaimError, Outcome, typed};
 
 /// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
 const ADDED_AT_ONCE: usize = 256;
 
-type Part = Vec<(TaskSpec, Schedule)>;
+type Part = Vec<Submission>;
 
 fn added(id: String, novelty: Novelty) -> Added {
     Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
@@ -21,11 +21,12 @@ fn added(id: String, novelty: Novelty) -> Added {
 /// Splits tasks into chunks, each of which is added atomically. A long body counts as if it were
 /// inline, which keeps the time between its replication and the commit of its task short.
 fn split(tasks: Part) -> Vec<Part> {
-    let (mut parts, mut bytes): (Vec<Part>, _) = (Vec::new(), 0);
+    let mut parts: Vec<Part> = Vec::new();
+    let mut bytes = 0;
     for task in tasks {
-        let body = &task.0.body;
+        let body = &task.spec.body;
         let size = if body.stored().is_some() { MAX_INLINE } else { body.weight().min(MAX_INLINE) };
-        let weight = task.0.weight() - body.weight() + size;
+        let weight = task.spec.weight() - body.weight() + size;
         match parts.last_mut() {
             Some(part) if part.len() < ADDED_AT_ONCE && bytes <= PART_BYTES => {
                 part.push(task);
@@ -50,7 +51,8 @@ impl Queue {
     pub async fn add(&self, task: NewTask) -> Result<String, TaskError> {
         let added = self.add_all(vec![task]).await?.pop().ok_or(ClaimError::Unavailable)?;
         if added.differs {
-            let (queue, id) = (&self.name.text, &added.id);
+            let queue = &self.name.text;
+            let id = &added.id;
             tracing::warn!(target: "knhk_mesh", queue, id, "not added: the id has another body");
         }
         Ok(added.id)
@@ -66,9 +68,10 @@ impl Queue {
         check_queue(&self.name.text)?;
         let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
         let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
-        let (is_list, has_ids) = (tasks.len() > 1, tasks.iter().any(|task| task.id.is_some()));
+        let is_list = tasks.len() > 1;
+        let has_ids = tasks.iter().any(|task| task.id.is_some());
         let mut specs = self.specs(tasks)?;
-        specs.iter_mut().for_each(|(spec, _)| spec.trace = span.context.map(Box::new));
+        specs.iter_mut().for_each(|task| task.spec.trace = span.context.map(Box::new));
         let refuse = |all: &[Added]| match all.iter().find(|added| added.differs && is_list) {
             Some(first) => Err(TaskError::OtherBody(first.id.clone())),
             None => Ok(()),
@@ -79,11 +82,11 @@ impl Queue {
         }
         let mut all = Vec::new();
         for mut part in parts {
-            for (spec, _) in &mut part {
+            for Submission { spec, .. } in &mut part {
                 self.store_if_long(&mut spec.body, Purpose::Body).await?;
             }
-            let uploads = self.uploads(part.iter().map(|(spec, _)| &spec.body));
-            let added = self.with_uploads(&uploads, self.submit(part, (has_ids, is_list))).await?;
+            let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
+            let added = self.with_uploads(&uploads, self.submit(part, has_ids, is_list)).await?;
             refuse(&added)?;
             self.count(Deed::TaskAdded, added.iter().filter(|added| added.is_new).count());
             all.extend(added);
@@ -106,7 +109,7 @@ impl Queue {
                 id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
             let spec = TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None };
             check_spec(&spec).and(check_delay(delay))?;
-            Ok((spec, Schedule { priority, delay, signature: None }))
+            Ok(Submission::new(spec, Schedule { priority, delay }))
         };
         tasks.into_iter().map(spec).collect()
     }
@@ -114,10 +117,11 @@ impl Queue {
     async fn submit(
         &self,
         mut part: Part,
-        (has_ids, is_list): (bool, bool),
+        has_ids: bool,
+        is_list: bool,
     ) -> Result<Vec<Added>, TaskError> {
-        let ids: Vec<_> = part.iter().map(|(spec, _)| spec.id.clone()).collect();
-        let needs_version_3 = part.iter().any(|(_, schedule)| *schedule != Schedule::default());
+        let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
+        let needs_version_3 = part.iter().any(|task| task.schedule != Schedule::default());
         self.sign_tasks(&mut part).await;
         let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
@@ -138,8 +142,8 @@ impl Queue {
                 return Ok(compared);
             }
         }
-        match self.request(0, TaskOp::Add(part.into_iter().map(|(spec, _)| spec).collect())).await {
-            Ok(Outcome::Task(TaskOutcome::Added(are_new))) => {
+        match self.request(0, TaskOp::Add(part.into_iter().map(|task| task.spec).collect())).await {
+            Ok(Outcome::Task(TaskOutcome::Added { are_new })) => {
                 let added = |(id, is_new)| Added { id, is_new, differs: false };
                 Ok(ids.into_iter().zip(are_new).map(added).collect())
             }
@@ -151,14 +155,14 @@ impl Queue {
         }
     }
 
-    async fn compare_specs(
-        &self,
-        tasks: &[&(TaskSpec, Schedule)],
-    ) -> Result<Vec<Added>, TaskError> {
-        let (mut all, mut earlier) = (Vec::new(), BTreeMap::new());
+    async fn compare_specs(&self, tasks: &[&Submission]) -> Result<Vec<Added>, TaskError> {
+        let mut all = Vec::new();
+        let mut earlier = BTreeMap::new();
         for page in tasks.chunks(ADDED_AT_ONCE) {
-            let page: Vec<_> =
-                page.iter().map(|(spec, _)| (spec.id.clone(), spec.body.fingerprint())).collect();
+            let page: Vec<_> = page
+                .iter()
+                .map(|task| (task.spec.id.clone(), task.spec.body.fingerprint()))
+                .collect();
             let novelties = match self.task_query(typed::compare(page.clone())).await {
                 Ok(novelties) if novelties.len() == page.len() => novelties,
                 Ok(_) => return Err(ClaimError::Unavailable.into()),

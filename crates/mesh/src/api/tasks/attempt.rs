@@ -243,7 +243,7 @@ impl Queue {
                     return Box::pin(self.accept(*task, options)).await;
                 }
                 Outcome::Task(TaskOutcome::Empty(counts)) => (counts, None),
-                Outcome::Task(TaskOutcome::Paused(pause, counts)) => (counts, Some(pause)),
+                Outcome::Task(TaskOutcome::Paused { pause, counts }) => (counts, Some(pause)),
                 _ => return Err(ClaimError::Unavailable.into()),
             };
             asking.as_deref_mut().into_iter().for_each(Asking::note_empty);
@@ -284,7 +284,13 @@ impl Queue {
         tracing::warn!(target: "knhk_mesh", queue, id, why, "a task is not run");
         // After an error, the worker gets the task again under its nonce, or the attempt expires.
         if !rejection.cause.spares_task() {
-            drop(self.request(0, TaskOp::Act(id.clone(), TaskAction::Fail(task.fence, why))).await);
+            drop(
+                self.request(
+                    0,
+                    TaskOp::Act { id: id.clone(), action: TaskAction::Fail(task.fence, why) },
+                )
+                .await,
+            );
         }
         drop(self.give_back(options.nonce).await);
         lease.keep();
@@ -298,7 +304,7 @@ impl Queue {
         let (take, lease) = (self.take_request(options), self.lease(nonce));
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
             Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
-                self.request(nonce, TaskOp::Take(ttl)).await
+                self.request(nonce, TaskOp::Take { ttl }).await
             }
             outcome => outcome,
         };
@@ -329,7 +335,7 @@ impl Queue {
         let key = self.queue_worker(worker);
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
-            Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused(_, counts)) => {
+            Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused { counts, .. }) => {
                 // This node may not have heard of the recovery yet, so it asks the leader.
                 let has_shrunk = seen.total(&key) > counts.total();
                 let epoch = if has_shrunk { self.counts().await?.epoch } else { epoch };
@@ -353,7 +359,7 @@ impl Queue {
             .prefetcher
             .bypass_prefetch(&self.name, &self.mesh.holder(nonce))
             .await?;
-        if let Outcome::Granted(fence) = self.request(nonce, TaskOp::GiveBack).await? {
+        if let Outcome::Granted { fence } = self.request(nonce, TaskOp::GiveBack).await? {
             self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
         }
         Ok(())

@@ -9,9 +9,9 @@ use super::{AttemptInfo, FailureGroup, Queue, Search, TaskError, TaskInfo, TaskS
 use crate::leaders::validation::check_id;
 use crate::protocol::attempts::AttemptRecord;
 use crate::protocol::inspection::{
-    INTERVAL_MS, INTERVALS, LastHour, MAX_GROUPS, MAX_SPANS, Span, group_failures,
+    INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_GROUPS, MAX_SPANS, SearchStep, Span,
+    group_failures,
 };
-use crate::protocol::tasks::Task;
 use crate::protocol::{ClaimError, typed};
 
 /// How many pages of tasks one call reads from leaders that lack protocol version 3.
@@ -55,14 +55,15 @@ impl Queue {
             return Err(ClaimError::Invalid("a search has up to 200 characters").into());
         }
         let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
-        let (mut found, mut next) = match self.task_query(typed::search(&search, limit)).await {
-            Err(ClaimError::Version(_)) => {
-                let (mut tasks, next) = self.old_pages(search.state, search.after).await?;
-                tasks.retain(search.matcher());
-                (tasks, next)
-            }
-            answer => answer?,
-        };
+        let SearchStep { mut found, mut next } =
+            match self.task_query(typed::search(&search, limit)).await {
+                Err(ClaimError::Version(_)) => {
+                    let mut step = self.old_pages(search.state, search.after).await?;
+                    step.found.retain(search.matcher());
+                    step
+                }
+                answer => answer?,
+            };
         if found.len() > limit.into() {
             found.truncate(limit.into());
             next = found.last().map(|last| last.number);
@@ -79,7 +80,7 @@ impl Queue {
     pub async fn failures(&self) -> Result<Vec<FailureGroup>, TaskError> {
         let mut groups = match self.task_query(typed::failures()).await {
             Err(ClaimError::Version(_)) => {
-                group_failures(self.old_pages(Some(TaskState::Failed), 0).await?.0.iter())
+                group_failures(self.old_pages(Some(TaskState::Failed), 0).await?.found.iter())
             }
             answer => answer?,
         };
@@ -94,8 +95,8 @@ impl Queue {
     /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
     pub async fn activity(&self) -> Result<Activity, TaskError> {
         let LastHour { now_ms, mut intervals, spans } = self.task_query(typed::last_hour()).await?;
-        intervals.resize(INTERVALS, [0; 2]);
-        let (done, failed) = intervals.into_iter().map(<(u32, u32)>::from).unzip();
+        intervals.resize(INTERVALS, Interval::default());
+        let (done, failed) = intervals.into_iter().map(|it| (it.done, it.failed)).unzip();
         let spans = spans.into_iter().filter(|span| check_id(&span.task).is_ok());
         let attempts = spans.take(MAX_SPANS).map(attempt_of).collect();
         let interval = Duration::from_millis(INTERVAL_MS);
@@ -107,23 +108,23 @@ impl Queue {
         &self,
         state: Option<TaskState>,
         mut after: u64,
-    ) -> Result<(Vec<Task>, Option<u64>), ClaimError> {
+    ) -> Result<SearchStep, ClaimError> {
         let client = &self.mesh.inner.leaders.client;
-        let mut all = Vec::new();
+        let mut found = Vec::new();
         for _ in 0..MAX_OLD_PAGES {
             let page = client.page(&self.name, state, after, false).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else {
-                return Ok((all, None));
+                return Ok(SearchStep { found, next: None });
             };
             after = last.number;
-            all.extend(page);
+            found.extend(page);
         }
-        Ok((all, Some(after)))
+        Ok(SearchStep { found, next: Some(after) })
     }
 }
 
 fn attempt_of(span: Span) -> (String, AttemptInfo) {
-    let Span { task, number, fence, worker: (node, agent), started_ms, duration_ms, end } = span;
+    let Span { task, number, fence, node, agent, started_ms, duration_ms, end } = span;
     let (worker, is_shared, is_prefetched, error, logs) = Default::default();
     let record = AttemptRecord {
         number,

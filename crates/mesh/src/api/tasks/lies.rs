@@ -5,8 +5,10 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 
 use super::{Payload, TaskState};
 use crate::api::Mesh;
+use crate::protocol::attempts::Author;
+use crate::protocol::inspection::SearchStep;
 use crate::protocol::signatures::{Signature, hash_of_attempt, sign_all};
-use crate::protocol::tasks::{Task, TaskOutcome, TaskReply};
+use crate::protocol::tasks::{Status, Task, TaskOutcome, TaskReply};
 use crate::protocol::{Answer, Holder, Name, Outcome};
 
 /// The body or the result that a [`Lie`] puts into tasks.
@@ -53,7 +55,9 @@ impl Mesh {
         let verifier = &self.inner.leaders.context.verifier;
         let Some(lie) = lie else { return verifier.set_tamper(None) };
         verifier.set_tamper(Some(Box::new(move |answer| match answer {
-            Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
+            Answer::TaskReply(
+                TaskReply::Tasks(tasks) | TaskReply::Found(SearchStep { found: tasks, .. }),
+            ) => {
                 tasks.iter_mut().for_each(|task| liar.tell(lie, task));
             }
             Answer::Outcomes(outcomes) => {
@@ -81,19 +85,23 @@ impl Liar {
             Lie::Body => task.spec.body = FORGED.into(),
             Lie::Id => task.spec.id = FORGED.into(),
             Lie::Limit => task.spec.limit *= 2,
-            Lie::Agent => task.details.author.iter_mut().for_each(|by| by.1 = FORGED.into()),
+            Lie::Agent => task.details.author.iter_mut().for_each(|by| by.agent = FORGED.into()),
             Lie::TaskOf(node) => self.invent_task(task, node, &self.own),
-            Lie::UnsignedTask => (task.spec.body, task.details.signature) = (FORGED.into(), None),
+            Lie::UnsignedTask => {
+                task.spec.body = FORGED.into();
+                task.details.signature = None;
+            }
             Lie::TaskSignedWith(secret) => {
                 let key = Keypair::from_secret(&secret);
                 self.invent_task(task, key.node_id(), &key);
             }
             Lie::Result => task.result.iter_mut().for_each(|result| *result = FORGED.into()),
             Lie::ResultOfOtherTask => {
-                if task.state == TaskState::Done {
+                if task.state() == TaskState::Done {
                     let first = self.first_done.get_or_insert_with(|| task.clone()).clone();
-                    (task.result, task.holder, task.fence) =
-                        (first.result, first.holder, first.fence);
+                    task.result = first.result;
+                    task.holder = first.holder;
+                    task.fence = first.fence;
                     task.details.result_signature = first.details.result_signature;
                 }
             }
@@ -110,9 +118,10 @@ impl Liar {
     }
 
     fn invent_task(&self, task: &mut Task, author: NodeId, key: &Keypair) {
-        (task.spec.body, task.details.author) = (FORGED.into(), Some((author.0, String::new())));
-        let by = ("", task.details.priority);
-        let mut signature = Signature::for_task(&self.queue, &task.spec, by, None);
+        task.spec.body = FORGED.into();
+        task.details.author = Some(Author { node: author.0, agent: String::new() });
+        let mut signature =
+            Signature::for_task(&self.queue, &task.spec, "", task.details.priority, None);
         sign_all(&mut [&mut *signature], &self.mesh, key);
         task.details.signature = Some(signature);
     }
@@ -123,7 +132,8 @@ impl Liar {
         let mut signature = Signature::for_result(&attempt, &result, None);
         sign_all(&mut [&mut *signature], &self.mesh, key);
         task.holder = Some(Holder { node: worker.0, agent: String::new(), nonce: 0 });
-        (task.state, task.result) = (TaskState::Done, Some(result));
+        task.status = Status::Done { kept_until: task.status.timer() };
+        task.result = Some(result);
         task.details.result_signature = Some(signature);
     }
 }

@@ -170,9 +170,9 @@ impl Queue {
         let is_last = log.fence == task.fence;
         log.has_ended = log.fence != 0 && !(is_last && task.state == TaskState::Held);
         let stored = attempt.and_then(|attempt| attempt.logs.as_deref()).cloned();
-        let mut tails = stored.unwrap_or([(0, EMPTY), (0, EMPTY)]);
-        if let Some(result) = task.result.as_ref().filter(|_| is_last && tails[0] == (0, EMPTY)) {
-            tails[0].1 = result.clone();
+        let mut tails = stored.unwrap_or([EMPTY, EMPTY]);
+        if let Some(result) = task.result.as_ref().filter(|_| is_last && tails[0] == EMPTY) {
+            tails[0].bytes = result.clone();
         }
         self.with_chunks(log, tails, offsets).await
     }
@@ -183,22 +183,23 @@ impl Queue {
         [out, err]: Logs,
         offsets: [u64; 2],
     ) -> Result<Log, TaskError> {
-        let (stdout, stderr) =
-            (self.chunk(out, offsets[0]).await?, self.chunk(err, offsets[1]).await?);
+        let stdout = self.chunk(out, offsets[0]).await?;
+        let stderr = self.chunk(err, offsets[1]).await?;
         Ok(Log { stdout, stderr, ..log })
     }
 
     /// Reads `tail` from the position `wanted` on, but no more than its last [`MAX_LOG`] bytes.
-    async fn chunk(&self, (start, tail): Tail, wanted: u64) -> Result<LogChunk, TaskError> {
+    async fn chunk(&self, Tail { start, bytes }: Tail, wanted: u64) -> Result<LogChunk, TaskError> {
         let skipped =
             |size: u64| wanted.saturating_sub(start).max(size.saturating_sub(MAX_LOG as u64));
-        let (skipped, bytes) = match tail.borrowed() {
+        let (skipped, bytes) = match bytes.borrowed() {
             PayloadRef::Bytes(bytes) => {
                 let skipped = skipped(bytes.len() as u64);
                 (skipped, bytes[skipped.min(bytes.len() as u64) as usize..].to_vec())
             }
             PayloadRef::File(name) => {
-                let (mut reader, mut bytes) = (self.mesh.open_file(name).await?, Vec::new());
+                let mut reader = self.mesh.open_file(name).await?;
+                let mut bytes = Vec::new();
                 let skipped = skipped(reader.info().size);
                 reader.seek(skipped);
                 while let Some(piece) = reader.next().await? {
@@ -228,15 +229,15 @@ impl Queue {
             return Ok(());
         };
         if result.is_some_and(|result| is_end_of(result, &tails[0])) {
-            tails[0] = (0, EMPTY);
+            tails[0] = EMPTY;
         }
         let version = self.mesh.handle().mesh_version();
-        if tails.iter().all(|(_, tail)| *tail == EMPTY)
+        if tails.iter().all(|tail| tail.bytes == EMPTY.bytes)
             || version.await.ok_or(ClaimError::from(Stopped))? < 3
         {
             return Ok(());
         }
-        for (start, tail) in &mut tails {
+        for Tail { start, bytes: tail } in &mut tails {
             let Payload::Bytes(bytes) = tail else { continue };
             let excess = bytes.len().saturating_sub(MAX_INLINE_LOG);
             let stored = match excess {
@@ -251,8 +252,8 @@ impl Queue {
                 *start = start.saturating_add(excess as u64);
             }
         }
-        let uploads = self.uploads(tails.iter().map(|(_, tail)| tail));
-        let request = self.request(0, TaskOp::Log(id.into(), fence, tails.into()));
+        let uploads = self.uploads(tails.iter().map(|tail| &tail.bytes));
+        let request = self.request(0, TaskOp::Log { id: id.into(), fence, logs: tails.into() });
         match self.with_uploads(&uploads, request).await {
             Err(error) if error.is_transient() => Err(error),
             _ => Ok(()),
@@ -260,16 +261,16 @@ impl Queue {
     }
 }
 
-const EMPTY: Payload = Payload::Bytes(Vec::new());
+const EMPTY: Tail = Tail { start: 0, bytes: Payload::Bytes(Vec::new()) };
 
-const fn is_inline((_, tail): &Tail) -> bool {
-    matches!(tail, Payload::Bytes(_))
+const fn is_inline(tail: &Tail) -> bool {
+    matches!(tail.bytes, Payload::Bytes(_))
 }
 
 /// Whether a stream is the result. Of a stored result, only the size is compared.
-fn is_end_of(result: &Payload, (start, tail): &Tail) -> bool {
-    let size = start.saturating_add(tail.weight() as u64);
-    match (result, tail) {
+fn is_end_of(result: &Payload, tail: &Tail) -> bool {
+    let size = tail.start.saturating_add(tail.bytes.weight() as u64);
+    match (result, &tail.bytes) {
         (Payload::Bytes(result), Payload::Bytes(tail)) => {
             result.len() as u64 == size && result.ends_with(tail)
         }

@@ -193,7 +193,7 @@ impl Queue {
     /// Fails if no leader with a majority answers in time.
     pub async fn clear(&self) -> Result<u64, TaskError> {
         let mut all = 0;
-        while let Outcome::Task(TaskOutcome::Removed(count)) =
+        while let Outcome::Task(TaskOutcome::Removed { count }) =
             self.request(0, TaskOp::Clear).await?
         {
             all += count;
@@ -240,10 +240,11 @@ impl Queue {
     async fn unverified(&self, id: &str) -> Result<Task, TaskError> {
         check_id(id)?;
         // The leader would wait for that confirmation.
-        let is_of_task = |it: &TaskRequest| matches!(&it.op, TaskOp::Confirm(of, ..) if of == id);
+        let is_of_task =
+            |it: &TaskRequest| matches!(&it.op, TaskOp::Confirm { id: of, .. } if of == id);
         self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, is_of_task).await?;
-        let query = typed::tasks(TaskQuery::TaskInFull(id.into()));
-        let found = self.task_query_or(query, TaskQuery::Task(id.into())).await?.pop();
+        let query = typed::tasks(TaskQuery::TaskInFull { id: id.into() });
+        let found = self.task_query_or(query, TaskQuery::Task { id: id.into() }).await?.pop();
         found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
@@ -330,9 +331,9 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
     match outcome {
         Outcome::Lost => Err(TaskError::Lost),
         Outcome::Full => Err(TaskError::Full),
-        Outcome::Task(TaskOutcome::Unknown(id)) => Err(TaskError::Unknown(id)),
+        Outcome::Task(TaskOutcome::Unknown { id }) => Err(TaskError::Unknown(id)),
         Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),
-        Outcome::Task(TaskOutcome::Blocked(id)) => Err(TaskError::Blocked(id)),
+        Outcome::Task(TaskOutcome::Blocked { dependency: id }) => Err(TaskError::Blocked(id)),
         outcome => Ok(outcome),
     }
 }

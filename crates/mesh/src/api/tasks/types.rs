@@ -221,7 +221,8 @@ fn checked_name(name: String) -> String {
 
 impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
-        let Task { number, spec, state, attempts, holder, fence, due, result, error, .. } = task;
+        let state = task.state();
+        let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, .. } = task.details;
         let agent = holder.as_ref().map(|holder| checked_name(holder.agent.clone()));
         TaskInfo {
@@ -236,13 +237,13 @@ impl From<Task> for TaskInfo {
             node: holder.map(|holder| NodeId(holder.node)),
             agent: agent.unwrap_or_default(),
             fence,
-            left: due,
+            left: status.timer(),
             result,
             error: Some(error).filter(|error| !error.is_empty()),
             trace: spec.trace.map(|context| *context),
             priority,
             added: author.as_ref().map(|_| WallMs(added_ms)),
-            author: author.map(|(node, agent)| (NodeId(node), checked_name(agent))),
+            author: author.map(|by| (NodeId(by.node), checked_name(by.agent))),
             history: history.into_iter().map(AttemptInfo::from).collect(),
             is_signed: false,
             is_result_signed: false,

@@ -19,9 +19,9 @@ use crate::error::Stopped;
 use crate::leaders::verifier::{
     Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
 };
-use crate::protocol::attempts::{Details, Schedule};
+use crate::protocol::attempts::{Details, Submission};
 use crate::protocol::signatures::{Signature, hash_of_attempt, hash_of_dependencies};
-use crate::protocol::tasks::{Task, TaskOp, TaskSpec};
+use crate::protocol::tasks::{Task, TaskOp};
 use crate::protocol::{ClaimError, NodeKey, Outcome};
 
 /// Why a node does not accept a task, or its result, as genuine.
@@ -160,11 +160,16 @@ impl Queue {
     }
 
     /// Prepares the signatures of new tasks. The batcher completes them.
-    pub(super) async fn sign_tasks(&self, tasks: &mut [(TaskSpec, Schedule)]) {
-        for (spec, schedule) in tasks {
-            let (by, file) =
-                ((&*self.mesh.agent, schedule.priority), self.hash_of_file(&spec.body).await);
-            schedule.signature = Some(Signature::for_task(&self.name, spec, by, file));
+    pub(super) async fn sign_tasks(&self, tasks: &mut [Submission]) {
+        for Submission { spec, schedule, signature } in tasks {
+            let file = self.hash_of_file(&spec.body).await;
+            *signature = Some(Signature::for_task(
+                &self.name,
+                spec,
+                &self.mesh.agent,
+                schedule.priority,
+                file,
+            ));
         }
     }
 
@@ -186,13 +191,14 @@ impl Queue {
             };
             let signature =
                 Signature::for_result(&attempt, result, self.hash_of_file(result).await);
-            let op = TaskOp::Finish(id.into(), *fence, result.clone(), signature);
+            let op =
+                TaskOp::Finish { id: id.into(), fence: *fence, result: result.clone(), signature };
             match self.send_result(op, next).await {
                 Err(TaskError::Leaders(ClaimError::Version(_))) => {}
                 outcome => return outcome,
             }
         }
-        self.request(0, TaskOp::Act(id.into(), action)).await
+        self.request(0, TaskOp::Act { id: id.into(), action }).await
     }
 
     fn attempt_of(&self, task: &Task, fence: u64) -> Hash {
@@ -209,19 +215,19 @@ impl Queue {
             is_valid.then_some(Origin { node, is_signed: true, of_result })
         };
         let (node, agent) =
-            author.as_ref().map_or((None, ""), |by| (Some(NodeId(by.0)), &by.1[..]));
+            author.as_ref().map_or((None, ""), |by| (Some(NodeId(by.node)), &by.agent[..]));
         let of_task = match signature.as_deref() {
             None => Some(Origin { node, is_signed: false, of_result: false }),
             Some(signature) => {
                 let after = hash_of_dependencies(task.spec.after.iter().chain(after_batches));
                 let has_all = matches!(source, Source::Get | Source::List);
-                let leaf = signature.leaf_of_task(&self.name, &task.spec, (agent, *priority));
+                let leaf = signature.leaf_of_task(&self.name, &task.spec, agent, *priority);
                 signed_by(node, leaf, signature, false)
                     .filter(|_| after == signature.dependencies.filter(|_| has_all))
             }
         };
         let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
-        let of_result = match (&task.result, result_signature.as_deref(), task.state) {
+        let of_result = match (&task.result, result_signature.as_deref(), task.state()) {
             (Some(result), Some(signature), TaskState::Done) => {
                 let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
                 Some(signed_by(node, leaf, signature, true))
@@ -240,7 +246,7 @@ impl Queue {
     async fn replaced_files(&self, task: &mut Task) -> [bool; 2] {
         let Details { author, added_ms, signature, result_signature, .. } = &mut task.details;
         let both = [
-            (Some(&task.spec.body), signature, author.as_ref().map(|by| by.0)),
+            (Some(&task.spec.body), signature, author.as_ref().map(|by| by.node)),
             (task.result.as_ref(), result_signature, task.holder.as_ref().map(|by| by.node)),
         ];
         let mut are_replaced = [false; 2];
@@ -341,7 +347,7 @@ impl Queue {
     /// The last checks of a task that a worker of this node has taken.
     fn begin(&self, task: &Task, is_signed: bool) -> Verdict {
         let author = task.details.author.as_ref().filter(|_| is_signed);
-        if !self.authors.is_empty() && author.is_none_or(|by| !self.authors.contains(&by.0)) {
+        if !self.authors.is_empty() && author.is_none_or(|by| !self.authors.contains(&by.node)) {
             return Err(RejectionCause::OtherAuthor);
         }
         let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);

@@ -18,7 +18,7 @@ use crate::leaders::verifier::Verifier;
 use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
-use crate::protocol::{Action, Holder, Name, Outcome, PAGE, Query, typed};
+use crate::protocol::{Action, ClaimRequest, Holder, Name, Outcome, PAGE, Query, typed};
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
 /// far away.
@@ -52,7 +52,7 @@ impl Op {
             }
             Op::TaskRequest(
                 request @ TaskRequest {
-                    op: TaskOp::Take(_) | TaskOp::TakeAs(_) | TaskOp::Paths(..),
+                    op: TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Paths { .. },
                     ..
                 },
             ) => request.weight().max(MIN_REPLY_COST),
@@ -169,13 +169,15 @@ async fn send(handle: NodeHandle, leader: Leader, all: Vec<Waiting>, time_limit:
     let mut replies = Vec::new();
     for Waiting { op, reply } in all {
         match op {
-            Op::Claim { name, holder, action } => claims.push((name, holder, action)),
+            Op::Claim { name, holder, action } => {
+                claims.push(ClaimRequest { name, holder, action });
+            }
             Op::TaskRequest(request) => requests.push(request),
         }
         replies.push(reply);
     }
     let query = match <[_; 1]>::try_from(claims) {
-        Ok([(name, holder, action)]) => Query::Claim(name, holder, action),
+        Ok([ClaimRequest { name, holder, action }]) => Query::Claim { name, holder, action },
         Err(claims) if requests.is_empty() => Query::Claims(claims),
         Err(_) => Query::TaskRequests(requests),
     };

@@ -64,7 +64,7 @@ impl Client {
             self.context.handle.read(|view| view.trust().operator.clone()).await.ok_or(Stopped)?;
         let signature =
             key.map(|key| key.sign(&revocation(&self.context.node.mesh, name, fence)).to_vec());
-        Ok(TaskOp::Revoke(fence, signature.unwrap_or_default()))
+        Ok(TaskOp::Revoke { fence, signature: signature.unwrap_or_default() })
     }
 
     /// The claims of `region` under `prefix`, read page by page. Some may have just expired.
@@ -94,7 +94,7 @@ impl Client {
     /// The group whose leader answers for `region`. It may be newer than the one that is announced.
     pub(crate) async fn answering_group(&self, region: &str) -> Option<GroupId> {
         let all = Name { region: region.into(), text: String::new() };
-        self.changes(&all, None).await.ok().map(|(_, (group, _))| group)
+        self.changes(&all, None).await.ok().map(|changes| changes.next.group)
     }
 
     /// The changes after `since`, which are `None` if some were missed, and the next position.
@@ -123,7 +123,7 @@ impl Client {
 
 fn fence_in(outcome: Outcome) -> Result<Option<u64>, ClaimError> {
     match outcome {
-        Outcome::Granted(fence) => Ok(Some(fence)),
+        Outcome::Granted { fence } => Ok(Some(fence)),
         Outcome::Applied => Ok(None),
         Outcome::Taken(by) => Err(ClaimError::Taken(Box::new((*by).into()))),
         Outcome::Lost => Err(ClaimError::Lost),

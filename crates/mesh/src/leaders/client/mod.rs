@@ -91,7 +91,7 @@ impl Client {
         };
         // The command line and Python discard a grant unless half of its lease is left.
         let useful_for = match &query {
-            Query::Claim(_, _, Action::Take(ttl)) => Some(*ttl * 49 / 100),
+            Query::Claim { action: Action::Take(ttl), .. } => Some(*ttl * 49 / 100),
             _ => None,
         };
         let began = Instant::now();
@@ -161,7 +161,7 @@ impl Client {
 
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
         let op = match query {
-            Query::Claim(name, holder, action) => Op::Claim { name, holder, action },
+            Query::Claim { name, holder, action } => Op::Claim { name, holder, action },
             Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
                 // A long poll would hold up the answers of its batch.
                 request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
@@ -174,7 +174,7 @@ impl Client {
                 request => Op::TaskRequest(request),
             },
             query => {
-                let request = Request::Leader(group, query);
+                let request = Request::Leader { region: group, query };
                 let limit = self.context.settings.longest_wait();
                 return self.context.handle.ask_untyped(node, &request, limit).await.ok();
             }
@@ -252,9 +252,13 @@ impl Client {
 /// Whether a request only extends a lease, so that a second copy of it does no harm.
 fn is_renewal(query: &Query) -> bool {
     match query {
-        Query::Claim(_, _, action) => matches!(action, Action::Renew(_)),
+        Query::Claim { action, .. } => matches!(action, Action::Renew(_)),
         Query::TaskRequests(all) => all.iter().all(|TaskRequest { op, .. }| {
-            matches!(op, TaskOp::Act(_, TaskAction::Renew(..)) | TaskOp::Paths(_, Action::Renew(_)))
+            matches!(
+                op,
+                TaskOp::Act { action: TaskAction::Renew(..), .. }
+                    | TaskOp::Paths { action: Action::Renew(_), .. }
+            )
         }),
         _ => false,
     }

@@ -321,7 +321,7 @@ impl Asking {
         let name = self.key.queue.clone();
         let holder = self.holder.clone();
         let now = Instant::now();
-        let op = TaskOp::Confirm(id.into(), fence, ttl);
+        let op = TaskOp::Confirm { id: id.into(), fence, ttl };
         let request = TaskRequest { name: name.clone(), holder, op };
         let unconfirmed = Unconfirmed { request, due: now + WINDOW, expires: now + ttl };
         let state = &mut self.prefetcher.state.lock();
@@ -416,7 +416,7 @@ impl Prefetcher {
     }
 
     async fn confirm(&self, request: TaskRequest) -> Result<(), ClaimError> {
-        let TaskOp::Confirm(_, fence, _) = request.op else { return Ok(()) };
+        let TaskOp::Confirm { fence, .. } = request.op else { return Ok(()) };
         let name = request.name.clone();
         self.client.request(request).await?;
         self.needs_no_confirmation(name, fence);
@@ -466,7 +466,7 @@ impl Prefetcher {
 
     /// The worker that finishes, and its request if a task is to be prefetched for it.
     fn prepare_finish(&self, request: &TaskRequest) -> Option<(QueueWorker, Option<TakeRequest>)> {
-        let TaskRequest { name, holder, op: TaskOp::Finish(_, fence, ..) } = request else {
+        let TaskRequest { name, holder, op: TaskOp::Finish { fence, .. } } = request else {
             return None;
         };
         let state = &mut *self.state.lock();

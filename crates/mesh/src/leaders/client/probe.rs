@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Client;
-use crate::protocol::quotas::GroupQuotas;
+use crate::protocol::quotas::{GroupQuotas, Use};
 use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
@@ -57,7 +57,7 @@ pub(crate) struct Known {
     /// When a claim was last refused because there are no leaders.
     pub(crate) wanted_leaders: Option<Instant>,
     /// The number of claims of this node, and its limit.
-    pub(crate) room: Option<(u32, u32)>,
+    pub(crate) room: Option<Use<u32>>,
     /// The quotas of this node for tasks, if the leader reports them.
     pub(crate) quotas: Option<Arc<GroupQuotas>>,
     /// Whether the last claim was refused because of the quota.
@@ -87,10 +87,10 @@ impl Probes {
 
 impl Client {
     fn leadership(&self, region: &str) -> Option<Leadership> {
-        self.context
-            .announcements
-            .deciding(region)
-            .map(|announced| Leadership { epoch: announced.group.epoch, term: announced.term.0 })
+        self.context.announcements.deciding(region).map(|announced| Leadership {
+            epoch: announced.group.epoch,
+            term: announced.term.number,
+        })
     }
 
     /// Notes the result of a claim.

@@ -21,6 +21,7 @@ use crate::leaders::verifier::accepts_unsigned;
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
 use crate::protocol::attempts::TakeRequest;
+use crate::protocol::inspection::SearchStep;
 use crate::protocol::tasks::{
     Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskState,
 };
@@ -72,7 +73,7 @@ impl Client {
             let all = node.announced_by_members().filter(|(_, told)| told.protocol < needed);
             let counts = |id: &NodeId| {
                 (check_all_members && node.mesh_version() < needed)
-                    || voters.iter().any(|voter| voter.1 == id.0)
+                    || voters.iter().any(|voter| voter.node == id.0)
             };
             let outdated: Vec<_> = all.map(|(id, _)| id).filter(counts).collect();
             let mut names =
@@ -151,7 +152,9 @@ impl Client {
         admit(bytes).await;
         let answer = self.ask_untyped(region, query).await?;
         match &answer {
-            Answer::TaskReply(TaskReply::Tasks(tasks) | TaskReply::Found(tasks, _)) => {
+            Answer::TaskReply(
+                TaskReply::Tasks(tasks) | TaskReply::Found(SearchStep { found: tasks, .. }),
+            ) => {
                 admit(tasks.iter().map(Task::weight).sum()).await;
             }
             Answer::TaskReply(TaskReply::Events(rows)) => {
@@ -184,7 +187,7 @@ impl Client {
             let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
             match (op, &outcome) {
                 (
-                    TaskOp::Take(ttl) | TaskOp::TakeAs(TakeRequest { ttl, .. }),
+                    TaskOp::Take { ttl } | TaskOp::TakeAs(TakeRequest { ttl, .. }),
                     Outcome::Task(TaskOutcome::Taken(task)),
                 ) => {
                     note(&name.text, task.fence, Some(*ttl));
@@ -198,17 +201,24 @@ impl Client {
                     }
                 }
                 (
-                    TaskOp::Act(_, TaskAction::Renew(fence, ttl)) | TaskOp::Confirm(_, fence, ttl),
+                    TaskOp::Act { action: TaskAction::Renew(fence, ttl), .. }
+                    | TaskOp::Confirm { fence, ttl, .. },
                     _,
                 ) => {
                     note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
                 }
-                (TaskOp::Act(_, TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _)), _)
-                | (TaskOp::Act(_, TaskAction::Release(fence)), _)
-                | (TaskOp::Finish(_, fence, ..), _)
-                | (TaskOp::GiveBack, Outcome::Granted(fence)) => note(&name.text, *fence, None),
-                (TaskOp::Paths(paths, action), _) => {
-                    let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted(_)));
+                (
+                    TaskOp::Act {
+                        action: TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _),
+                        ..
+                    },
+                    _,
+                )
+                | (TaskOp::Act { action: TaskAction::Release(fence), .. }, _)
+                | (TaskOp::Finish { fence, .. }, _)
+                | (TaskOp::GiveBack, Outcome::Granted { fence }) => note(&name.text, *fence, None),
+                (TaskOp::Paths { paths, action }, _) => {
+                    let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted { .. }));
                     let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
                     paths
                         .iter()
@@ -253,7 +263,7 @@ impl Client {
             loop {
                 let version = task_query.version();
                 let bytes = task_query.weight();
-                let query = Query::ReadQueue(name.clone(), task_query);
+                let query = Query::ReadQueue { name: name.clone(), query: task_query };
                 let answer = self.ask_in_version(&name.region, version, query, bytes).await;
                 match (answer, fallback.take()) {
                     (Err(ClaimError::Version(_)), Some(old)) => task_query = old,
@@ -271,8 +281,8 @@ impl Client {
         after: u64,
         with_history: bool,
     ) -> Result<Vec<Task>, ClaimError> {
-        let new = typed::tasks(TaskQuery::TasksInFull(state, after, with_history));
-        self.task_query_or(name, new, TaskQuery::Tasks(state, after)).await
+        let new = typed::tasks(TaskQuery::TasksInFull { state, after, with_history });
+        self.task_query_or(name, new, TaskQuery::Tasks { state, after }).await
     }
 
     /// Long-polls the leader, and returns when a task may be ready.
@@ -332,7 +342,8 @@ impl Client {
             return;
         }
         let region = name.region.clone();
-        let answer = self.ask_untyped(&region, Query::WorkerDisconnected(name, holder, id)).await;
+        let answer =
+            self.ask_untyped(&region, Query::WorkerDisconnected { name, holder, worker: id }).await;
         answer.or_debug("the leader is not told that a worker has disconnected");
     }
 }

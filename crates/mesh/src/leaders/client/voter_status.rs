@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Client;
 use crate::leaders::context::Context;
 use crate::leaders::members::reads_version_2;
-use crate::protocol::{NodeKey, Seat, SeatState, VoterId, typed};
+use crate::protocol::{NodeKey, Seat, SeatState, VoterAddress, VoterId, typed};
 
 /// The most voters of a group, during a change of all five. An announcement could name more.
 const MAX_VOTERS: usize = 10;
@@ -28,9 +28,11 @@ pub(crate) async fn ask_voters(client: &Client) {
             Scope::ALL.iter().filter_map(|s| client.context.announced(client.context.region_of(*s)))
         {
             // A leader that hands over may have given up its seat already.
-            let leader = (known.term.1, known.leader);
+            let leader = VoterAddress { id: known.term.winner, node: known.leader };
             let of_group = known.voters.into_iter().take(MAX_VOTERS).chain([leader]);
-            voters.extend(of_group.map(|(id, node)| (id, (known.group.region.clone(), node))));
+            voters.extend(
+                of_group.map(|VoterAddress { id, node }| (id, (known.group.region.clone(), node))),
+            );
         }
         client.context.announcements.seats.lock().retain(|id, _| voters.contains_key(id));
         for (id, (region, node)) in voters {

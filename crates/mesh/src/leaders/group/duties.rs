@@ -16,7 +16,7 @@ use crate::leaders::raft::learners::trailer;
 use crate::leaders::raft::rollback::campaign_above;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::timeouts::CHECK_EVERY;
-use crate::protocol::{Announcement, Command, NodeKey, VoterId};
+use crate::protocol::{Announcement, Command, Term, VoterAddress};
 
 /// While there are claims, the clock is written at least this often, because a restart loses the
 /// time since the last batch.
@@ -88,7 +88,7 @@ pub(crate) async fn announce(voter: &Voter) -> Option<Announcement> {
 
 /// Puts the members that are configured as coordinators first, and spreads them over the regions.
 fn order_voters(node: &Node, announcement: &mut Announcement) {
-    let member = |voter: &(VoterId, NodeKey)| node.member(&NodeId(voter.1)).unwrap_or_default();
+    let member = |voter: &VoterAddress| node.member(&NodeId(voter.node)).unwrap_or_default();
     announcement.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
     spread(&mut announcement.voters, |voter| member(voter).region);
 }
@@ -110,10 +110,10 @@ fn needs_tick(voter: &Voter) -> bool {
 pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
     let vote = voter.leads().filter(|_| voter.log.state().table.is_open)?;
     let members = voter.members();
-    let with_node = |id| Some((id, *members.membership().get_node(&id)?));
+    let with_node = |id| Some(VoterAddress { id, node: *members.membership().get_node(&id)? });
     Some(Announcement {
         group: voter.log.owner.group.clone(),
-        term: (vote.leader_id.term, voter.log.owner.id),
+        term: Term { number: vote.leader_id.term, winner: voter.log.owner.id },
         index: members.log_id().map_or(0, |id| id.index),
         leader: voter.context.me,
         voters: members.voter_ids().filter_map(with_node).collect(),
@@ -129,7 +129,7 @@ async fn overtake_lost_announcement(voter: &Voter) {
     let is_lost = (known.leader == own.leader && own.voters.len() == 1)
         || voter.context.announcements.lost_seats(&known).len() == known.voters.len();
     if is_lost && (known.term, known.index) > (own.term, own.index) {
-        campaign_above(voter, known.term.0).await;
+        campaign_above(voter, known.term.number).await;
     }
 }
 

@@ -61,7 +61,7 @@ async fn retire(voters: &Voters, scope: Scope) {
         && (known.voters.len() + in_sync.len() < COPIES
             || in_sync.iter().chain(behind).any(|node| *node == voters.context.me));
     let is_replaced = known.group == owner.group
-        && known.voters.iter().all(|(id, _)| *id != owner.id)
+        && known.voters.iter().all(|voter| voter.id != owner.id)
         && !may_be_needed
         && !is_needed_copy
         && voter.silence_of_leader() >= RETIRE_AFTER;

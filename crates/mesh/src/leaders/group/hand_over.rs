@@ -94,7 +94,9 @@ fn seats(voters: &Voters, scope: Scope) -> BTreeMap<VoterId, NodeKey> {
     };
     match voters.voter(scope).filter(|voter| is_newest(voter)) {
         Some(voter) => voter.seats(),
-        None => known.into_iter().flat_map(|known| known.voters).collect(),
+        None => {
+            known.into_iter().flat_map(|known| known.voters).map(|it| (it.id, it.node)).collect()
+        }
     }
 }
 

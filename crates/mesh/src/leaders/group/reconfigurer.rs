@@ -28,7 +28,9 @@ use crate::leaders::raft::rollback::{MAX_ASKED, compare_with};
 use crate::leaders::raft::voter::{Voter, has_entry};
 use crate::leaders::timeouts::CHECK_EVERY;
 use crate::node_task::budget::Class;
-use crate::protocol::{Command, GroupId, NodeKey, RequestError, Rpc, StopOutcome, VoterId, typed};
+use crate::protocol::{
+    Command, GroupId, NodeKey, RequestError, Rpc, StopOutcome, VoterAddress, VoterId, typed,
+};
 use candidates::candidates;
 use resignation::resign;
 
@@ -191,7 +193,7 @@ impl Reconfigurer {
         };
         regions.retain(|region| self.voter.context.announced(region).is_some());
         for region in regions {
-            self.voter.propose_best_effort(Command::Moved(region)).await;
+            self.voter.propose_best_effort(Command::Moved { region }).await;
         }
     }
 
@@ -509,9 +511,15 @@ impl Reconfigurer {
                 .await
                 .remove(&candidate)
                 .ok_or(ChangeError::NoFounder)?;
-            voter.propose_best_effort(Command::Appoint(group.region.clone(), id, candidate)).await;
+            voter
+                .propose_best_effort(Command::Appoint {
+                    region: group.region.clone(),
+                    voter: id,
+                    node: candidate,
+                })
+                .await;
         }
-        let (id, node) = founder().ok_or(ChangeError::NoFounder)?;
+        let VoterAddress { id, node } = founder().ok_or(ChangeError::NoFounder)?;
         let founder = Remote::new(&voter.context.handle, id, node);
         let export =
             || voter.log.state().table.export_commands(Some(&group.region), group.epoch).into();

@@ -152,7 +152,7 @@ pub(crate) async fn merge_table(
     }
     let mut items = copy.done_items(region);
     for names in copy.reopened_claims(region).chunks(PAGE) {
-        let query = typed::events(TaskQuery::DoneEvents(names.into()));
+        let query = typed::events(TaskQuery::DoneEvents { names: names.into() });
         items.extend(copy.reopened_items(region, client.task_query(&claims, query).await?));
     }
     let mut left = merge_leaving(client, &claims, items, terms).await?;
@@ -186,7 +186,7 @@ async fn task_events(client: &Client, name: &Name) -> Result<Vec<EventRow>, Clai
     let mut all: Vec<EventRow> = Vec::new();
     loop {
         let after = all.last().map_or(0, |last| last.number);
-        let page = client.task_query(name, typed::events(TaskQuery::TaskEvents(after))).await?;
+        let page = client.task_query(name, typed::events(TaskQuery::TaskEvents { after })).await?;
         if page.last().is_none_or(|last| last.number <= after) {
             return Ok(all);
         }
@@ -213,7 +213,7 @@ pub(crate) async fn all_tasks(client: &Client, region: &str) -> Result<Vec<Part>
             let page = client.page(&name, None, after, true).await?;
             let Some(last) = page.last().filter(|last| last.number > after) else { break };
             after = last.number;
-            parts.push((name.clone(), page));
+            parts.push(Part { queue: name.clone(), tasks: page });
         }
     }
     Ok(parts)
@@ -231,8 +231,8 @@ pub(crate) async fn missing_items(
     claims.retain(|it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)));
     let claims = claims.into_iter().map(|item| (of_claims(region), item));
     let tasks = missing_tasks(client, region, copy.tasks_of(region), origin).await?;
-    let tasks = tasks.into_iter().flat_map(|(name, tasks)| {
-        tasks.into_iter().map(move |task| (name.clone(), item_without_events(task)))
+    let tasks = tasks.into_iter().flat_map(|Part { queue, tasks }| {
+        tasks.into_iter().map(move |task| (queue.clone(), item_without_events(task)))
     });
     Ok(claims.chain(tasks).collect())
 }
@@ -250,9 +250,11 @@ pub(crate) async fn missing_tasks(
     let theirs = all_tasks(client, region).await?;
     let known: BTreeMap<(&str, &str), &Task> = theirs
         .iter()
-        .flat_map(|(queue, all)| all.iter().map(move |it| ((&*queue.text, &*it.spec.id), it)))
+        .flat_map(|Part { queue, tasks }| {
+            tasks.iter().map(move |it| ((&*queue.text, &*it.spec.id), it))
+        })
         .collect();
-    for (queue, tasks) in &mut own {
+    for Part { queue, tasks } in &mut own {
         tasks.retain(|task| {
             // A task of version 2 has no time.
             let added_ms = task.details.added_ms;
@@ -262,7 +264,7 @@ pub(crate) async fn missing_tasks(
             })
         });
     }
-    own.retain(|(_, tasks)| !tasks.is_empty());
+    own.retain(|part| !part.tasks.is_empty());
     Ok(own)
 }
 

@@ -208,17 +208,19 @@ pub(crate) fn all_items(context: &Context, scope: Scope, copy: &LogCopy) -> Item
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::copies::LogPosition;
+    use crate::protocol::copies::{LogPosition, ShortGroupId};
 
     /// Saves a copy of the group with this epoch. Returns the epochs in all slots.
     fn save(slots: &mut [Option<Saved>; SLOTS], epoch: u16, head: u64) -> Vec<u16> {
-        let (position, mut table) =
-            (LogPosition { group: (epoch, 0), last: None }, Table::default());
+        let (position, mut table) = (
+            LogPosition { group: ShortGroupId { epoch, random: 0 }, last: None },
+            Table::default(),
+        );
         table.tasks.begin_events(head << 8);
         let copy = Arc::new(LogCopy { position, table });
         let slot = slot_for(slots, &copy);
         slots[slot] = Some(Saved { copy, is_merged: false });
-        slots.iter().flatten().map(|saved| saved.copy.position.group.0).collect()
+        slots.iter().flatten().map(|saved| saved.copy.position.group.epoch).collect()
     }
 
     #[test]

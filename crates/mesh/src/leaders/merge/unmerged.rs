@@ -187,9 +187,9 @@ impl Record {
 }
 
 fn task_fields(queue: &Name, task: &Task) -> String {
-    let kind = if task.state == TaskState::Done { "result" } else { "task" };
+    let kind = if task.state() == TaskState::Done { "result" } else { "task" };
     let [region, queue, id] = [&queue.region, &queue.text, &task.spec.id].map(|text| quoted(text));
-    let state = task.state.name();
+    let state = task.state().name();
     let mut line = format!(
         r#"{{"kind":"{kind}","region":{region},"queue":{queue},"id":{id},"state":"{state}""#
     );

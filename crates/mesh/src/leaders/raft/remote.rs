@@ -250,7 +250,7 @@ impl RaftNetwork<Types> for Replica {
         // A new leader, a hand-over or a change of the voters is told at once.
         let are_batches = request.entries.iter().all(|entry| match &entry.payload {
             EntryPayload::Normal(batch) => {
-                !matches!(batch.commands[..], [Command::Tick] | [Command::Begin(_), ..])
+                !matches!(batch.commands[..], [Command::Tick] | [Command::Begin { .. }, ..])
             }
             _ => false,
         });

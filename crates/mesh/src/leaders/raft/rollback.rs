@@ -32,7 +32,7 @@ use crate::fs::blocking;
 use crate::leaders::context::Context;
 use crate::leaders::members::{is_gone, is_outdated, reaches};
 use crate::node_task::NodeView;
-use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport};
+use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport, ShortGroupId};
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, VoterId, typed};
 
 /// How long a voter waits for the other copies after its start.
@@ -97,7 +97,7 @@ async fn ask_for_log(
         Some(3) => {
             let offer =
                 context.handle.ask(node, typed::recover(group.region.clone()), limit).await?;
-            let position = offer.copy.filter(|it| it.group == (group.epoch, group.random));
+            let position = offer.copy.filter(|it| it.group == ShortGroupId::of(group));
             // Such a node tells only its last entry. Within a term, the longer log has all.
             let report = |LogPosition { last, .. }| LogReport {
                 id: None,
@@ -129,8 +129,8 @@ pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Result<Re
     loop {
         context.announcements.read().await;
         if let Some(known) = context.announced(&group.region) {
+            named.extend(known.voter_nodes());
             let learners = known.trailer.learners;
-            named.extend(known.voters.iter().map(|(_, node)| *node));
             named.extend(learners.in_sync.into_iter().chain(learners.behind));
         }
         let of = group.clone();
@@ -190,7 +190,7 @@ pub(crate) async fn at_start(voter: Arc<Voter>) {
     let unanswered =
         reports.unanswered.iter().filter(|it| logs().next().is_none() || was_in_sync(it));
     *comparison.unanswered.lock() = unanswered.copied().collect();
-    let terms = logs().map(|log| log.term).chain(announced.map(|known| known.term.0));
+    let terms = logs().map(|log| log.term).chain(announced.map(|known| known.term.number));
     campaign_above(&voter, terms.max().unwrap_or(0)).await;
     let leading = voter.raft.wait(Some(voter.context.settings.longest_wait()));
     if leading.metrics(|now| now.state.is_leader(), "").await.is_ok() {
@@ -275,9 +275,9 @@ fn was_replaced_by_announcement(voter: &Voter) -> bool {
     let own = voter.comparison.members_at_start.unwrap_or_default();
     voter.context.announced(&owner.group.region).is_some_and(|known| {
         known.group == owner.group
-            && known.voters.iter().any(|(id, _)| *id != owner.id)
+            && known.voters.iter().any(|voter| voter.id != owner.id)
             && known.index > own.index
-            && known.term.0 >= own.leader_id.term
+            && known.term.number >= own.leader_id.term
     })
 }
 

@@ -72,7 +72,7 @@ async fn known_leases(voters: &Voters, scope: Scope) -> Option<SavedClaims> {
     let note = read_note(voters).await.or_warn("the restored claims cannot be read")??;
     let mut saved = note.claims?;
     saved.leases.retain(|lease| lease.name.region == region);
-    saved.tasks.retain(|(name, _)| name.region == region);
+    saved.tasks.retain(|part| part.queue.region == region);
     Some(saved)
 }
 

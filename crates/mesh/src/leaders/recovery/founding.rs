@@ -53,7 +53,7 @@ pub(crate) async fn found(
         None => (voters.last_table(Scope::Mesh).await?, context.me, Scope::Mesh),
     };
     // A restored log may be of a later epoch than all announcements that this node has.
-    let last = table.epoch().max(position.map_or(0, |position| position.group.0));
+    let last = table.epoch().max(position.map_or(0, |position| position.group.epoch));
     let epoch = if table.is_open { epoch.max(last.saturating_add(1)) } else { epoch };
     let epoch = epoch_after_backup(voters, epoch);
     let may_have_forgotten = voters.is_restored() || voters.is_of_fleet.load(Relaxed);

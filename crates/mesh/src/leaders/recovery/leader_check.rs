@@ -20,7 +20,7 @@ const MAX_DIALLED: usize = 64;
 pub(crate) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> Option<NodeKey> {
     let region = context.region_of(scope).to_owned();
     let voters = context.announced(&region).map(|known| known.voters).unwrap_or_default();
-    let mut nodes = BTreeSet::from_iter(voters.iter().map(|(_, node)| *node));
+    let mut nodes = BTreeSet::from_iter(voters.iter().map(|voter| voter.node));
     let nodes = context.handle.read(move |view| {
         let registry = view.node.registry();
         let members = registry.all().filter_map(|peer| Some(registry.get(peer)?.id.0));
@@ -34,7 +34,7 @@ pub(crate) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> 
     for (node, reads_version_2) in nodes.await? {
         let context = Arc::clone(context);
         let region = region.clone();
-        let seat = voters.iter().find(|voter| voter.1 == node).map(|voter| voter.0);
+        let seat = voters.iter().find(|voter| voter.node == node).map(|voter| voter.id);
         asked.spawn(async move {
             let has_leader = if reads_version_2 {
                 let limit = context.settings.failover * 3 / 2;
@@ -72,7 +72,7 @@ async fn outdated_has_leader(
     // Neither request changes anything. A voter that exists answers the first, and refuses the
     // longest possible log only while it hears a leader.
     let longest = LogId::new(CommittedLeaderId::new(u64::MAX, VoterId::MAX), u64::MAX);
-    let pre_vote = typed::yes_or_no(Rpc::PreVote(Some(longest)));
+    let pre_vote = typed::yes_or_no(Rpc::PreVote { last: Some(longest) });
     voter.ask(typed::heartbeat(Vote::default(), false), limit).await.is_ok()
         && voter.ask(pre_vote, limit).await == Err(RequestError::Refused)
 }

@@ -30,7 +30,7 @@ use super::raft::rollback::ask_for_logs;
 use crate::api::Mesh;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::protocol::{NodeKey, SeatState};
+use crate::protocol::{NodeKey, SeatState, VoterAddress};
 use error::FoundError;
 use founding::found;
 use leader_check::member_with_leader;
@@ -150,15 +150,15 @@ impl Recoveries {
     ) -> Option<String> {
         let context = Arc::clone(&self.context);
         let mut voters = context.announced(context.region_of(scope))?.voters;
-        if self.voters.is_restored() || voters.iter().any(|(_, node)| Some(*node) == holder) {
+        if self.voters.is_restored() || voters.iter().any(|voter| Some(voter.node) == holder) {
             return None;
         }
-        voters.retain(|(_, node)| unreached.contains(node));
+        voters.retain(|voter| unreached.contains(&voter.node));
         let find = self.context.handle.read(move |view| {
-            let votes = |&(id, node): &(_, _)| {
+            let votes = |&VoterAddress { id, node }: &VoterAddress| {
                 context.announcements.state_of(view, id, node) == Some(SeatState::Votes)
             };
-            voters.into_iter().find(votes).map(|(_, node)| label(view.node, node))
+            voters.into_iter().find(votes).map(|voter| label(view.node, voter.node))
         });
         find.await?
     }

@@ -103,7 +103,7 @@ impl Recoveries {
         let mut voters = Vec::new();
         let mut learners = Vec::new();
         if let Some(known) = context.announced(&region) {
-            voters.extend(known.voters.iter().map(|(_, node)| *node));
+            voters.extend(known.voter_nodes());
             learners = [known.trailer.learners.in_sync, known.trailer.learners.behind].concat();
         }
         let unreached = voters.iter().chain(&learners).copied().filter(|node| *node != context.me);

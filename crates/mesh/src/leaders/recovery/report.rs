@@ -1,6 +1,6 @@
 //! What a recovery has kept.
 
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{ClaimCounts, Table};
 
 /// What a recovery has kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,7 +44,7 @@ impl Recovery {
             tasks += counts.total();
             done_tasks += counts.done;
         }
-        let (held_claims, done_claims) = table.held_and_done();
+        let ClaimCounts { held: held_claims, done: done_claims } = table.claim_counts();
         Recovery {
             source,
             tasks,

@@ -20,7 +20,7 @@ use crate::leaders::merge::sending::{
 use crate::leaders::merge::unmerged::Items;
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
-use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
 use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, SavedClaims, typed};
 use crate::storage::restored::{self, Note};
 
@@ -87,7 +87,8 @@ async fn merge_backup(
             None => client.pause_before_retry(POLL_EVERY).await,
         }
     };
-    if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.0.region == region) {
+    if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.queue.region == region)
+    {
         // Tasks that were cleared could return.
         let why = "the leaders do not tell what they began with";
         tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
@@ -139,8 +140,8 @@ async fn merge_saved(
     origin: &Origin,
 ) -> Result<(Items, MergeTerms), ClaimError> {
     let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
-    let parts = saved.tasks.iter().filter(|(name, _)| name.region == region);
-    let of_tasks = parts.clone().flat_map(|(_, tasks)| tasks).map(|task| task.fence);
+    let parts = saved.tasks.iter().filter(|part| part.queue.region == region);
+    let of_tasks = parts.clone().flat_map(|part| &part.tasks).map(|task| task.fence);
     let last_fence = leases.clone().map(|lease| lease.fence).chain(of_tasks).max().unwrap_or(0);
     let shared_until_ms = origin.last_added_ms;
     let terms = MergeTerms { last_fence, adds_unfinished: true, shared_until_ms };
@@ -151,7 +152,7 @@ async fn merge_saved(
         events: Events::default(),
     });
     let mut left = merge_leaving(client, &of_claims(region), done.collect(), terms).await?;
-    for (name, tasks) in parts {
+    for Part { queue: name, tasks } in parts {
         let items = tasks.iter().cloned().map(item_without_events).collect();
         left.extend(merge_leaving(client, name, items, terms).await?);
     }
@@ -165,9 +166,9 @@ async fn merge_tasks(
     saved: &SavedClaims,
     origin: &Origin,
 ) -> Result<(), ClaimError> {
-    let own = saved.tasks.iter().filter(|part| part.0.region == region).cloned().collect();
+    let own = saved.tasks.iter().filter(|part| part.queue.region == region).cloned().collect();
     let missing = missing_tasks(client, region, own, origin).await?;
-    for (name, tasks) in missing {
+    for Part { queue: name, tasks } in missing {
         check_may_lead(client).await?;
         let holder = Holder { node: client.context.me, agent: String::new(), nonce: 0 };
         match client.request(TaskRequest { name, holder, op: TaskOp::Merge(tasks) }).await? {

@@ -15,6 +15,7 @@ use crate::leaders::merge::superseded::{Saved, all_items, items_in, regions_in, 
 use crate::leaders::merge::unmerged::Items;
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::ClaimError;
+use crate::protocol::copies::ShortGroupId;
 use crate::protocol::merge::MergeTerms;
 
 /// How often a merge is tried again while no leader answers, and the list is looked for.
@@ -48,7 +49,7 @@ async fn merge_copy(
 ) -> Result<(Items, MergeTerms), ClaimError> {
     let context = &client.context;
     let known = context.announced(context.region_of(scope));
-    let group = known.as_ref().map(|known| (known.group.epoch, known.group.random));
+    let group = known.as_ref().map(|known| ShortGroupId::of(&known.group));
     let origin = known.and_then(|known| known.trailer.origin);
     let origin = origin.filter(|_| group > Some(copy.position.group));
     let source = origin.and_then(|origin| origin.source);

@@ -97,7 +97,7 @@ pub(crate) async fn admit_task_request(
         return Err(RefusalCause::MissingRight { verb, position: position as u8 });
     }
     match &mut request.op {
-        TaskOp::Revoke(fence, signature) => {
+        TaskOp::Revoke { fence, signature } => {
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
         }
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
@@ -129,7 +129,7 @@ fn narrow_to_own_tasks(voter: &Voter, request: &mut TaskRequest) -> Result<bool,
     check_decides(&state.table, &request.name)?;
     let Some(queue) = state.table.tasks.queue(&request.name) else { return Ok(false) };
     let own = Some(request.holder.node);
-    if let TaskOp::Act(id, _) = &request.op {
+    if let TaskOp::Act { id, .. } = &request.op {
         return Ok(queue.find_shown(id).is_some_and(|task| task.author() == own));
     }
     let has_finished = queue.finished(own).next().is_some();

@@ -57,15 +57,15 @@ const fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
 /// The kind of a query and its name, without any body.
 pub(crate) fn describe_query(query: &Query) -> String {
     match query {
-        Query::Claim(name, _, action) => describe_claim(name, *action),
+        Query::Claim { name, action, .. } => describe_claim(name, *action),
         Query::Claims(all) => format!("{} actions on claims", all.len()),
         Query::TaskRequests(all) => format!("{} requests about tasks", all.len()),
-        Query::List(prefix, _) => describe("list claims", prefix),
-        Query::Changes(prefix, _) => describe("watch claims", prefix),
+        Query::List { prefix, .. } => describe("list claims", prefix),
+        Query::Changes { prefix, .. } => describe("watch claims", prefix),
         Query::Silent => "list silent voters".into(),
-        Query::Quota(..) | Query::GroupQuotas(..) => "read quotas".into(),
-        Query::ReadQueue(name, _) => describe("read queue", name),
-        Query::WorkerDisconnected(name, ..) => describe("disconnect worker of", name),
+        Query::Quota { .. } | Query::GroupQuotas { .. } => "read quotas".into(),
+        Query::ReadQueue { name, .. } => describe("read queue", name),
+        Query::WorkerDisconnected { name, .. } => describe("disconnect worker of", name),
     }
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn describe_task_request(request: &TaskRequest) -> String {
         TaskOp::GiveBack => "give back task of",
         TaskOp::Confirm { .. } => "confirm task of",
         TaskOp::Finish { .. } | TaskOp::FinishAndTake { .. } => "finish task of",
-        TaskOp::Act(_, action) => match action {
+        TaskOp::Act { action, .. } => match action {
             TaskAction::Renew { .. } => "renew task of",
             TaskAction::Finish { .. } => "finish task of",
             TaskAction::Fail { .. } => "fail task of",

@@ -7,7 +7,7 @@ use knhk_mesh_table::Table;
 use tokio::time::Instant;
 
 use super::workers::{AttemptReport, Workers};
-use crate::protocol::attempts::{AttemptEnd, Pause, Schedule, TakeRequest};
+use crate::protocol::attempts::{AttemptEnd, Pause, Schedule, Submission, TakeRequest};
 use crate::protocol::tasks::TaskState::{Done, Failed, Waiting};
 use crate::protocol::tasks::{Task, TaskAction, TaskOp, TaskOutcome, TaskRequest, TaskSpec};
 use crate::protocol::{Batch, Command, Holder, Name, Outcome};
@@ -37,7 +37,7 @@ impl Leader {
         table.is_open = true;
         let mut leader =
             Leader { table, workers: Workers::default(), now: Instant::now(), nonce: 0 };
-        leader.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
+        leader.apply(Duration::ZERO, vec![Command::WallClock { unix_ms: 1_000_000 }]);
         ids.iter().for_each(|id| leader.submit(id));
         leader
     }
@@ -60,7 +60,7 @@ impl Leader {
             limit: 3 * TTL,
             trace: None,
         };
-        self.request(0, TaskOp::Submit(vec![(spec, Schedule::default())]));
+        self.request(0, TaskOp::Submit(vec![Submission::new(spec, Schedule::default())]));
     }
 
     fn pass(&mut self, time: Duration) {
@@ -92,7 +92,7 @@ impl Leader {
 
     fn end(&mut self, id: &str, action: impl Fn(u64) -> TaskAction) {
         let action = action(self.task(id).fence);
-        let op = TaskOp::Act(id.into(), action);
+        let op = TaskOp::Act { id: id.into(), action };
         let report =
             AttemptReport::of(&TaskRequest { name: name(), holder: holder(0), op: op.clone() });
         let outcome = self.request(0, op);
@@ -146,7 +146,7 @@ fn only_the_task_that_kills_its_worker_loses_attempts() {
     leader.pass(TTL);
     assert_eq!([5; 2].map(|id| leader.take(id)), ["a", "-"]);
     leader.finish("a");
-    assert_eq!(["poison", "a", "b"].map(|id| leader.task(id).state), [Failed, Done, Waiting]);
+    assert_eq!(["poison", "a", "b"].map(|id| leader.task(id).state()), [Failed, Done, Waiting]);
     assert_eq!(leader.task("a").attempts, 1);
     assert_eq!(leader.ends("a"), [Some(AttemptEnd::Lost), Some(AttemptEnd::Done)]);
 }

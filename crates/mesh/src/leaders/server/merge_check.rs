@@ -10,6 +10,7 @@ use crate::error::Stopped;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::verifier::{accepts_unsigned, is_forgotten, may_have_dropped_passes};
+use crate::protocol::attempts::Author;
 use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
 use crate::protocol::signatures::{hash_of_attempt, hash_of_dependencies};
 use crate::protocol::tasks::{Task, TaskState};
@@ -51,16 +52,16 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
         context.verifier.verify(&context.node.mesh, &NodeId(node), leaf, signature).then_some(())
     };
     if let Some(signature) = details.signature.as_deref() {
-        let (node, agent) = details.author.as_ref()?;
+        let Author { node, agent } = details.author.as_ref()?;
         let after = hash_of_dependencies(task.spec.after.iter().chain(&details.after_batches));
         (after == signature.dependencies).then_some(())?;
-        let leaf = signature.leaf_of_task(queue, &task.spec, (agent, details.priority));
+        let leaf = signature.leaf_of_task(queue, &task.spec, agent, details.priority);
         verify(*node, leaf, signature)?;
     }
     let is_signed = details.signature.is_some();
     let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed }];
     let node = task.holder.as_ref().map(|holder| holder.node);
-    if task.state == TaskState::Done {
+    if task.state() == TaskState::Done {
         let result = task.result.as_ref()?;
         if let Some(signature) = details.result_signature.as_deref() {
             let holder = task.holder.as_ref()?;
@@ -69,7 +70,7 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
         }
         let is_signed = details.result_signature.is_some();
         sources.push(Source { node, verb: Some(Verb::Work), is_signed });
-    } else if task.state == TaskState::Failed {
+    } else if task.state() == TaskState::Failed {
         sources.push(Source { node, verb: None, is_signed: false });
     }
     Some(sources)

@@ -23,7 +23,7 @@ use super::raft::log::State;
 use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
 use crate::protocol::tasks::TaskRequest;
-use crate::protocol::{Action, Answer, Command, Holder, Name, Outcome, Query};
+use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{admit_claim, admit_task_request, check_decides, check_holder, check_name, rights_of};
 use batch_log::{BatchLog, describe_claim};
 use queues::QueueService;
@@ -48,7 +48,10 @@ impl Service {
         self.voter.comparison.until_started().await;
         let is_probe = matches!(
             query,
-            Query::Silent | Query::Quota(..) | Query::GroupQuotas(..) | Query::Changes(_, None)
+            Query::Silent
+                | Query::Quota { .. }
+                | Query::GroupQuotas { .. }
+                | Query::Changes { since: None, .. }
         );
         let answer = self.answer(from, query).await?;
         if !is_probe {
@@ -61,43 +64,45 @@ impl Service {
     async fn answer(&self, from: &Caller, query: Query) -> Result<Answer, RefusalCause> {
         let voter = &*self.voter;
         match query {
-            Query::Claim(name, holder, action) => {
-                let mut outcomes = self.on_claims(from, vec![(name, holder, action)]).await?;
+            Query::Claim { name, holder, action } => {
+                let mut outcomes =
+                    self.on_claims(from, vec![ClaimRequest { name, holder, action }]).await?;
                 Ok(outcomes.pop().flatten().map_or(Answer::No, Answer::Outcome))
             }
             Query::Claims(all) => self.on_claims(from, all).await.map(Answer::Outcomes),
             Query::TaskRequests(all) => {
                 self.on_task_requests(from, all).await.map(Answer::Outcomes)
             }
-            Query::ReadQueue(name, query) => {
+            Query::ReadQueue { name, query } => {
                 check_name(voter, from, &name)?;
                 self.queues.on_query(&name, &query).await.map(Answer::TaskReply)
             }
-            Query::List(prefix, after) => self.read(from, &prefix, |state| {
+            Query::List { prefix, after } => self.read(from, &prefix, |state| {
                 let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
                 Answer::Leases(state.table.list(&prefix, after.as_ref(), elapsed))
             }),
-            Query::Changes(prefix, position) => {
+            Query::Changes { prefix, since: position } => {
                 self.read(from, &prefix, |State { table, .. }| {
                     let group = voter.log.owner.group.clone();
-                    let from = position.filter(|(of, _)| *of == group);
+                    let from = position.filter(|position| position.group == group);
                     let (page, next) =
-                        from.and_then(|(_, from)| table.changes(&prefix, from)).unzip();
-                    Answer::Changes(page, (group, next.unwrap_or_else(|| table.changed())))
+                        from.and_then(|from| table.changes(&prefix, from.changed)).unzip();
+                    let changed = next.unwrap_or_else(|| table.changed());
+                    Answer::Changes { page, next: Position { group, changed } }
                 })
             }
-            Query::Quota(name, node) => self.read(from, &name, |State { table, .. }| {
-                let (used, limit) = table.quota_of(&node);
-                Answer::Quota(used as u32, limit as u32)
-            }),
-            Query::GroupQuotas(name, node) => self.read(from, &name, |State { table, .. }| {
-                let (used, limit) = table.quota_of(&node);
-                let mut quotas =
-                    table.tasks.quotas(Some(node).filter(|it| *it != voter.context.me));
-                quotas.claims = (used as u32, limit as u32);
-                Answer::GroupQuotas(Box::new(quotas))
-            }),
-            Query::WorkerDisconnected(name, holder, worker) => {
+            Query::Quota { name, node } => {
+                self.read(from, &name, |State { table, .. }| Answer::Quota(table.quota_of(&node)))
+            }
+            Query::GroupQuotas { name, node } => {
+                self.read(from, &name, |State { table, .. }| {
+                    let mut quotas =
+                        table.tasks.quotas(Some(node).filter(|it| *it != voter.context.me));
+                    quotas.claims = table.quota_of(&node);
+                    Answer::GroupQuotas(Box::new(quotas))
+                })
+            }
+            Query::WorkerDisconnected { name, holder, worker } => {
                 check_holder(from, &holder)?;
                 check_name(voter, from, &name)?;
                 voter.require_current()?;
@@ -129,16 +134,16 @@ impl Service {
     async fn on_claims(
         &self,
         from: &Caller,
-        all: Vec<(Name, Holder, Action)>,
+        all: Vec<ClaimRequest>,
     ) -> Result<Vec<Option<Outcome>>, RefusalCause> {
         let rights = rights_of(&self.voter.context, from).await?;
-        let log = BatchLog::new(all.iter().map(|(name, _, action)| describe_claim(name, *action)));
+        let log = BatchLog::new(all.iter().map(|it| describe_claim(&it.name, it.action)));
         let mut commands = Vec::with_capacity(all.len());
         let mut checks = Vec::with_capacity(all.len());
-        for (name, holder, action) in all {
+        for ClaimRequest { name, holder, action } in all {
             let check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
             if check.is_ok() {
-                commands.push(Command::Claim(name, holder, action));
+                commands.push(Command::Claim { name, holder, action });
             }
             checks.push(check);
         }

@@ -170,7 +170,11 @@ impl QueueService {
         let table_ms = state.table.unix_ms(elapsed);
         let is_off = table_ms.is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
         let sets_clock = version >= 3 && is_off && !requests.is_empty();
-        Plan { steps, wall_clock: sets_clock.then_some(Command::WallClock(now)), requests }
+        Plan {
+            steps,
+            wall_clock: sets_clock.then_some(Command::WallClock { unix_ms: now }),
+            requests,
+        }
     }
 
     async fn usable_version(&self) -> u8 {
@@ -207,7 +211,7 @@ impl QueueService {
                 // A scan blocks the log, so scans get at most a third of the time.
                 sleep(2 * began.elapsed()).await;
             }
-            if let TaskReply::AllCounts(.., epoch) = &mut reply {
+            if let TaskReply::AllCounts { epoch, .. } = &mut reply {
                 // After a recovery at the same node, the answer may come before the announcement.
                 *epoch = voter.log.owner.group.epoch;
             }
@@ -231,7 +235,7 @@ impl QueueService {
         check_decides(&state.table, name)?;
         let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
         match query {
-            TaskQuery::Search(search, _) if !search.is_bounded() => {
+            TaskQuery::Search { search, .. } if !search.is_bounded() => {
                 Err(RefusalCause::SearchTooLong)
             }
             TaskQuery::Workers => {
@@ -283,7 +287,7 @@ fn answer_without_commit(
         TaskOp::Prefetch(_) => {
             return Some(Outcome::Task(TaskOutcome::Empty(table.tasks.counts(name))));
         }
-        TaskOp::Act(id, TaskAction::Renew(fence, _)) => {
+        TaskOp::Act { id, action: TaskAction::Renew(fence, _) } => {
             workers.on_renew(&table.tasks, name, id, *fence);
             None
         }
@@ -299,7 +303,7 @@ fn answer_without_commit(
     let yields = matches!(op, TaskOp::TakeAs(take)
         if workers.yields_to_holder(&table.tasks, name, holder, take, Instant::now()));
     Some(Outcome::Task(match pause {
-        Some(pause) => TaskOutcome::Paused(pause, table.tasks.counts(name)),
+        Some(pause) => TaskOutcome::Paused { pause, counts: table.tasks.counts(name) },
         None if yields => TaskOutcome::Empty(table.tasks.counts(name)),
         None => TaskOutcome::Empty(table.tasks.counts_if_no_task_for(request)?),
     }))

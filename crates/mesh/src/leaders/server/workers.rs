@@ -97,10 +97,12 @@ impl AttemptReport {
     /// Returns `None` if `request` ends no attempt.
     pub(crate) fn of(request: &TaskRequest) -> Option<Self> {
         let (id, fence, ending) = match &request.op {
-            TaskOp::Act(id, TaskAction::Finish(fence, _)) => (id, *fence, Ending::Success),
-            TaskOp::Act(id, TaskAction::Fail(fence, _)) => (id, *fence, Ending::Failure),
-            TaskOp::Act(id, TaskAction::Release(fence)) => (id, *fence, Ending::Stop),
-            TaskOp::Finish(id, fence, ..) => (id, *fence, Ending::Success),
+            TaskOp::Act { id, action: TaskAction::Finish(fence, _) } => {
+                (id, *fence, Ending::Success)
+            }
+            TaskOp::Act { id, action: TaskAction::Fail(fence, _) } => (id, *fence, Ending::Failure),
+            TaskOp::Act { id, action: TaskAction::Release(fence) } => (id, *fence, Ending::Stop),
+            TaskOp::Finish { id, fence, .. } => (id, *fence, Ending::Success),
             TaskOp::FinishAndTake(both) => (&both.id, both.fence, Ending::Success),
             _ => return None,
         };

@@ -14,7 +14,7 @@ use crate::health::obstacle::{Obstacle, ObstacleKind};
 use crate::leaders::group::voters::LogFault;
 use crate::leaders::members::{label, reaches};
 use crate::node_task::NodeView;
-use crate::protocol::{NodeKey, Seat, SeatState, VoterId};
+use crate::protocol::{Seat, SeatState, VoterAddress, VoterId};
 
 /// The state of claims at one node: [`Mesh::check_claims`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -130,7 +130,7 @@ impl Diagnostics {
         let obstacle = if works { None } else { Some(self.explain(scope).await?) };
         let known = deciding();
         let only_voter = match known.as_ref().map(|known| &known.voters[..]) {
-            Some(&[(_, node)]) => {
+            Some(&[VoterAddress { node, .. }]) => {
                 Some(self.context.handle.read(move |view| label(view.node, node)).await?)
             }
             _ => None,
@@ -157,7 +157,7 @@ impl Diagnostics {
         }
         let known = self.context.announcements.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
-        let see = |&(id, node): &(VoterId, NodeKey)| match node == self.context.me {
+        let see = |&VoterAddress { id, node }: &VoterAddress| match node == self.context.me {
             true => VoterView::this_node(self.seat_state(scope, id)),
             false => {
                 let state = self.context.announcements.state_of(view, id, node);

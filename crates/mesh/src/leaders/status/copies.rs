@@ -55,7 +55,7 @@ impl Diagnostics {
         let learners = &known.trailer.learners;
         let is_confirmed = self.is_confirmed(view, &known);
         let is_current = |node: &NodeKey| is_confirmed && reaches(view, *node) != Some(false);
-        let voters = known.voters.iter().map(|(_, node)| *node);
+        let voters = known.voter_nodes();
         let voters = voters.filter(|node| !learners.behind.contains(node));
         let (voters, absent): (Vec<_>, Vec<_>) = voters.partition(is_current);
         let (in_sync, lagging): (Vec<_>, Vec<_>) =

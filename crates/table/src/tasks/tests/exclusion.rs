@@ -1,7 +1,8 @@
 //! Several nodes at one table: exclusions, shares, and the list of their changes.
 
 use super::*;
-use crate::protocol::changes::{ChangesQuery, Exclusion};
+use crate::protocol::changes::{ChangePage, ChangesQuery, Exclusion, WorkKind};
+use crate::protocol::quotas::Use;
 use crate::protocol::tasks::Payload;
 use crate::protocol::{Action, ClaimState};
 
@@ -10,7 +11,7 @@ const BAD: u8 = 2;
 
 fn of_version_3() -> Bench {
     let mut bench = Bench::with(Vec::new());
-    bench.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
+    bench.apply(Duration::ZERO, vec![Command::WallClock { unix_ms: 1_000_000 }]);
     bench
 }
 
@@ -30,13 +31,13 @@ impl Bench {
     }
 
     fn add(&mut self, node: u8, id: &str, after: &[&str]) -> Outcome {
-        self.by(node, TaskOp::Submit(vec![(spec(id, after), Schedule::default())]))
+        self.by(node, TaskOp::Submit(vec![Submission::new(spec(id, after), Schedule::default())]))
     }
 
     /// Takes the next task, and ends its attempt.
     fn work(&mut self, node: u8, end: impl Fn(u64) -> TaskAction) {
-        if let Outcome::Task(TaskOutcome::Taken(task)) = self.by(node, TaskOp::Take(TTL)) {
-            self.by(node, TaskOp::Act(task.spec.id, end(task.fence)));
+        if let Outcome::Task(TaskOutcome::Taken(task)) = self.by(node, TaskOp::Take { ttl: TTL }) {
+            self.by(node, TaskOp::Act { id: task.spec.id, action: end(task.fence) });
         }
     }
 
@@ -46,7 +47,7 @@ impl Bench {
     }
 
     fn listed(&self) -> Vec<Task> {
-        let query = TaskQuery::TasksInFull(None, 0, false);
+        let query = TaskQuery::TasksInFull { state: None, after: 0, with_history: false };
         let TaskReply::Tasks(tasks) = self.0.task_query(&name(), &query, Duration::ZERO) else {
             unreachable!()
         };
@@ -56,7 +57,7 @@ impl Bench {
     /// Each task that readers see, with a `!` if it has a result.
     fn shown(&self) -> String {
         let mark = |task: &Task| if task.result.is_some() { "!" } else { "" };
-        let text = |task: &Task| format!("{}:{}{}", task.spec.id, task.state.name(), mark(task));
+        let text = |task: &Task| format!("{}:{}{}", task.spec.id, task.state().name(), mark(task));
         Vec::from_iter(self.listed().iter().map(text)).join(" ")
     }
 }
@@ -77,10 +78,10 @@ fn damaged() -> Bench {
     bench.add(GOOD, "after-finished", &["finished"]);
     bench.work(BAD, finish);
     bench.work(BAD, |fence| Fail(fence, "e".into()));
-    bench.by(GOOD, TaskOp::Act("retried".into(), Cancel));
+    bench.by(GOOD, TaskOp::Act { id: "retried".into(), action: Cancel });
     bench.work(BAD, |fence| Renew(fence, TTL));
-    bench.by(BAD, TaskOp::Act("retried".into(), Retry));
-    bench.by(BAD, TaskOp::Act("cancelled".into(), Cancel));
+    bench.by(BAD, TaskOp::Act { id: "retried".into(), action: Retry });
+    bench.by(BAD, TaskOp::Act { id: "cancelled".into(), action: Cancel });
     bench
 }
 
@@ -114,12 +115,12 @@ fn a_freeze_undoes_what_a_node_did_to_tasks_and_its_end_brings_that_back() {
 fn what_others_do_during_a_freeze_stays() {
     let mut bench = damaged();
     bench.exclude(&[(BAD, Exclusion::Reversible)]);
-    bench.by(GOOD, TaskOp::Act("finished".into(), Retry));
+    bench.by(GOOD, TaskOp::Act { id: "finished".into(), action: Retry });
     bench.by(GOOD, TaskOp::Add(vec![TaskSpec { body: "good".into(), ..spec("own", &[]) }]));
     (0..6).for_each(|_| bench.work(GOOD, |fence| Finish(fence, "good".into())));
     bench.exclude(&[]);
     for id in ["finished", "failed", "cancelled", "own", "after-finished"] {
-        assert_eq!((bench.task(id).state, &bench.task(id).result), (Done, &Some("good".into())));
+        assert_eq!((bench.task(id).state(), &bench.task(id).result), (Done, &Some("good".into())));
     }
 }
 
@@ -128,7 +129,7 @@ fn a_freeze_revives_no_old_task_and_hidden_ones_keep_their_room_for_seven_days()
     let mut bench = damaged();
     bench.pass(RETENTION / 3);
     bench.exclude(&[(BAD, Exclusion::Reversible)]);
-    assert_eq!(["failed", "cancelled"].map(|id| bench.task(id).state), [Failed, Cancelled]);
+    assert_eq!(["failed", "cancelled"].map(|id| bench.task(id).state()), [Failed, Cancelled]);
     assert!(bench.task("own").is_hidden() && !bench.task("own").counts_as_finished());
     bench.pass(RETENTION);
     assert!(bench.0.tasks.queues[&name()].find("own").is_none());
@@ -154,7 +155,7 @@ fn a_sweep_goes_on_with_later_batches_and_in_a_recovered_group() {
 #[test]
 fn a_claim_that_a_frozen_node_has_reopened_is_done_again_and_its_changes_are_listed() {
     let mut bench = damaged();
-    let claim = |node, action| Command::Claim(name(), holder(node, ""), action);
+    let claim = |node, action| Command::Claim { name: name(), holder: holder(node, ""), action };
     bench.apply(TTL / 2, vec![claim(GOOD, Action::Take(TTL)), claim(GOOD, Action::Done)]);
     bench.by(BAD, TaskOp::Reopen);
     let state = |bench: &Bench| bench.0.leases_of("").first().map(|lease| lease.state);
@@ -167,10 +168,12 @@ fn a_claim_that_a_frozen_node_has_reopened_is_done_again_and_its_changes_are_lis
     let since = |since_ms| {
         let query =
             TaskQuery::ChangesBy(ChangesQuery { node: [BAD; 32], since_ms, before: None }.into());
-        let TaskReply::Changes(page, false) = bench.0.task_query(&name(), &query, TTL) else {
+        let TaskReply::Changes(ChangePage { changes, has_gap: false }) =
+            bench.0.task_query(&name(), &query, TTL)
+        else {
             unreachable!()
         };
-        BTreeSet::from_iter(page.into_iter().map(|change| change.kind))
+        BTreeSet::from_iter(changes.into_iter().map(|change| change.kind))
     };
     assert_eq!(since(1_000_001), [WorkKind::Cleared, WorkKind::Held, WorkKind::Reopened].into());
     let earlier = [WorkKind::Added, WorkKind::Taken, WorkKind::Cancelled, WorkKind::Retried];
@@ -181,9 +184,9 @@ fn a_claim_that_a_frozen_node_has_reopened_is_done_again_and_its_changes_are_lis
 fn an_agent_ends_only_its_own_attempts_and_learns_if_another_result_was_kept() {
     let mut bench = of_version_3();
     bench.add(GOOD, "a", &[]);
-    bench.ask(holder(GOOD, "reviewer"), "q", TaskOp::Take(TTL));
+    bench.ask(holder(GOOD, "reviewer"), "q", TaskOp::Take { ttl: TTL });
     let mut act =
-        |agent, action| bench.ask(holder(GOOD, agent), "q", TaskOp::Act("a".into(), action));
+        |agent, action| bench.ask(holder(GOOD, agent), "q", TaskOp::Act { id: "a".into(), action });
     for action in [finish(1), Fail(1, "e".into()), Release(1), Renew(1, TTL)] {
         assert_eq!(act("coder", action), Outcome::Lost);
     }
@@ -203,19 +206,21 @@ fn one_node_leaves_queues_and_bytes_for_the_others_and_displaces_only_its_own_re
     assert_eq!(queues, MAX_QUEUES);
     assert!(add(&mut bench, GOOD, "q", 0, 0));
 
-    let (mut bench, large) = (of_version_3(), 4 << 20);
+    let mut bench = of_version_3();
+    let large = 4 << 20;
     bench.add(GOOD, "old", &[]);
-    bench.by(GOOD, TaskOp::Act("old".into(), Cancel));
+    bench.by(GOOD, TaskOp::Act { id: "old".into(), action: Cancel });
     let mut next = 0..;
     for _ in 0..3 {
         let ids =
             Vec::from_iter(next.by_ref().take_while(|n| add(&mut bench, BAD, "q", *n, large)));
         assert_eq!(ids.len(), 15);
-        ids.iter().for_each(|id| drop(bench.by(BAD, TaskOp::Act(id.to_string(), Cancel))));
+        ids.iter()
+            .for_each(|id| drop(bench.by(BAD, TaskOp::Act { id: id.to_string(), action: Cancel })));
     }
     assert!(bench.0.tasks.queues[&name()].find("0").is_none());
-    assert_eq!(bench.task("old").state, Cancelled);
-    let retry = |id: usize| bench.by(BAD, TaskOp::Act(id.to_string(), Retry));
+    assert_eq!(bench.task("old").state(), Cancelled);
+    let retry = |id: usize| bench.by(BAD, TaskOp::Act { id: id.to_string(), action: Retry });
     assert_eq!((0..48).map(retry).filter(|it| *it == Outcome::Applied).count(), 15);
     assert!(add(&mut bench, GOOD, "q", 99, large));
 }
@@ -235,12 +240,12 @@ proptest! {
                 0 => drop(bench.add(node, &id, &[])),
                 1 => drop(bench.add(node, &id, &[&other])),
                 2 => drop(bench.add(node, &format!("sum{a}"), &["t"])),
-                3 => drop(bench.by(node, TaskOp::Take(TTL))),
+                3 => drop(bench.by(node, TaskOp::Take { ttl: TTL })),
                 4 | 5 => bench.work(node, finish),
                 6 => bench.work(node, |fence| Fail(fence, "e".into())),
-                7 => drop(bench.by(node, TaskOp::Act(id, Release(fence.unwrap_or(0))))),
-                8 => drop(bench.by(node, TaskOp::Act(id, Cancel))),
-                9 => drop(bench.by(node, TaskOp::Act(id, Retry))),
+                7 => drop(bench.by(node, TaskOp::Act { id, action: Release(fence.unwrap_or(0)) })),
+                8 => drop(bench.by(node, TaskOp::Act { id, action: Cancel })),
+                9 => drop(bench.by(node, TaskOp::Act { id, action: Retry })),
                 10 => bench.exclude(&[(node, Exclusion::Reversible), (a, Exclusion::Reversible)]),
                 11 if a == 0 => bench.exclude(&[(node, Exclusion::Final)]),
                 11 | 12 => bench.exclude(&[]),
@@ -248,16 +253,17 @@ proptest! {
             }
             let copy = Table::decode(&bench.0.freeze().encode()).unwrap();
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
-            let (listed, excluded) = (bench.listed(), &bench.0.tasks.exclusions.nodes);
+            let listed = bench.listed();
+            let excluded = &bench.0.tasks.exclusions.nodes;
             prop_assert_eq!(listed.len() as u64, bench.0.tasks.counts(&name()).total());
             for task in bench.0.tasks.queues.values().flat_map(|queue| queue.tasks.values()) {
                 let is_excluded = excluded.contains_key(&task.author().unwrap());
                 prop_assert_eq!(task.is_hidden(), is_excluded);
-                prop_assert!(task.state.is_finished() || !is_excluded);
+                prop_assert!(task.state().is_finished() || !is_excluded);
             }
-            for task in listed.iter().filter(|task| matches!(task.state, Held | Done)) {
+            for task in listed.iter().filter(|task| matches!(task.state(), Held | Done)) {
                 prop_assert!(!excluded.contains_key(&task.holder.as_ref().unwrap().node));
-                prop_assert_eq!(task.result.is_some(), task.state == Done);
+                prop_assert_eq!(task.result.is_some(), task.state() == Done);
             }
         }
     }
@@ -272,21 +278,28 @@ fn the_quota_of_a_queue_is_full_exactly_when_tasks_are_refused() {
         let mut add = |bench: &mut Bench| {
             let body = Payload::Bytes(vec![0; 1 << 20]);
             let spec = TaskSpec { body, ..spec(&ids.next().unwrap().to_string(), &[]) };
-            bench.ask(holder(node, ""), queue, TaskOp::Submit(vec![(spec, Schedule::default())]))
+            bench.ask(
+                holder(node, ""),
+                queue,
+                TaskOp::Submit(vec![Submission::new(spec, Schedule::default())]),
+            )
         };
         while add(&mut bench) != Outcome::Full {}
-        let (used, limit) = quotas(&bench).tasks;
+        let Use { used, limit } = quotas(&bench).tasks;
         match queue {
             // The second queue of a node lowers the limit of its first one.
-            "c" => assert!(used > limit && quotas(&bench).fullest.0 == "b"),
+            "c" => assert!(used > limit && quotas(&bench).fullest_queue == "b"),
             _ => assert!(used <= limit && limit - used < 11 << 17, "{used} of {limit}"),
         }
-        assert_eq!(quotas(&bench).fullest.1, Some([node; 32]));
+        assert_eq!(quotas(&bench).fullest_author, Some([node; 32]));
     }
-    assert_eq!(bench.0.tasks.quotas(Some([GOOD; 32])).queues, (2, MAX_QUEUES as u64));
-    assert_eq!(bench.0.tasks.quotas(Some([9; 32])).tasks.0, 0);
-    assert!(bench.0.tasks.quotas(None).tasks.0 > 0);
-    bench.ask(holder(BAD, ""), "a", TaskOp::Act("0".into(), Cancel));
+    assert_eq!(
+        bench.0.tasks.quotas(Some([GOOD; 32])).queues,
+        Use { used: 2, limit: MAX_QUEUES as u64 }
+    );
+    assert_eq!(bench.0.tasks.quotas(Some([9; 32])).tasks.used, 0);
+    assert!(bench.0.tasks.quotas(None).tasks.used > 0);
+    bench.ask(holder(BAD, ""), "a", TaskOp::Act { id: "0".into(), action: Cancel });
     let finished = [Some([BAD; 32]), None, Some([GOOD; 32])].map(|it| bench.0.tasks.quotas(it));
-    assert_eq!(finished.map(|quotas| quotas.finished.0 > 1 << 20), [true, true, false]);
+    assert_eq!(finished.map(|quotas| quotas.finished.used > 1 << 20), [true, true, false]);
 }

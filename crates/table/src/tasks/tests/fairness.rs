@@ -2,7 +2,7 @@
 //! which task, because its leader knows the workers.
 
 use super::*;
-use crate::protocol::attempts::worker_key;
+use crate::protocol::attempts::{Logs, Tail, worker_key};
 use crate::protocol::tasks::{Payload, fingerprint};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -17,22 +17,27 @@ fn holder(nonce: u64) -> Holder {
     Holder { node: [1; 32], agent: String::new(), nonce }
 }
 
-/// The table verifies no signature, so any will do. Tasks with the priority 1 have none.
-fn schedule(priority: i32, delay: Duration) -> Schedule {
-    Schedule { priority, delay, signature: (priority != 1).then(Box::default) }
+const fn schedule(priority: i32, delay: Duration) -> Schedule {
+    Schedule { priority, delay }
+}
+
+fn logs(streams: [Payload; 2]) -> Box<Logs> {
+    streams.map(|bytes| Tail { start: 0, bytes }).into()
 }
 
 impl Leader {
     fn with(ids: &[&str]) -> Self {
         let mut bench = Bench::with(Vec::new());
-        bench.apply(Duration::ZERO, vec![Command::WallClock(1_000_000)]);
+        bench.apply(Duration::ZERO, vec![Command::WallClock { unix_ms: 1_000_000 }]);
         let mut leader = Leader { bench, nonce: 0 };
         ids.iter().for_each(|id| drop(leader.submit(spec(id, &[]), Schedule::default())));
         leader
     }
 
+    /// The table verifies no signature, so any will do. Tasks with the priority 1 have none.
     fn submit(&mut self, spec: TaskSpec, schedule: Schedule) -> Outcome {
-        self.bench.request(0, TaskOp::Submit(vec![(spec, schedule)]))
+        let signature = (schedule.priority != 1).then(Box::default);
+        self.bench.request(0, TaskOp::Submit(vec![Submission { spec, schedule, signature }]))
     }
 
     fn pass(&mut self, time: Duration) {
@@ -85,7 +90,8 @@ fn a_higher_priority_goes_first_and_a_delay_holds_a_task_back() {
 fn a_list_with_another_body_under_a_known_id_adds_nothing() {
     let mut leader = Leader::with(&["a"]);
     let other = TaskSpec { body: "other".into(), ..spec("a", &[]) };
-    let list = [spec("b", &[]), spec("b", &[]), other].map(|spec| (spec, Schedule::default()));
+    let list = [spec("b", &[]), spec("b", &[]), other]
+        .map(|spec| Submission::new(spec, Schedule::default()));
     let novelties = vec![Novelty::New, Novelty::SameBody, Novelty::OtherBody];
     let outcome = leader.bench.request(0, TaskOp::Submit(list.into()));
     assert_eq!(outcome, Outcome::Task(TaskOutcome::Submitted(novelties)));
@@ -96,14 +102,14 @@ fn a_list_with_another_body_under_a_known_id_adds_nothing() {
 fn a_task_waits_for_a_batch_fails_with_it_and_is_retried_with_it() {
     let mut leader = Leader::with(&["part-1", "part-2", "part-x", "part-2-1"]);
     let unknown = leader.submit(spec("sum", &["par"]), Schedule::default());
-    assert_eq!(unknown, Outcome::Task(TaskOutcome::Unknown("par".into())));
+    assert_eq!(unknown, Outcome::Task(TaskOutcome::Unknown { id: "par".into() }));
     leader.submit(spec("sum", &["part"]), schedule(9, Duration::ZERO));
     leader.submit(spec("part-3", &[]), Schedule::default());
     for id in ["part-1", "part-2"] {
         leader.bench.act(id, Cancel);
     }
     for id in ["part-1", "part-2"] {
-        assert_eq!(leader.bench.task("sum").state, Failed);
+        assert_eq!(leader.bench.task("sum").state(), Failed);
         leader.bench.act(id, Retry);
     }
     assert_eq!([1; 2].map(|id| leader.take(id)), ["part-1", "part-2"]);
@@ -123,7 +129,7 @@ fn a_late_result_counts_unless_the_task_has_gone_on() {
     assert_eq!(leader.bench.act("a", Finish(1, "late".into())), Outcome::Lost);
     assert_eq!(leader.finish("b"), Outcome::Applied);
     let task = leader.bench.task("b");
-    assert_eq!((task.state, task.attempts, &task.error[..]), (Done, 1, ""));
+    assert_eq!((task.state(), task.attempts, &task.error[..]), (Done, 1, ""));
     let [attempt] = &task.details.history[..] else { panic!("{task:?}") };
     assert_eq!((attempt.started_ms, attempt.duration_ms), (1_000_000, 20_000));
     assert_eq!(attempt.worker, worker_key(&holder(0), 1));
@@ -151,13 +157,17 @@ fn a_history_is_bounded_and_readers_of_version_2_get_none() {
     let details = &leader.bench.task("a").details;
     assert!(details.history.len() > 100 && details.weight() <= 24 << 10);
     assert_eq!(details.history.last().map(|a| (a.fence, a.error.len())), Some((400, 1_000)));
-    for task_query in [TaskQuery::Task("a".into()), TaskQuery::Tasks(None, 0)] {
+    for task_query in
+        [TaskQuery::Task { id: "a".into() }, TaskQuery::Tasks { state: None, after: 0 }]
+    {
         let TaskReply::Tasks(tasks) = leader.bench.0.task_query(&name(), &task_query, TTL) else {
             panic!()
         };
         assert!(!tasks[0].details.needs_version_3());
     }
-    let Outcome::Task(TaskOutcome::Taken(task)) = leader.bench.request(0, TaskOp::Take(TTL)) else {
+    let Outcome::Task(TaskOutcome::Taken(task)) =
+        leader.bench.request(0, TaskOp::Take { ttl: TTL })
+    else {
         panic!()
     };
     assert!(!task.details.needs_version_3());
@@ -174,25 +184,28 @@ fn a_content_is_in_use_until_its_last_task_goes_and_forgotten_tasks_are_counted(
         leader.submit(TaskSpec { body: stored(1), ..spec(id, &[]) }, Schedule::default());
     }
     leader.take(1);
-    leader.bench.request(0, TaskOp::Log("a".into(), 1, [(0, stored(2)), (0, "".into())].into()));
+    leader
+        .bench
+        .request(0, TaskOp::Log { id: "a".into(), fence: 1, logs: logs([stored(2), "".into()]) });
     leader.end("a", |fence| Finish(fence, stored(3)));
     let in_use = |leader: &Leader| {
         let task_query = TaskQuery::InUse([1, 2, 3, 4].map(|n| fingerprint(&[n; 32])).into());
-        let TaskReply::InUse(are_in_use, digest) =
-            leader.bench.0.task_query(&name(), &task_query, TTL)
-        else {
+        let TaskReply::InUse(reply) = leader.bench.0.task_query(&name(), &task_query, TTL) else {
             panic!()
         };
-        (are_in_use, digest)
+        reply
     };
     let before = in_use(&leader);
     leader.pass(RETENTION);
     let after = in_use(&leader);
-    assert_eq!([before.0, after.0], [[true, true, true, false], [true, false, false, false]]);
-    assert_ne!(before.1, after.1);
+    assert_eq!(
+        [before.are_used, after.are_used],
+        [[true, true, true, false], [true, false, false, false]]
+    );
+    assert_ne!(before.digest, after.digest);
     assert!(matches!(
         leader.bench.0.task_query(&name(), &TaskQuery::AllCounts, TTL),
-        TaskReply::AllCounts(_, 1, _)
+        TaskReply::AllCounts { forgotten: 1, .. }
     ));
 }
 
@@ -207,11 +220,12 @@ proptest! {
         let mut leader = Leader::with(&[]);
         for (kind, a, b) in steps {
             let id_of = |n: u8| format!("{}-{n}", n % 2);
-            let (id, batch) = (id_of(a), (b % 2).to_string());
+            let id = id_of(a);
+            let batch = (b % 2).to_string();
             let schedule = schedule((b % 3).into(), u32::from(b / 5) * TTL);
             let task = leader.bench.0.tasks.queues.get(&name()).and_then(|queue| queue.find(&id));
             let fence = task.map_or(0, |task| task.fence);
-            let logs = [(0, stored(b)), (0, stored(a))].into();
+            let logs = logs([stored(b), stored(a)]);
             let others = usize::from(b % 3);
             match kind {
                 0 => drop(leader.submit(TaskSpec { body: stored(b), ..spec(&id, &[]) }, schedule)),
@@ -224,7 +238,7 @@ proptest! {
                 10 => drop(leader.bench.act(&id, Release(fence))),
                 11 => drop(leader.bench.act(&id, Cancel)),
                 12 => drop(leader.bench.act(&id, Retry)),
-                13 => drop(leader.bench.request(0, TaskOp::Log(id, fence, logs))),
+                13 => drop(leader.bench.request(0, TaskOp::Log { id, fence, logs })),
                 14 if a == 0 => drop(leader.bench.request(0, TaskOp::Clear)),
                 _ => leader.pass(if a == 0 { RETENTION / 2 } else { TTL / 2 }),
             }
@@ -236,7 +250,7 @@ proptest! {
                     let batches = task.details.after_batches.iter();
                     let members = batches.flat_map(|name| queue.members(name));
                     let mut earlier = members.filter(|member| member.number < task.number);
-                    prop_assert!(earlier.all(|member| member.state == Done));
+                    prop_assert!(earlier.all(|member| member.state() == Done));
                 }
             }
         }

@@ -1,11 +1,11 @@
 //! Search, failures by cause, and the last hour.
 
 use super::*;
-use crate::protocol::inspection::{LastHour, Search};
+use crate::protocol::inspection::{Interval, LastHour, Search, SearchStep};
 
 fn of_version_3(tasks: usize, body: &str) -> Bench {
     let mut bench = Bench::with(Vec::new());
-    bench.apply(Duration::ZERO, vec![Command::WallClock(1_800_000_000_000)]);
+    bench.apply(Duration::ZERO, vec![Command::WallClock { unix_ms: 1_800_000_000_000 }]);
     let task = |n| TaskSpec { body: body.into(), max_attempts: 1, ..spec(&format!("t{n}"), &[]) };
     bench.request(0, TaskOp::Add((0..tasks).map(task).collect()));
     bench
@@ -20,14 +20,16 @@ impl Bench {
 
     /// The ids that all steps of a search find, and the number of steps.
     fn found(&self, mut search: Search, limit: u16) -> (String, usize) {
-        let (mut ids, mut steps) = (Vec::new(), 1);
+        let mut ids = Vec::new();
+        let mut steps = 1;
         loop {
-            let query = TaskQuery::Search(search.clone().into(), limit);
+            let query = TaskQuery::Search { search: search.clone().into(), limit };
             let reply = self.0.task_query(&name(), &query, Duration::ZERO);
-            let TaskReply::Found(tasks, next) = reply else { unreachable!() };
-            ids.extend(tasks.into_iter().map(|task| task.spec.id));
+            let TaskReply::Found(SearchStep { found, next }) = reply else { unreachable!() };
+            ids.extend(found.into_iter().map(|task| task.spec.id));
             let Some(next) = next else { return (ids.join(" "), steps) };
-            (search.after, steps) = (next, steps + 1);
+            search.after = next;
+            steps += 1;
         }
     }
 
@@ -37,6 +39,10 @@ impl Bench {
             _ => unreachable!(),
         }
     }
+}
+
+const fn ended(done: u32, failed: u32) -> Interval {
+    Interval { done, failed }
 }
 
 fn text(text: &str) -> Search {
@@ -73,13 +79,13 @@ fn the_last_hour_counts_all_attempts_and_lists_the_latest() {
     bench.end_next(None);
     bench.pass(Duration::from_secs(3_590));
     bench.end_next(Some("broken"));
-    assert_eq!(bench.last_hour().intervals[0], [1, 0]);
+    assert_eq!(bench.last_hour().intervals[0], ended(1, 0));
     bench.pass(Duration::from_secs(10));
     (0..300).for_each(|_| bench.end_next(None));
     bench.take(2);
     bench.pass(Duration::from_secs(3));
     let LastHour { intervals, spans, .. } = bench.last_hour();
-    assert_eq!((intervals[0], &intervals[358..]), ([0, 0], &[[0, 1], [300, 0]][..]));
+    assert_eq!((intervals[0], &intervals[358..]), (ended(0, 0), &[ended(0, 1), ended(300, 0)][..]));
     assert_eq!((&*spans[0].task, spans[0].duration_ms, spans[0].end), ("t302", 3_000, None));
     assert_eq!((spans.len(), &*spans[1].task, &*spans[199].task), (200, "t301", "t103"));
 }
@@ -92,8 +98,8 @@ fn the_last_hour_counts_an_attempt_once_and_forgets_it_with_its_task() {
     bench.end_next(None);
     bench.end_next(Some("broken"));
     let LastHour { intervals, spans, .. } = bench.last_hour();
-    assert_eq!((intervals[359], spans.len()), ([1, 2], 3));
+    assert_eq!((intervals[359], spans.len()), (ended(1, 2), 3));
     bench.request(0, TaskOp::Clear);
     let LastHour { intervals, spans, .. } = bench.last_hour();
-    assert_eq!((intervals[359], spans.len()), ([0, 0], 0));
+    assert_eq!((intervals[359], spans.len()), (ended(0, 0), 0));
 }

@@ -28,7 +28,7 @@ fn adding(task: &Task) -> u32 {
 }
 
 fn tasks_in(table: &Table) -> Vec<Task> {
-    table.tasks_of("").into_iter().flat_map(|part| part.1).collect()
+    table.tasks_of("").into_iter().flat_map(|part| part.tasks).collect()
 }
 
 fn done_in(table: &Table) -> BTreeSet<String> {
@@ -39,7 +39,7 @@ fn done_in(table: &Table) -> BTreeSet<String> {
 impl Side {
     fn new(table: Table, mark: u32) -> Side {
         let mut bench = Bench(table);
-        bench.apply(Duration::ZERO, vec![Command::Begin(u64::from(mark) << 40)]);
+        bench.apply(Duration::ZERO, vec![Command::Begin { random: u64::from(mark) << 40 }]);
         let (cleared, retried, ended, done, reopened) = Default::default();
         Side { bench, mark, added: 0, cleared, retried, ended, done, reopened }
     }
@@ -52,14 +52,15 @@ impl Side {
         let name = Name { region: String::new(), text: text.into() };
         let holder = Holder { node: [1; 32], agent: String::new(), nonce: self.mark.into() };
         let command = match op {
-            Ok(action) => Command::Claim(name, holder, action),
+            Ok(action) => Command::Claim { name, holder, action },
             Err(op) => Command::TaskRequest(TaskRequest { name, holder, op }),
         };
         self.bench.apply(Duration::ZERO, vec![command]).remove(0)
     }
 
-    fn step(&mut self, (kind, which): (u8, u64)) {
-        let (id, before) = (which.to_string(), tasks_in(&self.bench.0));
+    fn step(&mut self, kind: u8, which: u64) {
+        let id = which.to_string();
+        let before = tasks_in(&self.bench.0);
         let task = before.iter().find(|task| task.spec.id == id);
         let fence = task.map_or(0, |task| task.fence);
         match kind {
@@ -74,16 +75,18 @@ impl Side {
             9 => drop(self.bench.act(&id, Fail(fence, "e".into()))),
             10 => drop(self.bench.act(&id, Cancel)),
             11 | 12 => {
-                let is_ended = |task: &&Task| matches!(task.state, Failed | Cancelled);
+                let is_ended = |task: &&Task| matches!(task.state(), Failed | Cancelled);
                 self.retried.extend(task.filter(is_ended).map(adding));
                 self.bench.act(&id, Retry);
             }
             13 => {
-                self.cleared.extend(before.iter().filter(|it| it.state.is_finished()).map(adding));
+                self.cleared
+                    .extend(before.iter().filter(|it| it.state().is_finished()).map(adding));
                 self.bench.request(0, TaskOp::Clear);
             }
             14 | 15 => {
-                let is_held = matches!(self.claim(&id, Ok(Action::Take(TTL))), Outcome::Granted(_));
+                let is_held =
+                    matches!(self.claim(&id, Ok(Action::Take(TTL))), Outcome::Granted { .. });
                 if is_held && kind == 14 {
                     self.claim(&id, Ok(Action::Done));
                     self.done.insert(id);
@@ -97,10 +100,10 @@ impl Side {
             _ => self.bench.pass(Duration::from_millis(which)),
         }
         let was_open =
-            |it: &Task| before.iter().any(|old| old.spec == it.spec && !old.state.is_finished());
+            |it: &Task| before.iter().any(|old| old.spec == it.spec && !old.state().is_finished());
         let after = tasks_in(&self.bench.0);
         self.ended
-            .extend(after.iter().filter(|it| it.state.is_finished() && was_open(it)).map(adding));
+            .extend(after.iter().filter(|it| it.state().is_finished() && was_open(it)).map(adding));
     }
 }
 
@@ -113,8 +116,8 @@ fn rows(table: &Table, query: &TaskQuery) -> Vec<EventRow> {
 
 /// Sends what `Context::merge_table` sends, and returns the tasks that are left.
 fn merge(into: &mut Bench, copy: &Table) -> Vec<Task> {
-    let reopened = rows(&into.0, &TaskQuery::DoneEvents(copy.reopened_claims("")));
-    let theirs = rows(&into.0, &TaskQuery::TaskEvents(0));
+    let reopened = rows(&into.0, &TaskQuery::DoneEvents { names: copy.reopened_claims("") });
+    let theirs = rows(&into.0, &TaskQuery::TaskEvents { after: 0 });
     let items = [
         copy.done_items(""),
         copy.reopened_items("", reopened),
@@ -145,34 +148,37 @@ fn check_tasks(winner: &Side, loser: &Side, merged: &[Task], left: &[Task]) {
     let find =
         |all: &[Task], task: &Task| all.iter().find(|it| adding(it) == adding(task)).cloned();
     for task in &won {
-        let (now, number) = (find(merged, task), adding(task));
+        let now = find(merged, task);
+        let number = adding(task);
         let is_untouched = !winner.ended.contains(&number) && !winner.retried.contains(&number);
         if is_untouched && loser.cleared.contains(&number) {
             assert_eq!(now, None, "it was cleared");
-        } else if winner.has_added(task) || task.state == Done {
+        } else if winner.has_added(task) || task.state() == Done {
             assert_eq!(now.as_ref(), Some(task), "new work and results stay as they are");
-        } else if task.state.is_finished() && !(is_untouched && loser.retried.contains(&number)) {
-            assert!(now.unwrap().state.is_finished(), "finished work is not reopened");
+        } else if task.state().is_finished() && !(is_untouched && loser.retried.contains(&number)) {
+            assert!(now.unwrap().state().is_finished(), "finished work is not reopened");
         } else if winner.retried.contains(&number) && !loser.retried.contains(&number) {
-            assert_eq!(now.unwrap().state, task.state, "it was retried");
+            assert_eq!(now.unwrap().state(), task.state(), "it was retried");
         }
     }
     for task in &lost {
-        let (now, number, is_left) = (find(merged, task), adding(task), find(left, task).is_some());
+        let now = find(merged, task);
+        let number = adding(task);
+        let is_left = find(left, task).is_some();
         let same_id = won.iter().find(|it| it.spec.id == task.spec.id);
         let is_added_again = same_id.is_some_and(|it| winner.has_added(it));
         if winner.cleared.contains(&number) {
             assert!(now.is_none() && !is_left, "it was cleared");
-        } else if task.state == Done {
+        } else if task.state() == Done {
             let is_kept = now.is_some_and(|now| now.result == task.result);
             assert!(is_kept != is_left, "a result is merged or listed");
-            let waits = find(&won, task).is_some_and(|it| !it.state.is_finished());
+            let waits = find(&won, task).is_some_and(|it| !it.state().is_finished());
             assert!(is_kept || !(same_id.is_none() || waits && !winner.retried.contains(&number)));
-        } else if !task.state.is_finished() && loser.has_added(task) {
+        } else if !task.state().is_finished() && loser.has_added(task) {
             assert!(now.is_none() && (is_left || is_added_again), "new work is listed");
-        } else if !task.state.is_finished() && loser.retried.contains(&number) {
+        } else if !task.state().is_finished() && loser.retried.contains(&number) {
             let has_ended_here = winner.ended.contains(&number);
-            assert!(has_ended_here || !now.unwrap().state.is_finished(), "it was retried");
+            assert!(has_ended_here || !now.unwrap().state().is_finished(), "it was retried");
         }
     }
 }
@@ -202,18 +208,19 @@ proptest! {
         is_recovery: bool,
     ) {
         let mut base = Side::new(Bench::with(Vec::new()).0, 1);
-        shared.into_iter().for_each(|step| base.step(step));
+        shared.into_iter().for_each(|(kind, which)| base.step(kind, which));
         let base = base.bench.0;
         let mut winner = Side::new(if is_recovery { recovered(&base) } else { base.clone() }, 2);
         let mut loser = Side::new(base, 3);
-        won.into_iter().for_each(|step| winner.step(step));
-        lost.into_iter().for_each(|step| loser.step(step));
+        won.into_iter().for_each(|(kind, which)| winner.step(kind, which));
+        lost.into_iter().for_each(|(kind, which)| loser.step(kind, which));
         let copy = Table::decode(&loser.bench.0.freeze().encode()).unwrap();
         prop_assert_eq!(format!("{copy:?}"), format!("{:?}", loser.bench.0));
 
         let mut merged = Bench(winner.bench.0.clone());
         let left = merge(&mut merged, &copy);
-        let (tasks, done) = (tasks_in(&merged.0), done_in(&merged.0));
+        let tasks = tasks_in(&merged.0);
+        let done = done_in(&merged.0);
         check_tasks(&winner, &loser, &tasks, &left);
         check_claims(&winner, &loser, &done);
         prop_assert!(merged.0.last_fence() >= copy.last_fence().max(winner.bench.0.last_fence()));
@@ -224,10 +231,10 @@ proptest! {
 
         // Nor does a further one undo what is cleared or reopened after the first.
         let mut later = Side::new(merged.0, 4);
-        later.step((13, 0));
-        (0..NAMES).for_each(|which| later.step((16, which)));
+        later.step(13, 0);
+        (0..NAMES).for_each(|which| later.step(16, which));
         merge(&mut later.bench, &copy);
-        let cleared = || tasks.iter().filter(|old| old.state.is_finished());
+        let cleared = || tasks.iter().filter(|old| old.state().is_finished());
         let is_back = |it: &Task| cleared().any(|old| old.spec == it.spec);
         prop_assert!(!tasks_in(&later.bench.0).iter().any(is_back));
         prop_assert_eq!(done_in(&later.bench.0), BTreeSet::new());

@@ -48,8 +48,8 @@ pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) {
     }
     let mut groups = context.announcements.subscribe();
     let region = &voter.log.owner.group.region;
-    let succeeded =
-        groups.wait_for(|all| all.get(region).is_some_and(|new| new.term.0 > vote.leader_id.term));
+    let succeeded = groups
+        .wait_for(|all| all.get(region).is_some_and(|new| new.term.number > vote.leader_id.term));
     // Without a successor by then, this voter leads again.
     let _ = timeout(2 * failover, succeeded).await;
 }

@@ -105,7 +105,7 @@ impl Voter {
         };
         let (answer, ()) =
             tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
-        let Ok((vote, applied)) = answer else { return };
+        let Ok(typed::Progress { vote, applied }) = answer else { return };
         if vote <= own {
             // A new entry for a learner that gets no more heartbeats would later look like silence.
             self.timers.lock().answered.entry(to.id).and_modify(|at| *at = Instant::now());
@@ -131,7 +131,7 @@ impl Voter {
         let last = self.log.state().last_log_id();
         let mut answers = JoinSet::new();
         for to in self.others() {
-            let pre_vote = typed::yes_or_no(Rpc::PreVote(last));
+            let pre_vote = typed::yes_or_no(Rpc::PreVote { last });
             answers.spawn(async move { (to.id, to.ask(pre_vote, settings.silence()).await) });
         }
         let mut agreeing = BTreeSet::new();

@@ -102,7 +102,8 @@ impl Voter {
         // The table shows its version only once the entries of earlier terms are applied.
         self.until_applied(vote).await?;
         let begins = self.begins_events(vote, &commands).await;
-        commands.splice(..0, begins.then(|| Command::Begin(self.context.unique_random())));
+        commands
+            .splice(..0, begins.then(|| Command::Begin { random: self.context.unique_random() }));
         self.hear_leader();
         let (after, last_batch) = {
             let state = self.log.state();
@@ -170,8 +171,9 @@ impl Voter {
             let table = &self.log.state().table;
             (table.version(), table.is_open)
         };
-        let is_event =
-            |it: &Command| matches!(it, Command::TaskRequest(_) | Command::Claim(.., Action::Done));
+        let is_event = |it: &Command| {
+            matches!(it, Command::TaskRequest(_) | Command::Claim { action: Action::Done, .. })
+        };
         match version {
             4.. => self.timers.lock().begun != Some(vote),
             _ => is_open && commands.iter().any(is_event) && self.may_use_version(4).await,

@@ -71,7 +71,7 @@ impl Voter {
         }
         // A leader may crash before it announces a change of the voters that this log lacks. The
         // new voter then needs this vote.
-        let may_be_new_voter = matches!(rpc, Rpc::PreVote(_))
+        let may_be_new_voter = matches!(rpc, Rpc::PreVote { .. })
             && self.is_voter()
             && self.silence_of_leader() >= OUTAGE_FAILOVERS * context.settings.failover;
         if !may_be_new_voter {
@@ -86,13 +86,15 @@ impl Voter {
             Rpc::Heartbeat { vote, has_quorum } => self.on_heartbeat(vote, has_quorum),
             // Do not vote during a leadership transfer: that would elect the first successor, whom
             // the next one deposes at once.
-            Rpc::PreVote(_) | Rpc::Vote(_) if self.has_resigned() => Err(RefusalCause::Resigned),
-            Rpc::PreVote(_) if self.is_stalled() => Err(RefusalCause::Stalled),
+            Rpc::PreVote { .. } | Rpc::Vote(_) if self.has_resigned() => {
+                Err(RefusalCause::Resigned)
+            }
+            Rpc::PreVote { .. } if self.is_stalled() => Err(RefusalCause::Stalled),
             Rpc::Campaign(of_leader) => {
                 self.campaign_as_successor(of_leader).await?;
                 Ok(Answer::Yes)
             }
-            Rpc::PreVote(last) => {
+            Rpc::PreVote { last } => {
                 if self.election_timeout().await > self.silence_of_leader() {
                     Err(RefusalCause::HearsLeader)
                 } else if last < self.log.state().last_log_id() {
@@ -172,6 +174,7 @@ mod tests {
     use crate::admission::Grant;
     use crate::protocol::tasks::{TaskOp, TaskRequest};
     use crate::protocol::{Announcement, Holder, Name, RequestError, typed};
+    use crate::protocol::{Term, VoterAddress};
     use crate::transport::quic::faults::Network;
     use crate::{Mesh, MeshBuilder, TransportKind};
 
@@ -198,9 +201,13 @@ mod tests {
 
     async fn announce_itself(node: &Mesh) -> Announcement {
         let context = &node.inner.leaders.context;
-        let (leader, voters) = (context.me, vec![(7, context.me)]);
-        let forged =
-            Announcement { term: (99, 7), leader, voters, ..context.announced("").unwrap() };
+        let (leader, voters) = (context.me, vec![VoterAddress { id: 7, node: context.me }]);
+        let forged = Announcement {
+            term: Term { number: 99, winner: 7 },
+            leader,
+            voters,
+            ..context.announced("").unwrap()
+        };
         assert!(context.handle.announce_group(forged.clone(), |_, _| ()).await.unwrap().0);
         sleep(5 * SECOND).await;
         forged

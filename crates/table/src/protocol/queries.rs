@@ -1,0 +1,158 @@
+//! The queries that read a queue, and their replies.
+
+use serde::{Deserialize, Serialize};
+
+use super::attempts::{Fingerprint, Novelty, WorkerRow};
+use super::changes::{ChangePage, ChangesQuery};
+use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
+use super::merge::EventRow;
+use super::tasks::{Counts, Task, TaskState};
+
+/// A read-only query about a queue.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum TaskQuery {
+    /// How many tasks are in each state.
+    Counts,
+    /// A long poll for the counts. It returns when a task is ready, with `until_empty` also when
+    /// the queue is empty, and after ten seconds at the latest.
+    Wait {
+        /// Whether an empty queue ends the wait too.
+        until_empty: bool,
+    },
+    /// A page of the queues whose names follow the name.
+    Queues,
+    /// A page of tasks.
+    Tasks {
+        /// Only tasks in this state.
+        state: Option<TaskState>,
+        /// Only tasks with a greater number.
+        after: u64,
+    },
+    /// One task.
+    Task {
+        /// Its id.
+        id: String,
+    },
+    /// Some held, failed and done tasks, with the starts of their texts.
+    Sample,
+    /// The counts, the number of forgotten tasks, and the epoch of the group. Since version 3, like
+    /// all that follow.
+    AllCounts,
+    /// Like [`TaskQuery::Tasks`] with the details.
+    TasksInFull {
+        /// Only tasks in this state.
+        state: Option<TaskState>,
+        /// Only tasks with a greater number.
+        after: u64,
+        /// Whether the attempts are wanted too.
+        with_history: bool,
+    },
+    /// Like [`TaskQuery::Task`], with the details and the history.
+    TaskInFull {
+        /// Its id.
+        id: String,
+    },
+    /// How these ids and bodies compare with the tasks of the queue.
+    Compare(Vec<(String, Fingerprint)>),
+    /// The workers of the queue, or of all queues of the region if the name is empty.
+    Workers,
+    /// Which of these stored contents a task of the region refers to.
+    InUse(Vec<Fingerprint>),
+    /// Like [`TaskQuery::Sample`], with whole texts and their signatures.
+    SampleInFull,
+    /// What a node did to the claims and the tasks of the region.
+    ChangesBy(Box<ChangesQuery>),
+    /// One step of a search.
+    Search {
+        /// Which tasks to find.
+        search: Box<Search>,
+        /// The most tasks in the reply.
+        limit: u16,
+    },
+    /// The failed tasks, grouped by the cause of their errors.
+    Failures,
+    /// The attempts of the last hour.
+    LastHour,
+    /// A page of the events of tasks. Since version 4, like the next one.
+    TaskEvents {
+        /// Only tasks with a greater number.
+        after: u64,
+    },
+    /// The events of claims that are done.
+    DoneEvents {
+        /// The claims to look at.
+        names: Vec<String>,
+    },
+}
+
+impl TaskQuery {
+    /// The protocol version that has it.
+    pub const fn version(&self) -> u8 {
+        use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
+        match self {
+            Counts | Wait { .. } | Queues | Tasks { .. } | Task { .. } | Sample => 2,
+            Self::TaskEvents { .. } | Self::DoneEvents { .. } => 4,
+            _ => 3,
+        }
+    }
+
+    /// Whether its time grows with the size of the table.
+    pub const fn is_scan(&self) -> bool {
+        matches!(self, Self::ChangesBy(_) | Self::Search { .. } | Self::Failures | Self::LastHour)
+    }
+
+    /// An estimate of its encoded length in bytes; 0 if it is always short.
+    pub fn weight(&self) -> usize {
+        match self {
+            TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
+            TaskQuery::DoneEvents { names } => names.iter().map(|name| name.len() + 2).sum(),
+            TaskQuery::InUse(contents) => size_of_val(&contents[..]),
+            _ => 0,
+        }
+    }
+}
+
+/// The reply to a [`TaskQuery`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum TaskReply {
+    /// How many tasks are in each state.
+    Counts(Counts),
+    /// A page of queues, sorted by name.
+    Queues(Vec<(String, Counts)>),
+    /// A page or a sample of tasks, or the one that was asked for.
+    Tasks(Vec<Task>),
+    /// The counts with the fields that version 2 lacks.
+    AllCounts {
+        /// The fields of version 2.
+        counts: Counts,
+        /// See [`Counts::forgotten`].
+        forgotten: u64,
+        /// See [`Counts::epoch`].
+        epoch: u16,
+    },
+    /// One for each task of a [`TaskQuery::Compare`].
+    Compared(Vec<Novelty>),
+    /// The workers that the leader knows.
+    Workers(Vec<WorkerRow>),
+    /// Which stored contents tasks refer to.
+    InUse(ContentUse),
+    /// What a node did.
+    Changes(ChangePage),
+    /// What one step of a search has found.
+    Found(SearchStep),
+    /// The largest groups of failures, the largest first.
+    Failures(Vec<FailureGroup>),
+    /// The attempts of the last hour.
+    LastHour(Box<LastHour>),
+    /// A page of the events of tasks or of done claims.
+    Events(Vec<EventRow>),
+}
+
+/// The reply to a [`TaskQuery::InUse`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ContentUse {
+    /// One for each content of the query.
+    pub are_used: Vec<bool>,
+    /// A digest of all contents in use. While it stays the same, so do the answers.
+    pub digest: u64,
+}
