@@ -76,8 +76,14 @@ struct Queue {
 }
 
 enum Work {
-    Commit(PersistId, Changes),
-    BackUp(PathBuf, Reply),
+    Commit {
+        id: PersistId,
+        changes: Changes,
+    },
+    BackUp {
+        path: PathBuf,
+        reply: Reply,
+    },
     /// Open the file again if it has failed, and otherwise compact it.
     Timer,
     End,
@@ -89,10 +95,10 @@ impl Queue {
         let mut state = self.state.lock();
         loop {
             if let Some((last, changes)) = state.waiting.take() {
-                return Work::Commit(last, changes);
+                return Work::Commit { id: last, changes };
             }
             if let Some((to, reply)) = state.backups.pop_front() {
-                return Work::BackUp(to, reply);
+                return Work::BackUp { path: to, reply };
             }
             if state.closing {
                 return Work::End;
@@ -190,8 +196,8 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
                 Disk::Failed { retry, .. } => Some(*retry),
             };
             match self.queue.next(timer) {
-                Work::Commit(last, changes) => self.commit(last, changes),
-                Work::BackUp(to, reply) => {
+                Work::Commit { id: last, changes } => self.commit(last, changes),
+                Work::BackUp { path: to, reply } => {
                     let done = match &self.disk {
                         Disk::Good(file) => file.back_up(&to),
                         Disk::Failed { .. } => Err(BackupError::Failed),

@@ -79,8 +79,10 @@ pub async fn run(
 /// Sends a message, a question and a task from `first` to `last`, in one sampled trace.
 async fn traced_exchange(first: &Mesh, last: &Mesh) -> Result<(), Error> {
     let ids = std::array::from_fn(|at| first.node_id().0[at]);
-    let (caller, worker) = (first.in_trace(TraceContext::sampled(ids)), last.named("exercise"));
-    let (address, mut inbox) = (format!("exercise@{}", last.name()), worker.inbox());
+    let caller = first.in_trace(TraceContext::sampled(ids));
+    let worker = last.named("exercise");
+    let address = format!("exercise@{}", last.name());
+    let mut inbox = worker.inbox();
     caller.send(&address, "hello").await?;
     inbox.next().await?;
     let answering = async {

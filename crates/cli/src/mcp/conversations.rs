@@ -43,8 +43,14 @@ struct Hooks {
 
 impl Conversations {
     pub(super) fn new(options: Mcp, rights: Rights, input: watch::Receiver<()>) -> Self {
-        let (client, sessions, hooks) = Default::default();
-        Conversations { options, rights, client, input, sessions, hooks }
+        Conversations {
+            options,
+            rights,
+            client: Default::default(),
+            input,
+            sessions: Default::default(),
+            hooks: Default::default(),
+        }
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Session>> {

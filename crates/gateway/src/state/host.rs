@@ -45,8 +45,12 @@ struct Entry {
 
 impl Host {
     pub(crate) fn new(node: Mesh) -> Arc<Self> {
-        let (seen, agents, names) = Default::default();
-        Arc::new(Host { node, seen, agents, names })
+        Arc::new(Host {
+            node,
+            seen: Default::default(),
+            agents: Default::default(),
+            names: Default::default(),
+        })
     }
 
     /// The display name of `node`, from a short-lived cache.

@@ -119,7 +119,8 @@ impl Agents {
     pub(crate) fn locate(
         &self,
         view: &NodeView<'_>,
-        (name, goal): (&str, Goal),
+        name: &str,
+        goal: Goal,
         nodes: &[NodeId],
     ) -> Located {
         let me = view.node.id();
@@ -143,9 +144,16 @@ impl Agents {
             return Located::At(goal.select(own, locations, &limited));
         }
         drop(cache);
-        let (found, large, unlikely) = Default::default();
-        let mut search =
-            Search { name: name.into(), goal, indexes, own, limited, found, large, unlikely };
+        let mut search = Search {
+            name: name.into(),
+            goal,
+            indexes,
+            own,
+            limited,
+            found: Default::default(),
+            large: Default::default(),
+            unlikely: Default::default(),
+        };
         let mut dials = 0;
         for node in others() {
             let is_off = view

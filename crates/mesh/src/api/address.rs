@@ -130,7 +130,7 @@ impl Mesh {
         let (wanted, agents) = (name.to_owned(), self.inner.agents.clone());
         let located = self.handle().read_now(move |view| {
             let nodes = nodes.unwrap_or_else(|| member_ids(view.node));
-            agents.locate(view, (&wanted, Goal::Best), &nodes)
+            agents.locate(view, &wanted, Goal::Best, &nodes)
         });
         self.the_one(name, located.await.ok_or(Stopped)?).await
     }
@@ -180,7 +180,7 @@ pub(super) fn resolve(
             // Such a member is the least trusted, so it is worth a request to each linked node.
             let is_thorough = is_untrusted(view.node, &node);
             let goal = Goal::Namesakes { is_thorough };
-            return Ok(match agents.locate(view, (address, goal), &ids) {
+            return Ok(match agents.locate(view, address, goal, &ids) {
                 Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
                     Resolved::To(Address { node, agent: String::new() })
                 }
@@ -192,7 +192,7 @@ pub(super) fn resolve(
         // Nodes that have left do not count against an agent.
         gone => gone,
     };
-    Ok(match agents.locate(view, (address, Goal::Best), &ids) {
+    Ok(match agents.locate(view, address, Goal::Best, &ids) {
         Located::At(locations) if locations.len() == 1 => {
             Resolved::To(Address { node: locations[0].0, agent: address.into() })
         }

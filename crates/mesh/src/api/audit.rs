@@ -62,7 +62,9 @@ impl NodeChange {
     ) -> Self {
         let kind = if kind.is_some() { "value" } else { "file" };
         let action = if is_deletion { "deleted" } else { "written" };
-        let (task, fence, count) = (None, None, None);
+        let task = None;
+        let fence = None;
+        let count = None;
         NodeChange { scope, kind, action, name, task, fence, count, agent, at: Some(at) }
     }
 

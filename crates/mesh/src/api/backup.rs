@@ -43,7 +43,8 @@ impl Mesh {
         to: impl Into<PathBuf>,
         keys: Keys,
     ) -> Result<Contents, BackupError> {
-        let (mesh, to) = (self.clone(), to.into());
+        let mesh = self.clone();
+        let to = to.into();
         // A caller that stops waiting must not leave a part of the file behind.
         let written = tokio::spawn(boxed(async move { mesh.write_backup(to, keys).await }));
         written.await.unwrap_or(Err(BackupError::Stopped))
@@ -75,7 +76,8 @@ impl Mesh {
                 .handle()
                 .read(|view| (Arc::clone(view.node.settings()), view.now, view.mesh_time()));
             let (settings, now, time) = state.await.ok_or(BackupError::Stopped)?;
-            let (node, mesh) = (self.node_id(), self.mesh_id());
+            let node = self.node_id();
+            let mesh = self.mesh_id();
             let file = note.to_file();
             let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
             let pack = move || {
@@ -121,7 +123,8 @@ impl Mesh {
         while !left.is_empty() {
             // The records of one author are read at once, because they move between slots.
             let turn = self.handle().read(move |view| {
-                let (mut part, mut bytes) = (Vec::new(), 0);
+                let mut part = Vec::new();
+                let mut bytes = 0;
                 while bytes < BYTES_PER_TURN
                     && let Some((scope, author)) = left.pop()
                 {

@@ -85,8 +85,8 @@ impl Mesh {
             io::Result::Ok((new, file, Head { database_bytes, ..Head::default() }))
         })
         .await?;
-        let (mut free_bytes, mut failures) =
-            (store.quota.saturating_sub(store.used()), BTreeMap::new());
+        let mut free_bytes = store.quota.saturating_sub(store.used());
+        let mut failures = BTreeMap::new();
         for ((content, origin), pin) in needed {
             // The catalogue has no holders for the contents of tasks, so their failures count per
             // origin.
@@ -121,7 +121,7 @@ impl Mesh {
         let start = file.stream_position()?;
         file = blocking(move || file.write_all(&content.encode()).map(|()| file)).await?;
         let blobs = Arc::clone(&self.inner.blobs);
-        let mut download = Download::new(blobs, (content, origin), 0..content.ranges());
+        let mut download = Download::new(blobs, content, origin, 0..content.ranges());
         while let Some(next) = download.next().await.or_warn("a file is missing from a backup") {
             let Some(range) = next else { return Ok((file, true)) };
             file = blocking(move || {

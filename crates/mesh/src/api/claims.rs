@@ -71,7 +71,8 @@ impl Mesh {
         nonce: u64,
         time: Duration,
     ) -> Result<(), ClaimError> {
-        let (name, holder) = (self.name_of_claim(name), self.holder(nonce));
+        let name = self.name_of_claim(name);
+        let holder = self.holder(nonce);
         self.inner.leaders.client.act_v2(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
@@ -80,7 +81,8 @@ impl Mesh {
     /// # Errors
     /// [`ClaimError::Taken`] if somebody holds it.
     pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
-        let (name, holder) = (self.name_of_claim(name), self.holder(0));
+        let name = self.name_of_claim(name);
+        let holder = self.holder(0);
         match self.inner.leaders.client.act_v2(name, holder, TaskOp::Reopen).await {
             Err(ClaimError::Lost) => Ok(false),
             result => result.map(|_| true),
@@ -136,7 +138,8 @@ impl Mesh {
     ) -> Result<Option<u64>, ClaimError> {
         let op = TaskOp::Paths { paths: Mesh::claims_of_paths(project, paths)?, action };
         let root = format!("path:{}", project.to_lowercase());
-        let (name, holder) = (self.name_of_claim(&root), self.holder(nonce));
+        let name = self.name_of_claim(&root);
+        let holder = self.holder(nonce);
         self.inner.leaders.client.act_v2(name, holder, op).await
     }
 

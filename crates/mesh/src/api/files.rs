@@ -60,19 +60,19 @@ impl FileInfo {
     /// Describes the stored content of a task from its name alone.
     pub(super) fn of_task(name: &str) -> Option<Self> {
         let StoredName { hash, size, node: author } = StoredName::parse(name)?;
-        let (executable, agent, expires, holders, copied) = Default::default();
-        let (name, written) = (name.into(), WallMs(0));
+        let name = name.into();
+        let written = WallMs(0);
         Some(FileInfo {
             name,
             size,
             hash,
-            executable,
+            executable: Default::default(),
             author,
-            agent,
+            agent: Default::default(),
             written,
-            expires,
-            holders,
-            copied,
+            expires: Default::default(),
+            holders: Default::default(),
+            copied: Default::default(),
         })
     }
 
@@ -97,11 +97,11 @@ impl FileInfo {
 #[derive(Debug)]
 pub(crate) enum Target {
     /// A file with this name and this time to live.
-    File(String, Option<Duration>),
+    File { name: String, ttl: Option<Duration> },
     /// The content of a task, whose name begins like this.
     Task(String),
     /// The same in protocol version 2: a file that is named after this queue and its hash.
-    TaskFile(String, Purpose),
+    TaskFile { queue: String, purpose: Purpose },
 }
 
 /// A file that was put.
@@ -168,7 +168,7 @@ impl Mesh {
     ) -> Result<FileWriter, FileError> {
         catalogue::key_of(name)?;
         self.rights().require(Verb::Write, name).map_err(|why| FileError::Write(why.into()))?;
-        self.create_writer(Target::File(name.into(), ttl)).await
+        self.create_writer(Target::File { name: name.into(), ttl }).await
     }
 
     pub(crate) async fn create_writer(&self, target: Target) -> Result<FileWriter, FileError> {
@@ -236,7 +236,9 @@ impl Mesh {
     ) -> Result<Vec<FileInfo>, Stopped> {
         let mut of_tasks = self.task_files(prefix).await;
         of_tasks.retain(|file| file.name.as_str() > after);
-        let (prefix, after, scope) = (prefix.to_owned(), after.to_owned(), self.scope);
+        let prefix = prefix.to_owned();
+        let after = after.to_owned();
+        let scope = self.scope;
         let blobs = Arc::clone(&self.inner.blobs);
         self.query(move |view| {
             let describe = |named: Named| match FileInfo::of_task(&named.name) {
@@ -334,8 +336,8 @@ impl FileWriter {
         let intake = self.flush(intake).await?;
         let pin = blocking(move || intake.finish()).await?;
         let stored = match &self.target {
-            Target::File(name, ttl) => self.name_and_secure(pin.content, name, *ttl).await,
-            Target::TaskFile(queue, purpose) => {
+            Target::File { name, ttl } => self.name_and_secure(pin.content, name, *ttl).await,
+            Target::TaskFile { queue, purpose } => {
                 let name = purpose.name_for_hash(queue, pin.content.hash.into());
                 self.name_and_secure(pin.content, &name, Some(purpose.life())).await
             }
@@ -347,8 +349,8 @@ impl FileWriter {
     }
 
     async fn secure_for_task(&self, content: Content, stem: &str) -> Result<StoredFile, FileError> {
-        let (blobs, name) =
-            (&self.mesh.inner.blobs, content.stored_name(stem, self.mesh.node_id()));
+        let blobs = &self.mesh.inner.blobs;
+        let name = content.stored_name(stem, self.mesh.node_id());
         blobs.begin_upload(content);
         let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
         let has_copy = blobs.ensure_task_content_copy(content, copies).await?;
@@ -364,8 +366,10 @@ impl FileWriter {
         ttl: Option<Duration>,
     ) -> BoxFuture<'a, Result<StoredFile, FileError>> {
         Box::pin(async move {
-            let (mesh, key) = (&self.mesh, catalogue::key_of(name)?);
-            let (blobs, own) = (&mesh.inner.blobs, mesh.node_id());
+            let mesh = &self.mesh;
+            let key = catalogue::key_of(name)?;
+            let blobs = &mesh.inner.blobs;
+            let own = mesh.node_id();
             let (announced, named) = tokio::join!(
                 blobs.announce(vec![(content, true)]),
                 mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
@@ -482,7 +486,8 @@ impl FileReader {
 
     /// Moves to this byte of the file, for example to resume an earlier read.
     pub fn seek(&mut self, offset: u64) {
-        (self.offset, self.download) = (offset, None);
+        self.offset = offset;
+        self.download = None;
     }
 
     /// Returns up to 128 KiB that match the hash of the file, or `None` at its end. If the future
@@ -499,7 +504,7 @@ impl FileReader {
             let of_task = StoredName::parse(&self.info.name).is_some();
             let content = Content { of_task, scope: self.mesh.scope, hash, size };
             let indexes = (self.offset / RANGE) as u32..content.ranges();
-            Download::new(Arc::clone(&self.mesh.inner.blobs), (content, Some(author)), indexes)
+            Download::new(Arc::clone(&self.mesh.inner.blobs), content, Some(author), indexes)
         });
         let range = download.next().await.inspect_err(|error| {
             self.download = None;

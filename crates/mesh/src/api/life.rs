@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Mesh;
+use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
 use crate::life::{Handover, hand_over, return_unread};
@@ -60,7 +61,7 @@ impl Mesh {
             return Err(LeaveError::WouldLose(Box::new(handover)));
         }
         if handover.mail_unread > 0 {
-            return_unread(self.handle()).await;
+            return_unread(self.handle()).await.or_debug("unread messages are not returned");
         }
         self.stop(Farewell::Goodbye).await;
         Ok(handover)

@@ -63,7 +63,8 @@ fn read(path: &Path) -> Result<Vec<(Place, Line)>, MergeError> {
     if !path.metadata().map_err(failed)?.is_file() {
         return Err(failed(io::Error::other("it is no regular file")));
     }
-    let (mut file, mut lines) = (BufReader::new(File::open(path).map_err(failed)?), Vec::new());
+    let mut file = BufReader::new(File::open(path).map_err(failed)?);
+    let mut lines = Vec::new();
     for number in 1.. {
         let mut text = Vec::new();
         if (&mut file).take(MAX_LINE).read_until(b'\n', &mut text).map_err(failed)? == 0 {
@@ -88,7 +89,8 @@ struct Place {
 impl Place {
     fn of(number: u64, fields: &Map<String, Value>) -> Place {
         let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
-        let (queue, id) = (text("queue"), text("id"));
+        let queue = text("queue");
+        let id = text("id");
         let task = check_queue(queue).and(check_id(id)).ok().map(|()| format!("{queue} {id}"));
         Place { number, task, is_result: text("kind") == "result" }
     }
@@ -145,7 +147,8 @@ impl Mesh {
             let folder = path.parent().map(Path::to_owned).unwrap_or_default();
             let lines = blocking(move || read(&path)).await?;
             self.check_sources(&lines).await?;
-            let (mut merged, mut records) = (Merged::default(), Vec::new());
+            let mut merged = Merged::default();
+            let mut records = Vec::new();
             for (place, line) in lines {
                 let region = match &line {
                     Line::Record(record) => &record.queue.region[..],
@@ -269,7 +272,8 @@ impl Mesh {
             (.., Some(name)) if self.can_read(name).await => Payload::File(name.into()),
             _ => return Ok(Err("it has no body, or its long body is gone")),
         };
-        let (queue, id) = (text("queue").unwrap_or_default(), text("id").unwrap_or_default());
+        let queue = text("queue").unwrap_or_default();
+        let id = text("id").unwrap_or_default();
         Ok(match self.queue(queue).add_all(vec![NewTask::new(body).id(id)]).await {
             Ok(added) if added.iter().any(|it| it.differs) => Ok(MergeOutcome::Unmerged),
             Ok(added) if added.iter().any(|it| it.is_new) => Ok(MergeOutcome::Merged),

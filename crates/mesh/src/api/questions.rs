@@ -150,7 +150,7 @@ impl Mesh {
         };
         let answered = loop {
             match sending {
-                Ok(Tried::Later(at, outgoing)) => {
+                Ok(Tried::Later { at, question: outgoing }) => {
                     sleep_until(at).await;
                     sending =
                         self.handle().send_question(to.node, outgoing).await.ok_or(Stopped)?;
@@ -197,7 +197,7 @@ impl Mesh {
             let tried = self.handle().send_answer(self.agent.clone(), id, answer);
             match tried.await.ok_or(Stopped)?? {
                 Tried::Sent(()) => return Ok(()),
-                Tried::Later(at, again) => {
+                Tried::Later { at, question: again } => {
                     sleep_until(at).await;
                     answer = again;
                 }

@@ -59,7 +59,7 @@ impl Blobs {
         all.insert(content, Copying { asker, state: state.clone() });
         let blobs = Arc::clone(self);
         tokio::spawn(boxed(async move {
-            match blobs.copy(&store, (content, asker, share), &progress).await {
+            match blobs.copy(&store, content, asker, share, &progress).await {
                 Ok(()) => drop(progress.send_replace(Reply::Kept)),
                 Err(error) => {
                     let why = declined(&error);
@@ -84,7 +84,9 @@ impl Blobs {
     async fn copy(
         self: &Arc<Self>,
         store: &Arc<BlobStore>,
-        (content, asker, share): (Content, Option<NodeId>, Option<Share>),
+        content: Content,
+        asker: Option<NodeId>,
+        share: Option<Share>,
         progress: &watch::Sender<Reply>,
     ) -> Result<(), FileError> {
         let begin = || {
@@ -97,7 +99,7 @@ impl Blobs {
             begun = begin().await;
         }
         while let Err(error) = &begun
-            && Box::pin(self.evict_for_copy((content, share), error)).await
+            && Box::pin(self.evict_for_copy(content, share, error)).await
         {
             begun = begin().await;
         }
@@ -112,7 +114,7 @@ impl Blobs {
             missing.extend(found);
             progress.send_replace(Reply::Copying(done));
         }
-        let mut download = Download::new(Arc::clone(self), (content, asker), missing.into_iter());
+        let mut download = Download::new(Arc::clone(self), content, asker, missing.into_iter());
         let begun = Instant::now();
         let before = done;
         // The deadline keeps a slow copy from blocking others. The partial copy stays for the next

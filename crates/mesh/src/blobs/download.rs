@@ -71,7 +71,8 @@ impl State {
 impl Download {
     pub(crate) fn new(
         blobs: Arc<Blobs>,
-        (content, hint): (Content, Option<NodeId>),
+        content: Content,
+        hint: Option<NodeId>,
         indexes: impl Iterator<Item = u32> + Send + Sync + 'static,
     ) -> Self {
         let state = Mutex::new(State { holders: Vec::new(), link: None, timeout: INITIAL_TIMEOUT });

@@ -79,7 +79,8 @@ impl Blobs {
         handle: &NodeHandle,
         transport: &Transport,
         shared: &Shared,
-        (folder, quota): (Option<PathBuf>, u64),
+        folder: Option<PathBuf>,
+        quota: u64,
     ) -> impl Future<Output = (Arc<Self>, JoinSet<()>)> + use<> {
         let (exchange, requests) = transport.exchange();
         let handle = handle.clone();
@@ -89,15 +90,14 @@ impl Blobs {
                 Some(folder) => Some(blocking(move || BlobStore::open(&folder, quota)).await),
                 None => None,
             };
-            let (task_content_added, task_rounds, state) = Default::default();
             let blobs = Arc::new(Blobs {
                 handle,
                 exchange,
                 store,
                 changed,
-                task_content_added,
-                task_rounds,
-                state,
+                task_content_added: Default::default(),
+                task_rounds: Default::default(),
+                state: Default::default(),
             });
             let mut tasks = JoinSet::new();
             tasks.spawn(boxed(Arc::clone(&blobs).serve(requests)));

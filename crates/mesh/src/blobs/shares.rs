@@ -57,7 +57,8 @@ impl Blobs {
     /// against no share, and go only if the store is full. Returns whether a retry may succeed.
     pub(super) async fn evict_for_copy(
         &self,
-        (content, share): (Content, Option<Share>),
+        content: Content,
+        share: Option<Share>,
         error: &FileError,
     ) -> bool {
         let (Some(store), Some(share), FileError::Quota { .. } | FileError::TooMany(_)) =

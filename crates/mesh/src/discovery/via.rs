@@ -36,8 +36,12 @@ pub(crate) struct Via {
 
 impl Via {
     pub(crate) fn new(given: Vec<Host>, hints: Vec<Host>) -> Arc<Self> {
-        let (seeds, added) = Default::default();
-        Arc::new(Via { given, hints: Mutex::new(hints), seeds, added })
+        Arc::new(Via {
+            given,
+            hints: Mutex::new(hints),
+            seeds: Default::default(),
+            added: Default::default(),
+        })
     }
 
     /// Replaces the seeds, and has their names looked up now.

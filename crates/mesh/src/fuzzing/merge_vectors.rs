@@ -19,7 +19,8 @@ fn request(text: &str, op: TaskOp) -> Command {
 
 /// It has a task, a done claim and a reopened one.
 fn table() -> Table {
-    let (id, after) = ("a".into(), Vec::new());
+    let id = "a".into();
+    let after = Vec::new();
     let spec = TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit: TTL, trace: None };
     let mut commands = vec![Command::Begin { random: 800 }, request("q", TaskOp::Add(vec![spec]))];
     for text in ["c", "d"] {
@@ -34,7 +35,8 @@ fn table() -> Table {
 }
 
 pub(super) fn all() -> [(&'static str, Samples); 4] {
-    let (table, events) = (table(), Events { created: 1, reset: 2, last: 3 });
+    let table = table();
+    let events = Events { created: 1, reset: 2, last: 3 };
     let task = table.tasks_of("eu").remove(0).tasks.remove(0).into();
     let items = vec![
         MergeItem::Head(4),
@@ -61,7 +63,8 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("has_contents", encode(&Request::HasContents { voter: 8, applied: 9 })),
     ];
     let members = Some(StoredMembership::new(Some(log_id(4)), members()));
-    let (id, started_alone) = (Some(8), Some(log_id(4)));
+    let id = Some(8);
+    let started_alone = Some(log_id(4));
     let log = Some(LogReport {
         id,
         end,

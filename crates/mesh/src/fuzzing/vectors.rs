@@ -119,9 +119,11 @@ fn requests() -> Samples {
         assert!(matches!(Inbound::decode(&bytes), Inbound::Inbox(Some(_))));
         bytes
     };
-    let (from_agent, to_agent) = ("adam".into(), "eve".into());
+    let from_agent = "adam".into();
+    let to_agent = "eve".into();
     let context = crate::protocol::TraceContext::sampled([7; 24]);
-    let (payload, trace) = (vec![1, 2], Some(context));
+    let payload = vec![1, 2];
+    let trace = Some(context);
     let question = Question { from_agent, to_agent, within_ms: 30_000, payload, trace };
     let rpc = |rpc| encode(&Request::Voter { voter: 8, rpc: Box::new(rpc) });
     let append = AppendEntriesRequest {
@@ -276,7 +278,9 @@ pub(super) fn announcement() -> Announcement {
 
 fn of_copies() -> [(&'static str, Samples); 3] {
     let copy = LogPosition::new(&group(), Some(LogId::new(CommittedLeaderId::new(3, 7), 9)));
-    let (in_sync, behind, overdue) = (vec![[2; 32]], vec![[3; 32]], Some([3; 32]));
+    let in_sync = vec![[2; 32]];
+    let behind = vec![[3; 32]];
+    let overdue = Some([3; 32]);
     let learners = Learners { revision: 5, in_sync, behind, overdue };
     let origin = Some(Origin { founded_ms: 3, as_of_ms: 2, last_added_ms: 1, source: Some(copy) });
     let announced = Announcement { trailer: Trailer { learners, origin }, ..announcement() };

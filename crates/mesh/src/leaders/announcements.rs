@@ -96,7 +96,7 @@ pub(crate) struct OwnLog {
 
 impl OwnLog {
     /// The voters; both the old and the new ones while they change.
-    pub(crate) fn seats(&self) -> BTreeMap<VoterId, NodeKey> {
+    pub(super) fn seats(&self) -> BTreeMap<VoterId, NodeKey> {
         let members = Arc::clone(&self.metrics.borrow().membership_config);
         let with_node = |id| Some((id, *members.membership().get_node(&id)?));
         members.voter_ids().filter_map(with_node).collect()
@@ -144,7 +144,7 @@ impl Announcements {
     }
 
     /// The group that decides about the claims of `region`.
-    pub(crate) fn deciding(&self, region: &str) -> Option<Announcement> {
+    pub(super) fn deciding(&self, region: &str) -> Option<Announcement> {
         self.announced(region).or_else(|| self.announced(""))
     }
 
@@ -154,7 +154,7 @@ impl Announcements {
     }
 
     /// What the voter `id` on another node has answered; `None` if it has not.
-    pub(crate) fn state_of(
+    pub(super) fn state_of(
         &self,
         view: &NodeView<'_>,
         id: VoterId,
@@ -170,7 +170,7 @@ impl Announcements {
     }
 
     /// The leader of the group that decides for `region`.
-    pub(crate) fn leader_for(&self, region: &str) -> Option<Leader> {
+    pub(super) fn leader_for(&self, region: &str) -> Option<Leader> {
         let groups = self.groups.borrow();
         let known = groups.get(region).or_else(|| groups.get(""))?;
         Some(Leader { node: known.leader, region: known.group.region.clone() })
@@ -197,7 +197,7 @@ impl Announcements {
     }
 
     /// The greatest epoch among all groups.
-    pub(crate) fn last_epoch(&self) -> Option<u16> {
+    pub(super) fn last_epoch(&self) -> Option<u16> {
         self.groups.borrow().values().map(|known| known.group.epoch).max()
     }
 
@@ -207,7 +207,7 @@ impl Announcements {
     }
 
     /// Whether the announcement of `group` names `node`; `None` if there is none.
-    pub(crate) fn is_announced_in(&self, group: &GroupId, node: NodeKey) -> Option<bool> {
+    pub(super) fn is_announced_in(&self, group: &GroupId, node: NodeKey) -> Option<bool> {
         let groups = self.groups.borrow();
         groups.get(&group.region).filter(|known| known.group == *group).map(|it| it.names(node))
     }
@@ -244,7 +244,7 @@ impl Announcements {
     }
 
     /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
-    pub(crate) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
+    pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
         let known = self.announced(&new.group.region).filter(|known| known.group == new.group);
         let leader = NodeId(new.leader);
         let is_void =
@@ -352,7 +352,7 @@ impl Announcements {
     }
 
     /// The voters of `known` that have said that their logs do not vote any more.
-    pub(crate) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
+    pub(super) fn lost_seats(&self, known: &Announcement) -> Vec<VoterId> {
         let own = self.own_log(&known.group).map(|log| log.id);
         let seats = self.seats.lock();
         let is_lost = |VoterAddress { id, node }: &&VoterAddress| match *node == self.me {

@@ -66,7 +66,7 @@ pub(crate) struct Missing {
 }
 
 impl Missing {
-    pub(crate) fn is_stuck(&self) -> bool {
+    pub(super) fn is_stuck(&self) -> bool {
         self.failed.iter().any(|content| self.contents.contains_key(content))
     }
 }
@@ -106,7 +106,7 @@ impl Context {
         self.announcements.announced(region)
     }
 
-    pub(crate) fn begin_hand_over(&self) {
+    pub(super) fn begin_hand_over(&self) {
         let until = Instant::now() + 2 * self.settings.failover;
         let mut deadlines = self.deadlines.lock();
         deadlines.hands_over_until = until;
@@ -118,7 +118,7 @@ impl Context {
     }
 
     /// A number that no other start draws, even with the same seed and a clock that was set back.
-    pub(crate) fn unique_random(&self) -> u64 {
+    pub(super) fn unique_random(&self) -> u64 {
         getrandom::u64().unwrap_or_else(|_| self.random())
     }
 

@@ -13,7 +13,7 @@ pub(crate) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
     key == view.node.id().0 || view.has_link(&NodeId(key))
 }
 
-pub(crate) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
+pub(super) async fn until_unlinked(handle: &NodeHandle, key: NodeKey) {
     handle.wait_until(move |view| !is_linked(view, key)).await;
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
     reads_version(node, key, 2)
 }
 
-pub(crate) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
+pub(super) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
     key == node.id().0
         || node.announced_by(&NodeId(key)).is_some_and(|announced| announced.protocol >= version)
 }
@@ -76,7 +76,7 @@ pub(crate) fn is_outdated(node: &Node, key: NodeKey, version: u8) -> bool {
 }
 
 /// Whether `key` is known to be in another region than `region`.
-pub(crate) fn is_outside(node: &Node, key: NodeKey, region: &str) -> bool {
+pub(super) fn is_outside(node: &Node, key: NodeKey, region: &str) -> bool {
     match key == node.id().0 {
         true => node.settings().region != region,
         false => node.member(&NodeId(key)).is_some_and(|member| member.region != region),

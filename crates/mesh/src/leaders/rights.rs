@@ -34,7 +34,7 @@ pub(crate) fn names(request: &TaskRequest) -> &[String] {
 
 /// The error for a refused request. The right is named from the request, so that a leader cannot
 /// inject text.
-pub(crate) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
+pub(super) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
     match refusal {
         Refusal::MissingRight { path_index: at } => {
             match (needed(&request.op), names(request).get(usize::from(at))) {

@@ -30,12 +30,12 @@ impl LeaderSettings {
     }
 
     /// The same on a link with this round-trip time, which allows for queues and retransmissions.
-    pub(crate) fn silence_at(&self, rtt: Duration) -> Duration {
+    pub(super) fn silence_at(&self, rtt: Duration) -> Duration {
         self.silence().max(self.heartbeat + 4 * rtt)
     }
 
     /// The longest wait for a commit or a vote while nothing shows that it has failed.
-    pub(crate) fn longest_wait(&self) -> Duration {
+    pub(super) fn longest_wait(&self) -> Duration {
         30 * self.failover
     }
 

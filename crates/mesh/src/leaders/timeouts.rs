@@ -9,7 +9,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::NodeKey;
 
 /// How long a leader holds the long poll of an idle worker.
-pub(crate) const LONG_POLL: Duration = Duration::from_secs(10);
+pub(super) const LONG_POLL: Duration = Duration::from_secs(10);
 /// A worker that waits asks again after this time, which shows that it is still there.
 pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How often a leader checks its group and the members.
@@ -19,14 +19,14 @@ pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(500);
 const CHECK_LINK_EVERY: Duration = Duration::from_millis(100);
 
 /// The timeout of a request on a link with this round-trip time. On a fast link it is `least`.
-pub(crate) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
+pub(super) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
     // A commit takes up to three round trips, and a lost packet two more.
     least.max(least / 3 + 5 * rtt)
 }
 
 /// Returns when there is a new link with `node`, as after its restart. What was sent over the old
 /// one is lost.
-pub(crate) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
+pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
     let began = Instant::now();
     loop {
         sleep(CHECK_LINK_EVERY).await;
@@ -40,7 +40,7 @@ pub(crate) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
 /// acknowledged no packet for `silence`, or after `longest`. On a slow link, both are longer.
 ///
 /// A link that works delivers the request, so a retry would only lengthen the queue.
-pub(crate) async fn until_overdue(
+pub(super) async fn until_overdue(
     handle: &NodeHandle,
     node: NodeKey,
     silence: Duration,
@@ -82,12 +82,12 @@ impl Progress {
         *self.0.lock() = Instant::now();
     }
 
-    pub(crate) fn idle_for(&self) -> Duration {
+    pub(super) fn idle_for(&self) -> Duration {
         self.0.lock().elapsed()
     }
 
     /// Returns when `limit` has passed both since this call and since the last progress.
-    pub(crate) async fn until_idle_for(&self, limit: Duration) {
+    pub(super) async fn until_idle_for(&self, limit: Duration) {
         let mut end = Instant::now() + limit;
         while Instant::now() < end {
             sleep_until(end).await;

@@ -35,7 +35,7 @@ fn require(holds: bool, rule: &'static str) -> Checked {
 }
 
 /// Checks a request about a claim.
-pub(crate) fn check_claim(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
+pub(super) fn check_claim(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
     if !(1..=255).contains(&name.text.len()) {
         Err(ClaimError::Invalid("the name of a claim has 1 to 255 bytes"))
     } else if !holder.agent.is_empty() && !is_name(&holder.agent) {
@@ -118,7 +118,7 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
 }
 
 /// Checks a request about a queue, or about paths.
-pub(crate) fn check_request(request: &TaskRequest) -> Checked {
+pub(super) fn check_request(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
     let action = match op {
         TaskOp::Take { ttl }

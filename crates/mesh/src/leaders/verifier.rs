@@ -97,7 +97,7 @@ impl Verifier {
     }
 
     /// Verifies the signature of a prefetched task, so that its worker does not wait for that.
-    pub(crate) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
+    pub(super) fn warm_cache(&self, mesh: &MeshId, queue: &Name, task: &Task) {
         let details = &task.details;
         if let (Some(Author { node, agent }), Some(signature)) =
             (&details.author, &details.signature)
@@ -107,7 +107,7 @@ impl Verifier {
         }
     }
 
-    pub(crate) fn note_signed(&self, signer: &NodeId, root: &Hash) {
+    pub(super) fn note_signed(&self, signer: &NodeId, root: &Hash) {
         self.roots.lock().insert(root_key(signer, root), ());
     }
 

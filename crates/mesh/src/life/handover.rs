@@ -18,6 +18,7 @@ use crate::admission::addresses_of_inviter;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::dropped::Dropped;
+use crate::error::Stopped;
 use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, NodeView};
@@ -130,8 +131,8 @@ fn queued(node: &Node) -> BTreeMap<NodeId, Vec<Mail>> {
 pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> {
     Box::pin(async move {
         let mut handover = Handover::default();
-        hand_records(handle, &mut handover).await?;
-        hand_mail(handle, &mut handover).await?;
+        hand_records(handle, &mut handover).await.ok()?;
+        hand_mail(handle, &mut handover).await.ok()?;
         handle
             .read_with_status(move |view, status| {
                 let is_ready = status.phase == Phase::Ready;
@@ -154,24 +155,24 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
 
 /// Returns the unread messages to their senders, through a forwarder to those that are offline.
 /// Unlike [`hand_over`], this is only for a node that is sure to leave.
-pub(crate) fn return_unread(handle: &NodeHandle) -> BoxFuture<'_, Option<()>> {
+pub(crate) fn return_unread(handle: &NodeHandle) -> BoxFuture<'_, Result<(), Stopped>> {
     Box::pin(async move {
-        handle.return_unread().await?;
+        handle.return_unread().await.ok_or(Stopped)?;
         hand_mail(handle, &mut Handover::default()).await
     })
 }
 
 /// Waits until lasting members hold what this node holds.
-async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
+async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<(), Stopped> {
     let deadline = Instant::now() + STEP_TIMEOUT;
-    handle.sign_all().await?;
-    let mut own = handle.read(Unconfirmed::of).await?;
+    handle.sign_all().await.ok_or(Stopped)?;
+    let mut own = handle.read(Unconfirmed::of).await.ok_or(Stopped)?;
     for round in 0.. {
         let plan =
             handle.read_with_status(move |view, status| Round::plan(view.node, status, round));
-        let Round { asked, compare_with, has_lasting_peers, agree } = plan.await?;
+        let Round { asked, compare_with, has_lasting_peers, agree } = plan.await.ok_or(Stopped)?;
         if let Some(peer) = compare_with {
-            handle.compare_with(peer).await?;
+            handle.compare_with(peer).await.ok_or(Stopped)?;
         }
         if agree {
             own.confirm_all();
@@ -194,7 +195,7 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Option<()
     handover.records = own.records.iter().sum();
     let open = own.records.iter().zip(own.hashes).filter(|(_, hash)| hash.is_some());
     handover.records_unconfirmed = open.map(|(records, _)| records).sum();
-    Some(())
+    Ok(())
 }
 
 /// Waits while `waits` holds, for [`STEP_TIMEOUT`] at most. Returns false if that time ran out.
@@ -209,22 +210,25 @@ async fn wait_while(
 }
 
 /// Delivers the queued messages or gives them to a forwarder, and counts what is left.
-async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
+async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Result<(), Stopped> {
     // Envelopes that this node forwards for others first have to move into its outbox.
     let pending_envelopes = |node: &Node| node.inbox().unread(TO_FORWARD).count();
     wait_while(handle, move |node| {
         let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
         pending_envelopes(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
     })
-    .await?;
-    let forwarded = forward_mail(handle).await?;
-    let (left, envelopes) =
-        handle.read(move |view| (queued(view.node), pending_envelopes(view.node))).await?;
+    .await
+    .ok_or(Stopped)?;
+    let forwarded = forward_mail(handle).await.ok_or(Stopped)?;
+    let (left, envelopes) = handle
+        .read(move |view| (queued(view.node), pending_envelopes(view.node)))
+        .await
+        .ok_or(Stopped)?;
     handover.mail_undelivered.extend((envelopes > 0).then(|| ("other members".into(), envelopes)));
     let names = if left.is_empty() {
         BTreeMap::new()
     } else {
-        handle.read(|view| all_labels(view.node)).await?
+        handle.read(|view| all_labels(view.node)).await.ok_or(Stopped)?
     };
     for (to, mails) in left {
         for mail in mails.iter().filter(|mail| mail.to_agent != TO_FORWARD) {
@@ -236,7 +240,7 @@ async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Option<()> {
             }
         }
     }
-    Some(())
+    Ok(())
 }
 
 /// Gives the queued messages to a member that stays. Returns those that it has taken.
@@ -268,7 +272,8 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
         for (to, mails) in &waiting {
             for (ids, sealed) in envelope::pack(&key, &mesh, to, mails) {
                 let payload = [&to.0[..], &sealed].concat().into();
-                let (to_agent, from_agent) = (TO_FORWARD.into(), TO_FORWARD.into());
+                let to_agent = TO_FORWARD.into();
+                let from_agent = TO_FORWARD.into();
                 let draft = Draft { to: forwarder, to_agent, from_agent, payload };
                 let sent = handle.send_mail(draft).await;
                 if sent.or_warn("direct messages cannot be handed over").is_none() {
@@ -332,7 +337,8 @@ impl Unconfirmed {
     }
 
     const fn confirm_all(&mut self) {
-        (self.hashes, self.entries) = ([None; 2], [0; 2]);
+        self.hashes = [None; 2];
+        self.entries = [0; 2];
     }
 
     fn is_confirmed(&self) -> bool {

@@ -104,17 +104,16 @@ impl Monitor {
         blobs: Arc<Blobs>,
         spans: Arc<Spans>,
     ) -> Arc<Self> {
-        let (counters, gateway_permits, gauges, disk, backups) = Default::default();
         Arc::new(Monitor {
             leaders,
             agents,
             blobs,
             spans,
-            counters,
-            gateway_permits,
-            gauges,
-            disk,
-            backups,
+            counters: Default::default(),
+            gateway_permits: Default::default(),
+            gauges: Default::default(),
+            disk: Default::default(),
+            backups: Default::default(),
         })
     }
 

@@ -108,7 +108,10 @@ impl Outgoing {
 pub(crate) enum Tried<T> {
     Sent(T),
     /// It has to be tried again at this time.
-    Later(Instant, Outgoing),
+    Later {
+        at: Instant,
+        question: Outgoing,
+    },
 }
 
 impl TaskContext<'_> {
@@ -118,7 +121,7 @@ impl TaskContext<'_> {
         if self.effects.requests.begin_dial(node, now) {
             self.effects.wanted.push((node, true));
         }
-        Tried::Later(now + PAUSE, question)
+        Tried::Later { at: now + PAUSE, question }
     }
 
     /// Sends a question to a node with a link, or to this one. Returns the id of its request.
@@ -131,8 +134,8 @@ impl TaskContext<'_> {
             return Err(Unanswerable::Full);
         }
         let id = self.effects.requests.next_id();
-        if let Tried::Later(at, it) = self.try_send((to, id), false, question)? {
-            return Ok(Tried::Later(at, it));
+        if let Tried::Later { at, question: it } = self.try_send((to, id), false, question)? {
+            return Ok(Tried::Later { at, question: it });
         }
         let answered = self.effects.requests.add_question((to, id));
         self.watch_link(&to);
@@ -175,19 +178,26 @@ impl TaskContext<'_> {
         };
         outgoing.turn = Some(turn);
         if turn > now {
-            return Ok(Tried::Later(turn, outgoing));
+            return Ok(Tried::Later { at: turn, question: outgoing });
         }
         if to != self.node.id() {
             self.node.send_deferred(self.now, self.effects);
             let withheld = &self.effects.withheld;
             outgoing.barrier = outgoing.barrier.or_else(|| withheld.barrier());
             if outgoing.barrier.is_some_and(|barrier| withheld.is_active(barrier)) {
-                return Ok(Tried::Later(now + outgoing.age().clamp(BARRIER_POLL, PAUSE), outgoing));
+                return Ok(Tried::Later {
+                    at: now + outgoing.age().clamp(BARRIER_POLL, PAUSE),
+                    question: outgoing,
+                });
             }
         }
         let call = Call { id, is_answer, body: outgoing.body.clone() };
         let is_sent = self.put(to, Lane::Bulk, call);
-        Ok(if is_sent { Tried::Sent(()) } else { Tried::Later(now + PAUSE, outgoing) })
+        Ok(if is_sent {
+            Tried::Sent(())
+        } else {
+            Tried::Later { at: now + PAUSE, question: outgoing }
+        })
     }
 
     /// Returns whether the link has taken the call.

@@ -143,7 +143,8 @@ impl Spans {
     pub(crate) fn begin_attempt(
         &self,
         (scope, fence): AttemptKey,
-        (parent, ttl): (TraceContext, Duration),
+        parent: TraceContext,
+        ttl: Duration,
         step: impl FnOnce() -> Step,
     ) -> Option<TraceContext> {
         let key = (scope as usize, fence);

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures_util::FutureExt;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
-use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
+use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope};
 use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::node::{Node, Restored};
@@ -47,7 +47,7 @@ use crate::fs::blocking;
 use crate::leaders::context::Context;
 use crate::leaders::group::bootstrap::start_first;
 use crate::leaders::recovery::founding::init;
-use crate::leaders::{FoundError, Leaders};
+use crate::leaders::{FoundError, Leaders, Logs};
 use crate::life::forwarder;
 use crate::monitor::Monitor;
 use crate::multiplexer::Streams;
@@ -154,6 +154,22 @@ pub(crate) fn node(
     })
 }
 
+/// A restored node with its open files and its socket, before any of its tasks runs.
+struct Ready {
+    node: Node,
+    clock: Clock,
+    /// When the node was restored.
+    now: Now,
+    transport: Transport,
+    events: mpsc::Receiver<Event>,
+    discovery: discovery::Prepared,
+    addresses: OwnAddresses,
+    store: Store,
+    others: Option<OthersThread>,
+    logs: Logs,
+    is_copy: bool,
+}
+
 /// Opens the files and the socket of a member, and starts its tasks.
 async fn launch(
     options: MeshBuilder,
@@ -161,22 +177,24 @@ async fn launch(
     operator: Option<Arc<Keypair>>,
     open_store: OpenStore,
 ) -> Result<Running, JoinError> {
-    let (folder, mesh) = (options.data_dir.clone(), options.config.genesis.mesh_id());
+    let folder = options.data_dir.clone();
+    let mesh = options.config.genesis.mesh_id();
     let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
     let Opened { store, others, restored, kept, logs, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
-    let (local_addr, node_id) = (transport.local_addr(), keypair.node_id());
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let restored = (Restored { new_key, ..restored }, kept);
-    let (clock, trust) = (Clock::start(options.clock.clone()), transport.trust());
+    let clock = Clock::start(options.clock.clone());
+    let trust = transport.trust();
     let (discovery, addresses) = Discovery::find(&options, &transport, &clock).await;
     let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
-    let (config, now) = (config::Settings::new(config)?, clock.now());
+    let config = config::Settings::new(config)?;
+    let now = clock.now();
     let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
@@ -184,13 +202,56 @@ async fn launch(
         return Err(give_up(why, others, store).await);
     }
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
+    let ready = Ready {
+        node,
+        clock,
+        now,
+        transport,
+        events,
+        discovery,
+        addresses,
+        store,
+        others,
+        logs,
+        is_copy,
+    };
+    Ok(spawn_tasks(options, ready, unused_key, random).await)
+}
+
+async fn spawn_tasks(
+    options: MeshBuilder,
+    ready: Ready,
+    unused_key: Option<PathBuf>,
+    random: u64,
+) -> Running {
+    let Ready {
+        node,
+        clock,
+        now,
+        transport,
+        events,
+        discovery,
+        addresses,
+        store,
+        others,
+        logs,
+        is_copy,
+    } = ready;
+    let folder = options.data_dir.clone();
+    let mesh = options.config.genesis.mesh_id();
+    let local_addr = transport.local_addr();
+    let node_id = node.id();
+    let trust = transport.trust();
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
-    let ((owner, commands), quota) = (NodeOwner::new(Arc::clone(&budgets)), options.file_quota);
-    let (handle, (incoming, asked)) = (owner.handle(), mpsc::channel(MAX_REQUESTS));
+    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
+    let quota = options.file_quota;
+    let handle = owner.handle();
+    let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
-    let (leaders, shared) = (Leaders::start(context, logs).await, Shared::default());
-    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, (folder.clone(), quota)).await;
-    let (agents, live_logs, monitor) = serve_requests(&handle, (&leaders, &blobs), asked, &shared);
+    let leaders = Leaders::start(context, logs).await;
+    let shared = Shared::default();
+    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, folder.clone(), quota).await;
+    let (agents, live_logs, monitor) = serve_requests(&handle, &leaders, &blobs, asked, &shared);
     let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
     let parts = Parts {
         node,
@@ -209,9 +270,9 @@ async fn launch(
         is_copy,
     };
     parts.spawn();
-    Ok(Running {
+    Running {
         seeds: Mutex::new(SeedResolver::start(handle.clone(), local_addr, options.seeds)),
-        tasks: spawn_background(tasks, (&agents, &blobs), &leaders, &handle),
+        tasks: spawn_background(tasks, &agents, &blobs, &leaders, &handle),
         discovery: discovery.follow(&handle),
         has_left: AtomicBool::new(false),
         owner,
@@ -230,7 +291,7 @@ async fn launch(
         inboxes: shared.inboxes,
         spans: shared.spans,
         leaders,
-    })
+    }
 }
 
 /// Applies the options that are not part of the node's settings. `is_empty` says that its store had
@@ -277,7 +338,8 @@ fn bind(
 /// answers.
 fn serve_requests(
     handle: &NodeHandle,
-    (leaders, blobs): (&Arc<Leaders>, &Arc<Blobs>),
+    leaders: &Arc<Leaders>,
+    blobs: &Arc<Blobs>,
     requests: mpsc::Receiver<(Caller, Call)>,
     shared: &Shared,
 ) -> (Arc<Agents>, Arc<LiveLogs>, Arc<Monitor>) {
@@ -304,17 +366,17 @@ fn serve_requests(
 /// tasks, and mark agents that hold a lease as working.
 fn spawn_background(
     mut tasks: JoinSet<()>,
-    (agents, blobs): (&Arc<Agents>, &Arc<Blobs>),
+    agents: &Arc<Agents>,
+    blobs: &Arc<Blobs>,
     leaders: &Arc<Leaders>,
     handle: &NodeHandle,
 ) -> JoinSet<()> {
     tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
     tasks.spawn(boxed(forwarder::run(handle.clone()).map(drop)));
-    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders)).map(drop)));
+    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders))));
     for scope in knhk_mesh_core::identity::Scope::ALL {
         let context = Arc::clone(&leaders.context);
-        tasks
-            .spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope).map(drop)));
+        tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
     }
     let agents = Arc::clone(agents);
     let client = Arc::clone(&leaders.client);

@@ -14,11 +14,12 @@ use knhk_mesh_core::identity::Scope;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::blobs::Blobs;
+use crate::dropped::Dropped;
 use crate::leaders::Leaders;
 use crate::leaders::context::{Context, Missing};
 use crate::protocol::files::Content;
 use crate::protocol::tasks::fingerprint;
-use crate::protocol::{Name, typed};
+use crate::protocol::{ClaimError, Name, typed};
 
 const COLLECT_EVERY: Duration = Duration::from_secs(5);
 /// The most blobs in one query to the leader.
@@ -30,35 +31,38 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(30);
 
 /// Runs until the node stops. A node without such blobs sends no queries.
-pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Leaders>) -> Option<()> {
-    let store = blobs.store.clone()?;
+pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Leaders>) {
+    let Some(store) = blobs.store.clone() else { return };
     loop {
         while !Scope::ALL.into_iter().any(|scope| store.has_task_contents(scope)) {
             blobs.task_content_added.notified().await;
         }
         collect_all(&blobs, &leaders).await;
-        blobs.replicate_task_contents().await.ok()?;
+        if blobs.replicate_task_contents().await.is_err() {
+            return;
+        }
         blobs.task_rounds.send_replace(());
         sleep(COLLECT_EVERY).await;
     }
 }
 
 /// Fetches the contents that this node lacks as a voter or learner of `scope`, until it stops.
-pub(crate) async fn fetch_missing(
-    blobs: Arc<Blobs>,
-    leaders: Arc<Context>,
-    scope: Scope,
-) -> Option<()> {
-    blobs.store.as_ref()?;
-    let list = &leaders.missing[scope as usize];
-    let (mut changes, mut pause) = (list.subscribe(), FIRST_RETRY);
+pub(crate) async fn fetch_missing(blobs: Arc<Blobs>, context: Arc<Context>, scope: Scope) {
+    if blobs.store.is_none() {
+        return;
+    }
+    let list = &context.missing[scope as usize];
+    let mut changes = list.subscribe();
+    let mut pause = FIRST_RETRY;
     // Those that nobody has sent are tried after a pause, and do not hold up new ones.
     let mut failed = BTreeSet::new();
     let mut retry_at = Instant::now();
     loop {
         let has_new = |it: &Missing| it.contents.keys().any(|content| !failed.contains(content));
         tokio::select! {
-            found = changes.wait_for(has_new) => drop(found.ok()?),
+            found = changes.wait_for(has_new) => if found.is_err() {
+                return;
+            },
             () = sleep_until(retry_at), if !failed.is_empty() => {}
         }
         if Instant::now() >= retry_at {
@@ -89,32 +93,38 @@ pub(crate) async fn fetch_missing(
 pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Leaders) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         for scope in Scope::ALL {
-            collect(blobs, leaders, scope).await;
+            collect(blobs, leaders, scope).await.or_debug("unused contents of tasks are kept");
         }
     })
 }
 
-async fn collect(blobs: &Blobs, leaders: &Leaders, scope: Scope) -> Option<()> {
-    if !blobs.store.as_ref()?.has_task_contents(scope) {
-        return None;
+async fn collect(blobs: &Blobs, leaders: &Leaders, scope: Scope) -> Result<(), ClaimError> {
+    if !blobs.store.as_ref().is_some_and(|store| store.has_task_contents(scope)) {
+        return Ok(());
     }
     let region = Name { region: leaders.context.region_of(scope).into(), text: String::new() };
     let ask = async |contents: &[Content]| {
         let question =
             typed::in_use(contents.iter().map(|content| fingerprint(&content.hash)).collect());
-        let reply = leaders.client.task_query(&region, question).await.ok();
-        reply.filter(|reply| reply.are_used.len() == contents.len())
+        let reply = leaders.client.task_query(&region, question).await?;
+        if reply.are_used.len() == contents.len() {
+            Ok(reply)
+        } else {
+            Err(ClaimError::Unavailable)
+        }
     };
     let merges = leaders.voters.superseded.merged_copies();
     let digest = ask(&[]).await?.digest;
-    let (mut candidates, mut answers) = (blobs.task_candidates(scope, digest), Vec::new());
+    let mut candidates = blobs.task_candidates(scope, digest);
+    let mut answers = Vec::new();
     for page in candidates.contents.chunks(PAGE) {
         let reply = ask(page).await?;
         answers.extend(reply.are_used.into_iter().map(|is_in_use| (is_in_use, reply.digest)));
     }
     candidates.protect_unused(&answers, |content| leaders.voters.needs_content(content));
     // The answers may be from before the merge of a copy that is gone now.
-    (merges == leaders.voters.superseded.merged_copies()).then_some(())?;
-    blobs.remove_unused(candidates, answers).await;
-    Some(())
+    if merges == leaders.voters.superseded.merged_copies() {
+        blobs.remove_unused(candidates, answers).await;
+    }
+    Ok(())
 }

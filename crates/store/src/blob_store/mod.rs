@@ -160,8 +160,12 @@ impl BlobStore {
 
     /// An empty store. It neither scans `data_folder` nor creates a folder.
     pub fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
-        let (state, renaming) = Default::default();
-        Arc::new(BlobStore { folder: data_folder.join("files"), quota, state, renaming })
+        Arc::new(BlobStore {
+            folder: data_folder.join("files"),
+            quota,
+            state: Default::default(),
+            renaming: Default::default(),
+        })
     }
 
     /// Scans the blobs in `data_folder`, and removes the leftovers of a crash. Blocks.

@@ -77,7 +77,7 @@ impl BlobStore {
         let item = state.items.get(&content).copied();
         let charged = item.map_or(0, |item| item.charged);
         if item.is_none() || charged < content.size {
-            self.fits(&state, (content.size, content.of_task), charged, 9)?;
+            self.fits(&state, content.size, content.of_task, charged, 9)?;
             let known = item.and_then(|item| item.share);
             if let Some(share) = known.or(share) {
                 let usage = state.usage.get(&share.owner).copied().unwrap_or_default();

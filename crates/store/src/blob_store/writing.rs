@@ -37,7 +37,8 @@ impl BlobStore {
     pub(super) fn fits(
         &self,
         state: &State,
-        (needed, of_task): (u64, bool),
+        needed: u64,
+        of_task: bool,
         own: u64,
         tenths: u64,
     ) -> Result<(), FileError> {
@@ -114,7 +115,7 @@ impl BlobWriter {
     pub fn reserve(&mut self, size: u64) -> Result<(), FileError> {
         self.store.check_disk(size.saturating_sub(self.size))?;
         let mut state = self.store.state.lock();
-        self.store.fits(&state, (size, self.area.1), self.reserved, 10)?;
+        self.store.fits(&state, size, self.area.1, self.reserved, 10)?;
         state.used += size.saturating_sub(self.reserved);
         self.reserved = self.reserved.max(size);
         Ok(())

@@ -47,7 +47,8 @@ fn cost_of_frame(observer: &mut dyn Observer, node: &Node, now: Now) -> Duration
     let key = Keypair::from_secret(&[1; 32]);
     let message = &sign_frame(&mut chain, &[record], &node.settings().mesh, &key);
     let signed = Message::Signed(message.bytes().clone());
-    let (via, lane) = (node.linked().next().unwrap(), Lane::Delta);
+    let via = node.linked().next().unwrap();
+    let lane = Lane::Delta;
     let observer = black_box(observer);
     let start = Instant::now();
     for _ in 0..FRAMES {

@@ -94,7 +94,8 @@ impl Otlp {
                 variables.warn("OTEL_SDK_DISABLED", "nothing is sent to the collector");
             }
             let batches = [DEFAULT_BATCHING; 3];
-            let (targets, resource) = Default::default();
+            let targets = Default::default();
+            let resource = Default::default();
             return Otlp {
                 targets,
                 batches,

@@ -159,7 +159,8 @@ impl Queue {
         mut options: TakeOptions,
         may_prefetch: bool,
     ) -> Result<Next, TaskError> {
-        let (end, mut logged) = (Instant::now() + options.wait.min(FOREVER), 0);
+        let end = Instant::now() + options.wait.min(FOREVER);
+        let mut logged = 0;
         loop {
             let (pause, counts) = match self.take_next(options, may_prefetch).await? {
                 Next::Paused(pause, counts) => (pause, counts),
@@ -173,7 +174,8 @@ impl Queue {
                 next => return Ok(next),
             };
             if std::mem::replace(&mut logged, pause.failures) != pause.failures {
-                let (queue, failures) = (&self.name.text, pause.failures);
+                let queue = &self.name.text;
+                let failures = pause.failures;
                 tracing::warn!(target: "knhk_mesh", queue, failures, "a failing worker is paused");
             }
             options.wait = end.saturating_duration_since(Instant::now());
@@ -235,7 +237,8 @@ impl Queue {
         let until_work = || self.mesh.inner.leaders.client.until_work(&self.name, until_empty);
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
-        let (mut work, mut was_woken) = (Box::pin(until_work()), false);
+        let mut work = Box::pin(until_work());
+        let mut was_woken = false;
         loop {
             let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
             let (counts, pause) = match self.ask_for_task(TakeOptions { wait, ..options }).await? {
@@ -280,7 +283,9 @@ impl Queue {
             lease.keep();
             return Ok(Next::Task(Box::new(self.note_taken(task, options.ttl))));
         };
-        let (queue, id, why) = (&self.name.text, task.id, rejection.to_string());
+        let queue = &self.name.text;
+        let id = task.id;
+        let why = rejection.to_string();
         tracing::warn!(target: "knhk_mesh", queue, id, why, "a task is not run");
         // After an error, the worker gets the task again under its nonce, or the attempt expires.
         if !rejection.cause.spares_task() {
@@ -301,7 +306,8 @@ impl Queue {
 
     async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
-        let (take, lease) = (self.take_request(options), self.lease(nonce));
+        let take = self.take_request(options);
+        let lease = self.lease(nonce);
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
             Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
                 self.request(nonce, TaskOp::Take { ttl }).await
@@ -331,7 +337,8 @@ impl Queue {
 
     /// Fails if the queue is empty, and tasks that `worker` has seen in it were lost.
     async fn check_for_lost_tasks(&self, worker: u64, outcome: &Outcome) -> Result<(), TaskError> {
-        let (seen, epoch) = (&self.mesh.inner.leaders.client.seen_queues, self.epoch());
+        let seen = &self.mesh.inner.leaders.client.seen_queues;
+        let epoch = self.epoch();
         let key = self.queue_worker(worker);
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
@@ -387,7 +394,8 @@ impl Drop for Attempt {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
             && self.guard.nonce.take().is_some()
         {
-            let (queue, id) = (self.guard.queue.clone(), self.task.id.clone());
+            let queue = self.guard.queue.clone();
+            let id = self.task.id.clone();
             let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
             // If this fails, the attempt expires.
             runtime.spawn(boxed(async move { queue.act(&id, action).await }));
@@ -397,7 +405,8 @@ impl Drop for Attempt {
 
 impl Attempt {
     fn new(task: TaskInfo, guard: ReleaseGuard, until_empty: bool) -> Self {
-        let (renew_at, ends) = (Instant::now() + TTL / 3, Instant::now() + task.limit);
+        let renew_at = Instant::now() + TTL / 3;
+        let ends = Instant::now() + task.limit;
         Attempt { task, guard, renew_at, ends, written: [0; 2], until_empty }
     }
 
@@ -421,7 +430,8 @@ impl Attempt {
     /// worker or was cancelled, or the attempt has reached its limit. A task may run twice anyway,
     /// so the work goes on while no leader answers. Cancel safe.
     pub async fn keep(&mut self) {
-        let (queue, TaskInfo { id, fence, .. }) = (&self.guard.queue, &self.task);
+        let queue = &self.guard.queue;
+        let TaskInfo { id, fence, .. } = &self.task;
         let renewing = async {
             let mut backoff = BACKOFF;
             loop {
@@ -461,7 +471,8 @@ impl Attempt {
         self,
         result: impl Into<Payload>,
     ) -> Result<Option<Attempt>, TaskError> {
-        let (queue, until_empty) = (self.guard.queue.clone(), self.until_empty);
+        let queue = self.guard.queue.clone();
+        let until_empty = self.until_empty;
         let client = &queue.mesh.inner.leaders.client;
         let next = TakeOptions::new(client.context.random(), client.worker_id());
         // An answer that was lost may have had a task.
@@ -508,7 +519,8 @@ impl Attempt {
         next: Option<TakeOptions>,
     ) -> Result<Option<TaskInfo>, TaskError> {
         self.guard.nonce = None;
-        let (queue, mut backoff) = (&self.guard.queue, BACKOFF);
+        let queue = &self.guard.queue;
+        let mut backoff = BACKOFF;
         let has_result = matches!(action, TaskAction::Finish(..));
         loop {
             let outcome = queue.act_and_take(&self.task.id, action.clone(), next).await;

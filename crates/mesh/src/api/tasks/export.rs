@@ -29,15 +29,16 @@ impl Mesh {
 
 /// Runs until the node stops, and does not keep it running. `rounds` ticks while the node holds
 /// blobs of tasks.
-pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) -> Option<()> {
+pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) {
     let mut next = Instant::now();
-    loop {
-        rounds.changed().await.ok()?;
-        let mesh = Mesh::of_node(node.upgrade()?, Scope::Mesh);
+    while rounds.changed().await.is_ok()
+        && let Some(node) = node.upgrade()
+    {
+        let mesh = Mesh::of_node(node, Scope::Mesh);
         let is_needed = mesh.handle().read(|view| {
             view.node.announced_by_members().any(|(_, announced)| announced.protocol < 3)
         });
-        if Instant::now() >= next && is_needed.await? {
+        if Instant::now() >= next && is_needed.await == Some(true) {
             next = Instant::now() + EXPORT_EVERY;
             for mesh in [mesh.region(), mesh] {
                 export(&mesh).await.or_warn("a member of an older release cannot read all tasks");
@@ -54,7 +55,8 @@ async fn export(mesh: &Mesh) -> Result<(), TaskError> {
     };
     for (name, _) in mesh.queues().await? {
         let queue = mesh.queue(&name);
-        let (mut bodies, mut results) = (Vec::new(), Vec::new());
+        let mut bodies = Vec::new();
+        let mut results = Vec::new();
         for task in queue.list(None, 0, usize::MAX).await? {
             match task.state.is_finished() {
                 true => results.extend(task.result.filter(|result| result.stored().is_some())),

@@ -125,20 +125,19 @@ impl Queue {
 
 fn attempt_of(span: Span) -> (String, AttemptInfo) {
     let Span { task, number, fence, node, agent, started_ms, duration_ms, end } = span;
-    let (worker, is_shared, is_prefetched, error, logs) = Default::default();
     let record = AttemptRecord {
         number,
         fence,
         node,
         agent,
-        worker,
-        is_shared,
-        is_prefetched,
+        worker: Default::default(),
+        is_shared: Default::default(),
+        is_prefetched: Default::default(),
         started_ms,
         duration_ms,
         end,
-        error,
-        logs,
+        error: Default::default(),
+        logs: Default::default(),
     };
     (task, record.into())
 }

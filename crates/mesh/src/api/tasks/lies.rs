@@ -49,7 +49,8 @@ impl Mesh {
     /// the only queue that is read meanwhile.
     #[doc(hidden)]
     pub fn lie_about_tasks(&self, queue: &str, lie: Option<Lie>) {
-        let (mesh, queue) = (self.mesh_id(), self.name_of_claim(queue));
+        let mesh = self.mesh_id();
+        let queue = self.name_of_claim(queue);
         let own = Keypair::from_secret(&self.inner.trust.keypair.secret());
         let mut liar = Liar { mesh, queue, own, first_done: None };
         let verifier = &self.inner.leaders.context.verifier;

@@ -82,9 +82,11 @@ impl Queue {
         let written =
             inner.live_logs.write(&(self.name.clone(), fence), stream as usize, offset, bytes);
         if written.ok_or(TaskError::TooManyLogs)? {
-            let (node, scope, name, id) =
-                (Arc::downgrade(inner), *scope, self.name.clone(), id.to_owned());
-            tokio::spawn(boxed(store_when_abandoned(node, (scope, name), id, fence)));
+            let node = Arc::downgrade(inner);
+            let scope = *scope;
+            let name = self.name.clone();
+            let id = id.to_owned();
+            tokio::spawn(boxed(store_when_abandoned(node, scope, name, id, fence)));
         }
         Ok(())
     }
@@ -281,15 +283,18 @@ fn is_end_of(result: &Payload, tail: &Tail) -> bool {
 /// Stores the output of an attempt whose worker was killed. Does not keep the node running.
 async fn store_when_abandoned(
     node: Weak<Running>,
-    (scope, name): (Scope, Name),
+    scope: Scope,
+    name: Name,
     id: String,
     fence: u64,
-) -> Option<()> {
-    let (key, mut stored_ends, mut idle_checks) = ((name.clone(), fence), None, 0);
+) {
+    let key = (name.clone(), fence);
+    let mut stored_ends = None;
+    let mut idle_checks = 0;
     loop {
         sleep(CHECK_EVERY).await;
-        let inner = node.upgrade()?;
-        let ends = inner.live_logs.ends(&key)?;
+        let Some(inner) = node.upgrade() else { return };
+        let Some(ends) = inner.live_logs.ends(&key) else { return };
         if stored_ends == Some(ends) && idle_checks < IDLE_CHECKS {
             idle_checks += 1;
             continue;
@@ -300,11 +305,14 @@ async fn store_when_abandoned(
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
             Ok(_) if stored_ends != Some(ends) => {
                 let is_stored = queue.store_log(&id, fence, None).await.is_ok();
-                (stored_ends, idle_checks) = (is_stored.then_some(ends), 0);
+                stored_ends = is_stored.then_some(ends);
+                idle_checks = 0;
             }
             Err(error) if error.is_transient() => {}
             _ => break,
         }
     }
-    node.upgrade().map(|node| node.live_logs.remove(&key))
+    if let Some(node) = node.upgrade() {
+        node.live_logs.remove(&key);
+    }
 }

@@ -167,7 +167,8 @@ impl Queue {
             if let Some(result) = &mut result {
                 self.store_if_long(result, Purpose::Result).await?;
             }
-            let (has_result, uploads) = (result.is_some(), self.uploads(result.as_deref()));
+            let has_result = result.is_some();
+            let uploads = self.uploads(result.as_deref());
             let request = self.send_action(id, action, next);
             let result = self.with_uploads(&uploads, request).await;
             if let Some(attempt) =
@@ -253,7 +254,8 @@ impl Queue {
     /// # Errors
     /// Fails like [`Queue::get`] if the task is unknown, or this node knows no leaders at all.
     pub async fn wait(&self, id: &str) -> Result<TaskInfo, TaskError> {
-        let (leaders, mut backoff) = (&self.mesh.inner.leaders, BACKOFF);
+        let leaders = &self.mesh.inner.leaders;
+        let mut backoff = BACKOFF;
         loop {
             match self.get(id).await {
                 Ok(task) if task.state.is_finished() => return Ok(task),

@@ -10,25 +10,25 @@ use crate::protocol::tasks::AttemptChange;
 /// What an action does to the attempt with a fence.
 #[derive(Clone, Copy)]
 pub(super) enum Effect {
-    Renews(u64, Duration),
-    Ends(u64, Option<Deed>),
+    Renews { fence: u64, ttl: Duration },
+    Ends { fence: u64, deed: Option<Deed> },
 }
 
 impl Effect {
     pub(super) const fn of(action: &TaskAction) -> Option<Self> {
         let Some((fence, change)) = action.on_attempt() else { return None };
         Some(match change {
-            AttemptChange::Renewed(ttl) => Effect::Renews(fence, ttl),
-            AttemptChange::Finished => Effect::Ends(fence, Some(Deed::TaskFinished)),
-            AttemptChange::Failed => Effect::Ends(fence, Some(Deed::TaskFailed)),
-            AttemptChange::Released => Effect::Ends(fence, None),
+            AttemptChange::Renewed(ttl) => Effect::Renews { fence, ttl },
+            AttemptChange::Finished => Effect::Ends { fence, deed: Some(Deed::TaskFinished) },
+            AttemptChange::Failed => Effect::Ends { fence, deed: Some(Deed::TaskFailed) },
+            AttemptChange::Released => Effect::Ends { fence, deed: None },
         })
     }
 
     pub(super) const fn ended_fence(self) -> Option<u64> {
         match self {
-            Effect::Ends(fence, _) => Some(fence),
-            Effect::Renews(..) => None,
+            Effect::Ends { fence, .. } => Some(fence),
+            Effect::Renews { .. } => None,
         }
     }
 }
@@ -43,20 +43,21 @@ impl Queue {
         if let Some(parent) = task.trace {
             let step = || Step::Attempt(self.name.text.clone(), task.id.clone(), task.attempts);
             let attempt = (self.mesh.scope, task.fence);
-            task.trace = self.mesh.inner.spans.begin_attempt(attempt, (parent, ttl), step);
+            task.trace = self.mesh.inner.spans.begin_attempt(attempt, parent, ttl, step);
         }
         task
     }
 
     pub(super) fn note_action<T>(&self, effect: Effect, result: &Result<T, TaskError>) {
-        let (spans, scope) = (&self.mesh.inner.spans, self.mesh.scope);
+        let spans = &self.mesh.inner.spans;
+        let scope = self.mesh.scope;
         match (effect, result) {
-            (Effect::Renews(fence, ttl), Ok(_)) => spans.renew_attempt((scope, fence), ttl),
-            (Effect::Ends(fence, deed), Ok(_)) => {
+            (Effect::Renews { fence, ttl }, Ok(_)) => spans.renew_attempt((scope, fence), ttl),
+            (Effect::Ends { fence, deed }, Ok(_)) => {
                 deed.into_iter().for_each(|deed| self.count(deed, 1));
                 spans.end_attempt((scope, fence), deed == Some(Deed::TaskFinished));
             }
-            (Effect::Renews(fence, _) | Effect::Ends(fence, _), Err(TaskError::Lost)) => {
+            (Effect::Renews { fence, .. } | Effect::Ends { fence, .. }, Err(TaskError::Lost)) => {
                 spans.end_attempt((scope, fence), false);
             }
             // The worker may try again.

@@ -121,8 +121,8 @@ impl Mesh {
                 .or_warn(UNLISTED)
                 .unwrap_or_default()
             {
-                let (author, written) =
-                    (task.author.map(|author| author.1).unwrap_or_default(), task.added);
+                let author = task.author.map(|author| author.1).unwrap_or_default();
+                let written = task.added;
                 let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();
                 files.extend(stored.filter_map(|(payload, agent)| match payload? {
                     Payload::File(name) if name.starts_with(prefix) => {
@@ -155,7 +155,9 @@ impl Queue {
             PayloadRef::File(name) => name,
         };
         let signed = self.verifier().expected_file(&self.name.region, name);
-        let (mut bytes, mut backoff, began) = (Vec::new(), BACKOFF, Instant::now());
+        let mut bytes = Vec::new();
+        let mut backoff = BACKOFF;
+        let began = Instant::now();
         let mut file = loop {
             let (error, timeout) = match self.mesh.open_file(name).await {
                 Ok(file) if signed.is_none_or(|hash| hash == file.info().hash) => break file,
@@ -190,7 +192,7 @@ impl Queue {
         });
         let target = match all_read_it.await.ok_or(FileError::from(Stopped))? {
             true => Target::Task(purpose.stem(&self.name.text)),
-            false => Target::TaskFile(self.name.text.clone(), purpose),
+            false => Target::TaskFile { queue: self.name.text.clone(), purpose },
         };
         Ok(self.mesh.create_writer(target).await?)
     }

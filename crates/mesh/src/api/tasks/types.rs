@@ -37,8 +37,15 @@ impl NewTask {
     /// A task with the defaults.
     pub fn new(body: impl Into<Payload>) -> Self {
         let limit = Duration::from_secs(30 * 60);
-        let (id, after, priority, delay) = Default::default();
-        NewTask { body: body.into(), id, after, attempts: 3, limit, priority, delay }
+        NewTask {
+            body: body.into(),
+            id: Default::default(),
+            after: Default::default(),
+            attempts: 3,
+            limit,
+            priority: Default::default(),
+            delay: Default::default(),
+        }
     }
 
     /// Sets the priority.
@@ -209,7 +216,8 @@ pub struct WorkerInfo {
 impl From<WorkerRow> for WorkerInfo {
     fn from(WorkerRow { queue, node, agent, key, mut tasks, failures, pause }: WorkerRow) -> Self {
         tasks.retain(|id| check_id(id).is_ok());
-        let (queue, agent) = (checked_name(queue), checked_name(agent));
+        let queue = checked_name(queue);
+        let agent = checked_name(agent);
         WorkerInfo { queue, node: NodeId(node), agent, id: key, tasks, failures, pause }
     }
 }

@@ -280,7 +280,8 @@ impl Queue {
         source: Source,
     ) -> Result<Vec<[Verdict; 2]>, ClaimError> {
         let distinct = origins.iter().flat_map(|(task, result)| [*task, result.flatten()]);
-        let (distinct, queue) = (BTreeSet::from_iter(distinct.flatten()), self.name.text.clone());
+        let distinct = BTreeSet::from_iter(distinct.flatten());
+        let queue = self.name.text.clone();
         let worker = (source == Source::Take).then(|| Arc::clone(&self.authors));
         let judged = self.mesh.handle().read_now(move |view| {
             let judge = |origin: Origin| origin.judge(view.node, &queue, worker.as_deref());
@@ -314,7 +315,8 @@ impl Queue {
     ) -> BoxFuture<'_, Result<Vec<TaskInfo>, ClaimError>> {
         Box::pin(async move {
             let origins: Vec<_> = tasks.iter().map(|task| self.origins(task, source)).collect();
-            let (mut deadline, mut backoff) = (None, BACKOFF);
+            let mut deadline = None;
+            let mut backoff = BACKOFF;
             let verdicts = loop {
                 let verdicts = self.verdicts(&mut tasks, &origins, source).await?;
                 let may_be_lag = verdicts
@@ -362,25 +364,35 @@ fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
     let Details { signature, result_signature, .. } = &task.details;
     let [body_hash, result_hash] = [signature, result_signature].map(|it| it.as_ref()?.file);
     let mut info = TaskInfo::from(task);
-    (info.is_signed, info.body_hash) = (of_task == Ok(true), body_hash);
-    (info.is_result_signed, info.result_hash) = (of_result == Ok(true), result_hash);
+    info.is_signed = of_task == Ok(true);
+    info.body_hash = body_hash;
+    info.is_result_signed = of_result == Ok(true);
+    info.result_hash = result_hash;
     if !info.is_signed {
-        (info.author, info.added) = (None, None);
+        info.author = None;
+        info.added = None;
     }
     let rejection = match (of_task, of_result) {
         (Err(cause), _) => {
-            (info.body, info.body_hash) = (Payload::Bytes(Vec::new()), None);
-            (info.after, info.trace) = (Vec::new(), None);
+            info.body = Payload::Bytes(Vec::new());
+            info.body_hash = None;
+            info.after = Vec::new();
+            info.trace = None;
             Rejection { of_result: false, cause }
         }
         (_, Err(cause)) => Rejection { of_result: true, cause },
         _ => return info,
     };
-    (info.result, info.result_hash, info.is_result_signed) = (None, None, false);
-    (info.node, info.agent, info.history) = (None, String::new(), Vec::new());
+    info.result = None;
+    info.result_hash = None;
+    info.is_result_signed = false;
+    info.node = None;
+    info.agent = String::new();
+    info.history = Vec::new();
     if info.state == TaskState::Done {
         info.state = TaskState::Failed;
     }
-    (info.error, info.rejected) = (Some(rejection.to_string()), Some(rejection));
+    info.error = Some(rejection.to_string());
+    info.rejected = Some(rejection);
     info
 }

@@ -94,7 +94,7 @@ impl Client {
     }
 
     /// Notes the result of a claim.
-    pub(crate) fn note_result(&self, region: &str, result: &Result<Option<u64>, ClaimError>) {
+    pub(super) fn note_result(&self, region: &str, result: &Result<Option<u64>, ClaimError>) {
         let now = Instant::now();
         self.probes.of(region).send_modify(|known| match result {
             Ok(_) | Err(ClaimError::Taken(_) | ClaimError::Lost | ClaimError::Full) => {

@@ -23,7 +23,7 @@ use crate::protocol::{Announcement, Command, Term, VoterAddress};
 const TICK_EVERY: Duration = Duration::from_secs(30);
 
 /// Waits until `voter` leads a majority. Fails if it has stopped.
-pub(crate) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
+pub(super) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
     while !voter.has_quorum() {
         if voter.raft.metrics().borrow().state.is_leader() && voter.runs() {
             sleep(voter.context.settings.heartbeat).await;
@@ -42,7 +42,7 @@ pub(crate) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
 }
 
 /// Announces the group whenever it changes, and advances the clock of its table.
-pub(crate) async fn announce_and_tick(voter: Arc<Voter>) {
+pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
     // After a restart, only the last announcement has the origin of the group.
     voter.context.announcements.read().await;

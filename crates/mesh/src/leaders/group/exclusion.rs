@@ -27,17 +27,17 @@ fn excluded(node: &Node) -> Excluded {
 }
 
 /// Changes when a node may have been frozen, unfrozen or denied.
-pub(crate) async fn exclusion_changes(context: &Context) -> Option<watch::Receiver<u64>> {
+pub(super) async fn exclusion_changes(context: &Context) -> Option<watch::Receiver<u64>> {
     context.handle.read(|view| view.trust().changes()).await
 }
 
-pub(crate) async fn excluded_nodes(context: &Context) -> Option<Excluded> {
+pub(super) async fn excluded_nodes(context: &Context) -> Option<Excluded> {
     context.handle.read(|view| excluded(view.node)).await
 }
 
 /// Gives the table the list `excluded` if it has another, and applies it to all tasks. Before
 /// version 3, the table knows no authors.
-pub(crate) async fn apply_exclusions(voter: &Voter, excluded: &Excluded) {
+pub(super) async fn apply_exclusions(voter: &Voter, excluded: &Excluded) {
     let is_due = {
         let table = &voter.log.state().table;
         table.version() >= 3 && table.is_open && !table.tasks.excludes(excluded)

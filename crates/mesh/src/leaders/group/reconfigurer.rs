@@ -39,7 +39,7 @@ const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// A node that could not join is not asked again for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 /// How long a change of the voters may take.
-pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// From this many candidates on, the group of the mesh has five voters instead of three.
 const FIVE_VOTERS_FROM: usize = 15;
 

@@ -11,7 +11,7 @@ use crate::protocol::Command;
 
 /// Removes the candidates of other regions from `all` while the log has tasks of this one.
 /// Returns those that it has removed.
-pub(crate) async fn defer_other_regions(
+pub(super) async fn defer_other_regions(
     voter: &Voter,
     all: &mut Vec<Candidate>,
 ) -> Result<Vec<Candidate>, Stopped> {

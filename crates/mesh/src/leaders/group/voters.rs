@@ -130,7 +130,7 @@ impl Voters {
     }
 
     /// Saves the table of `log`, whose voter has stopped, so that its file can be replaced.
-    pub(crate) async fn set_aside(&self, log: &Log) -> io::Result<()> {
+    pub(super) async fn set_aside(&self, log: &Log) -> io::Result<()> {
         self.outgoing.lock()[log.owner.group.scope() as usize] = None;
         self.superseded.save(&self.context, log).await
     }
@@ -194,7 +194,7 @@ impl Voters {
         })
     }
 
-    pub(crate) async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {
+    pub(super) async fn stop_voter(&self, scope: Scope, tasks: &mut JoinSet<()>) {
         let Some(voter) = self.voter(scope) else { return };
         tasks.shutdown().await;
         voter.comparison.end_start();

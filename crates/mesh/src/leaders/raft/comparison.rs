@@ -50,7 +50,7 @@ impl Comparison {
         }
     }
 
-    pub(crate) fn is_asking(&self) -> bool {
+    pub(super) fn is_asking(&self) -> bool {
         *self.stage.borrow() == Stage::Asking
     }
 
@@ -62,12 +62,12 @@ impl Comparison {
     }
 
     /// The copies have answered, or their time is up.
-    pub(crate) fn end_asking(&self) {
+    pub(super) fn end_asking(&self) {
         self.stage.send_replace(Stage::Electing);
     }
 
     /// The log of `node` is a part of this one.
-    pub(crate) fn note_agreement(&self, node: NodeKey) {
+    pub(super) fn note_agreement(&self, node: NodeKey) {
         if let Some(agreed) = &mut *self.agreed.lock() {
             agreed.insert(node);
         }

@@ -39,12 +39,12 @@ use stall::Writes;
 /// The files in the data folder, by scope.
 pub(crate) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
 /// The keys of four rows. The others are the entries, by their index.
-pub(crate) const OWNER: u64 = u64::MAX - 4;
+pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
-pub(crate) const SNAPSHOT: u64 = u64::MAX - 1;
+pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
 /// An entry takes no further command beyond this many bytes. Also the size of a snapshot's chunks.
-pub(crate) const BYTES_PER_REQUEST: usize = 64 << 10;
+pub(super) const BYTES_PER_REQUEST: usize = 64 << 10;
 /// The most bytes of several entries in one append request.
 const BYTES_PER_APPEND: usize = 192 << 10;
 
@@ -99,7 +99,7 @@ impl State {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
 
-    pub(crate) const fn last_applied(&self) -> Option<LogId<VoterId>> {
+    pub(super) const fn last_applied(&self) -> Option<LogId<VoterId>> {
         self.applied.last_log_id
     }
 
@@ -120,7 +120,7 @@ impl State {
     }
 
     /// The same, or the table that the group inherits while its import is incomplete.
-    pub(crate) fn newest_table(&self) -> Table {
+    pub(super) fn newest_table(&self) -> Table {
         let table = self.with_unapplied();
         if table.is_open { table } else { self.inherited.clone() }
     }

@@ -77,13 +77,13 @@ async fn known_leases(voters: &Voters, scope: Scope) -> Option<SavedClaims> {
 }
 
 /// The epoch of a new group, where `next` follows the last one that is known.
-pub(crate) fn epoch_after_backup(voters: &Voters, next: u16) -> u16 {
+pub(super) fn epoch_after_backup(voters: &Voters, next: u16) -> u16 {
     if voters.is_restored() { next.max(1).saturating_add(UNKNOWN_EPOCHS - 1) } else { next }
 }
 
 /// Opens the table with which a new group begins, if it is no copy and the folder was restored.
 /// Returns the time of the backup, if that has claims.
-pub(crate) async fn add_backup_to(voters: &Voters, table: &mut Table) -> io::Result<Option<u64>> {
+pub(super) async fn add_backup_to(voters: &Voters, table: &mut Table) -> io::Result<Option<u64>> {
     let Some(note) = read_note(voters).await?.filter(|_| voters.is_restored()) else {
         return Ok(None);
     };

@@ -17,7 +17,7 @@ use crate::protocol::{NodeKey, RequestError, Rpc, VoterId, typed};
 const MAX_DIALLED: usize = 64;
 
 /// A member for which the group of `scope` works. It may be this node.
-pub(crate) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> Option<NodeKey> {
+pub(super) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> Option<NodeKey> {
     let region = context.region_of(scope).to_owned();
     let voters = context.announced(&region).map(|known| known.voters).unwrap_or_default();
     let mut nodes = BTreeSet::from_iter(voters.iter().map(|voter| voter.node));

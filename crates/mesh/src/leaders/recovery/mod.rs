@@ -165,7 +165,7 @@ impl Recoveries {
 
     /// A copied folder does not vote, because it may lack the end of its log. If it is that of a
     /// single voter, and a member has that end, it goes on like one whose disk went back.
-    pub(crate) async fn resume_copy(self: Arc<Self>, closed: Log) {
+    pub(super) async fn resume_copy(self: Arc<Self>, closed: Log) {
         let scope = closed.owner.group.scope();
         let own = closed.state().end();
         if !closed.state().members().voter_ids().eq([closed.owner.id]) {

@@ -74,7 +74,7 @@ impl Offers {
 impl Recoveries {
     /// Collects the offers once no other recovery goes first. Returns `None` if one has started a
     /// working group after `epoch`.
-    pub(crate) async fn take_turn(
+    pub(super) async fn take_turn(
         &self,
         scope: Scope,
         epoch: Option<u16>,
@@ -145,7 +145,7 @@ impl Recoveries {
     }
 
     /// The newest among the own copy and those that were offered, and the node that had it.
-    pub(crate) async fn newest_copy(
+    pub(super) async fn newest_copy(
         &self,
         scope: Scope,
         offers: &Offers,

@@ -31,7 +31,7 @@ pub(crate) async fn check_may_found(
 }
 
 /// Signs with the `given` key, else with the operator's key of this node, else as an admin.
-pub(crate) async fn sign_group(
+pub(super) async fn sign_group(
     context: &Context,
     group: &mut GroupId,
     given: Option<&Keypair>,

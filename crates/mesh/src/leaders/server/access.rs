@@ -35,7 +35,7 @@ pub(crate) async fn rights_of(context: &Context, from: &Caller) -> Result<Rights
 }
 
 /// A node acts only for its own agents.
-pub(crate) fn check_holder(from: &Caller, holder: &Holder) -> Result<(), RefusalCause> {
+pub(super) fn check_holder(from: &Caller, holder: &Holder) -> Result<(), RefusalCause> {
     if holder.node == from.node.0 { Ok(()) } else { Err(RefusalCause::OtherHolder) }
 }
 
@@ -55,12 +55,12 @@ pub(crate) fn check_name(voter: &Voter, from: &Caller, name: &Name) -> Result<()
 }
 
 /// Checks that `table` still has the region of `name`.
-pub(crate) fn check_decides(table: &Table, name: &Name) -> Result<(), RefusalCause> {
+pub(super) fn check_decides(table: &Table, name: &Name) -> Result<(), RefusalCause> {
     if table.decides(&name.region) { Ok(()) } else { Err(RefusalCause::OtherGroup) }
 }
 
 /// Lets an action on a claim into the log.
-pub(crate) fn admit_claim(
+pub(super) fn admit_claim(
     voter: &Voter,
     from: &Caller,
     rights: &Rights,
@@ -78,7 +78,7 @@ pub(crate) fn admit_claim(
 }
 
 /// Lets a request into the log, perhaps in a narrower form.
-pub(crate) async fn admit_task_request(
+pub(super) async fn admit_task_request(
     voter: &Voter,
     from: &Caller,
     rights: &Rights,

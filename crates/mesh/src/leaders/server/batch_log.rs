@@ -69,7 +69,7 @@ pub(crate) fn describe_query(query: &Query) -> String {
     }
 }
 
-pub(crate) fn describe_claim(name: &Name, action: Action) -> String {
+pub(super) fn describe_claim(name: &Name, action: Action) -> String {
     let kind = match action {
         Action::Take(_) => "take claim",
         Action::Renew(_) => "renew claim",
@@ -79,7 +79,7 @@ pub(crate) fn describe_claim(name: &Name, action: Action) -> String {
     describe(kind, name)
 }
 
-pub(crate) fn describe_task_request(request: &TaskRequest) -> String {
+pub(super) fn describe_task_request(request: &TaskRequest) -> String {
     let kind = match &request.op {
         TaskOp::Add { .. } | TaskOp::Submit { .. } => "add tasks to",
         TaskOp::Take { .. } | TaskOp::TakeAs { .. } | TaskOp::Prefetch { .. } => "take task of",

@@ -78,7 +78,7 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
 
 /// Replaces the items that would change nothing, or that readers would reject, by their
 /// outcomes. Fails if this voter cannot tell.
-pub(crate) async fn screen_merge(
+pub(super) async fn screen_merge(
     voter: &Voter,
     queue: &Name,
     merge: &mut Merge,

@@ -31,7 +31,7 @@ pub(crate) struct WaitingPrefetches(Mutex<BTreeMap<Name, VecDeque<WaitingPrefetc
 
 impl WaitingPrefetches {
     /// Removes one prefetch for each task that `requests` add.
-    pub(crate) fn served_by(&self, requests: &[TaskRequest]) -> Vec<WaitingPrefetch> {
+    pub(super) fn served_by(&self, requests: &[TaskRequest]) -> Vec<WaitingPrefetch> {
         let mut queues = self.0.lock();
         let mut served = Vec::new();
         for request in requests {
@@ -120,7 +120,7 @@ impl Drop for Registration<'_> {
 
 /// Waits until the `pending` prefetches are confirmed or given back. The timeout is reached only if
 /// the node of a worker does not answer.
-pub(crate) async fn until_settled(voter: &Voter, pending: &[Pending]) {
+pub(super) async fn until_settled(voter: &Voter, pending: &[Pending]) {
     if !pending.is_empty() {
         let is_settled = |tasks: &Tasks| pending.iter().all(|it| tasks.is_settled(it));
         until_tasks(voter, voter.context.settings.failover / 2, is_settled).await;

@@ -62,7 +62,7 @@ impl QueueService {
 
     /// Returns a result for each request. Those whose outcome depends on prefetched tasks wait
     /// until these are confirmed or given back.
-    pub(crate) async fn on_requests(
+    pub(super) async fn on_requests(
         &self,
         all: Vec<Checked>,
     ) -> Vec<Result<Outcome, RefusalCause>> {
@@ -247,7 +247,7 @@ impl QueueService {
     }
 
     /// The connection between a worker and its node has ended.
-    pub(crate) fn on_disconnect(&self, name: &Name, holder: &Holder, worker: u64) {
+    pub(super) fn on_disconnect(&self, name: &Name, holder: &Holder, worker: u64) {
         let state = self.voter.log.state();
         self.workers.lock().on_disconnect(&state.table.tasks, name, holder, worker);
     }

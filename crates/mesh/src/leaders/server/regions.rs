@@ -13,7 +13,7 @@ use crate::leaders::refusal::RefusalCause;
 use crate::protocol::tasks::TaskRequest;
 
 /// Refuses a request that would store a task outside its region.
-pub(crate) async fn keep_in_region(
+pub(super) async fn keep_in_region(
     voter: &Voter,
     from: &Caller,
     TaskRequest { name, op, .. }: &TaskRequest,

@@ -153,7 +153,7 @@ impl View<'_> {
 impl Workers {
     /// Records a request for a task, and fills in its fields about other workers. Returns the
     /// worker's pause, if it has one.
-    pub(crate) fn on_take(
+    pub(super) fn on_take(
         &mut self,
         tasks: &Tasks,
         name: &Name,
@@ -197,7 +197,7 @@ impl Workers {
 
     /// Does the same for a prefetch, and returns whether the worker may get a task. It keeps the
     /// worker's own nonce, because giving a prefetched task back does not mean that it stops.
-    pub(crate) fn on_prefetch(
+    pub(super) fn on_prefetch(
         &mut self,
         tasks: &Tasks,
         name: &Name,
@@ -226,7 +226,7 @@ impl Workers {
 
     /// Whether a worker that has just arrived has to wait, because a lease has expired. If the
     /// cause was the network, the holder is back too, and its renewal must come first.
-    pub(crate) fn yields_to_holder(
+    pub(super) fn yields_to_holder(
         &self,
         tasks: &Tasks,
         name: &Name,
@@ -299,7 +299,7 @@ impl Workers {
     }
 
     /// A worker has withdrawn its request, so it is about to stop.
-    pub(crate) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
+    pub(super) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
         let workers = self.queues.get_mut(name).into_iter().flat_map(BTreeMap::values_mut);
         workers
             .filter(|worker| worker.holder == *holder)
@@ -307,7 +307,7 @@ impl Workers {
     }
 
     /// The connection between the worker with this `id` and its node has ended.
-    pub(crate) fn on_disconnect(&mut self, tasks: &Tasks, name: &Name, holder: &Holder, id: u64) {
+    pub(super) fn on_disconnect(&mut self, tasks: &Tasks, name: &Name, holder: &Holder, id: u64) {
         let key = worker_key(holder, id);
         // After an election, a busy worker is known only by its tasks.
         let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.as_ref());
@@ -321,7 +321,7 @@ impl Workers {
     }
 
     /// A worker renews its attempt with `fence` at the task `id`, so it is connected.
-    pub(crate) fn on_renew(&mut self, tasks: &Tasks, name: &Name, id: &str, fence: u64) {
+    pub(super) fn on_renew(&mut self, tasks: &Tasks, name: &Name, id: &str, fence: u64) {
         let last = tasks.queue(name).and_then(|queue| queue.find(id)?.details.history.last());
         let key = last.filter(|last| last.fence == fence).map(|last| last.worker);
         if let Some(worker) = key.and_then(|key| self.find(name, key)) {
@@ -330,7 +330,7 @@ impl Workers {
     }
 
     /// The table has accepted the end of an attempt.
-    pub(crate) fn on_report(&mut self, tasks: &Tasks, report: &AttemptReport, now: Instant) {
+    pub(super) fn on_report(&mut self, tasks: &Tasks, report: &AttemptReport, now: Instant) {
         let Some(task) = tasks.queue(&report.queue).and_then(|queue| queue.find(&report.id)) else {
             return;
         };
@@ -433,7 +433,7 @@ impl Worker {
 }
 
 /// Removes the workers whose nodes are offline. Their tasks stay held until the leases end.
-pub(crate) async fn without_offline(
+pub(super) async fn without_offline(
     context: &Context,
     mut rows: Vec<WorkerRow>,
 ) -> Result<Vec<WorkerRow>, Stopped> {

@@ -122,6 +122,6 @@ fn send(task: &mut TaskContext<'_>, handle: NodeHandle, to: NodeId, question: Ou
             let inboxes = Arc::clone(&task.effects.inboxes);
             Tried::Sent(PendingAnswer { handle, inboxes, to, id: Some(id), answered })
         }
-        Tried::Later(at, question) => Tried::Later(at, question),
+        Tried::Later { at, question } => Tried::Later { at, question },
     })
 }

@@ -12,7 +12,7 @@ use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
 /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
 /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
 /// and the last one gets the votes of those before it.
-pub(crate) async fn resign(voter: &Voter, absent: &[NodeKey]) {
+pub(super) async fn resign(voter: &Voter, absent: &[NodeKey]) {
     let context = &voter.context;
     let Some(vote) = voter.leads() else { return };
     let failover = context.settings.failover;

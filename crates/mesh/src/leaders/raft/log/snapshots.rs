@@ -45,7 +45,7 @@ pub(crate) struct Growth {
 impl State {
     /// Counts an entry, and returns whether a snapshot is due. A large snapshot is taken less
     /// often, so that the cost per entry does not grow with the number of tasks.
-    pub(crate) fn count_entry(&mut self, length: usize) -> bool {
+    pub(super) fn count_entry(&mut self, length: usize) -> bool {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
         *bytes += length + BYTES_PER_ENTRY;
@@ -54,7 +54,7 @@ impl State {
 }
 
 /// Appends the parts of the snapshot that ends at `index`.
-pub(crate) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Result<(), redb::Error> {
+pub(super) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Result<(), redb::Error> {
     let parts = match file.begin_read()?.open_table(PARTS) {
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(()),
         parts => parts?,
@@ -92,7 +92,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 
 impl Log {
     /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
-    pub(crate) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
+    pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.meta.last_log_id;
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };

@@ -51,7 +51,7 @@ impl State {
 }
 
 impl Log {
-    pub(crate) async fn write_vote(&self, vote: Vote<VoterId>) -> io::Result<()> {
+    pub(super) async fn write_vote(&self, vote: Vote<VoterId>) -> io::Result<()> {
         let mut order = self.order.lock().await;
         order.check()?;
         order.allows_background = false;
@@ -60,7 +60,7 @@ impl Log {
     }
 
     /// Returns when the entries are on disk, or when they are being written in the background.
-    pub(crate) async fn write_entries(&self, entries: Vec<Entry<Types>>) -> io::Result<()> {
+    pub(super) async fn write_entries(&self, entries: Vec<Entry<Types>>) -> io::Result<()> {
         let mut order = Arc::clone(&self.order).lock_owned().await;
         order.check()?;
         let mut rows = Vec::from_iter(entries.iter().map(|it| (it.log_id.index, encode(it))));
@@ -88,7 +88,7 @@ impl Log {
         Ok(())
     }
 
-    pub(crate) async fn remove_entries_from(&self, index: u64) -> io::Result<()> {
+    pub(super) async fn remove_entries_from(&self, index: u64) -> io::Result<()> {
         let order = self.order.lock().await;
         order.check()?;
         self.state().entries.split_off(&index);

@@ -20,7 +20,7 @@ const MAX_DOUBLINGS: u32 = 3;
 impl Voter {
     /// For how long the leader has to be silent before it is replaced. If none is known, the
     /// slowest link within the nearest majority decides.
-    pub(crate) async fn election_timeout(&self) -> Duration {
+    pub(super) async fn election_timeout(&self) -> Duration {
         let leader = self.raft.metrics().borrow().current_leader;
         let needed = self.members().voter_ids().count() / 2;
         let mut rtts = Vec::new();
@@ -38,7 +38,7 @@ impl Voter {
 
     /// Gives an election `time` to end before the next one, and more if earlier ones have failed.
     /// Slow disks would otherwise never finish one.
-    pub(crate) fn await_election(&self, time: Duration) {
+    pub(super) fn await_election(&self, time: Duration) {
         let mut timers = self.timers.lock();
         let doublings = timers.elections.min(MAX_DOUBLINGS);
         timers.elections = doublings + 1;
@@ -151,7 +151,7 @@ impl Voter {
     }
 
     /// Campaigns at once, because the leader with the vote `of_leader` has resigned.
-    pub(crate) async fn campaign_as_successor(
+    pub(super) async fn campaign_as_successor(
         &self,
         of_leader: Vote<VoterId>,
     ) -> Result<(), RefusalCause> {

@@ -81,8 +81,13 @@ impl State {
             let (&oldest, _) = idle.min_by_key(|(_, sought)| sought.not_before)?;
             self.sought.remove(&oldest);
         }
-        let (named, failed) = Default::default();
-        let new = Sought { named, failed, search: None, failures: 0, not_before: now };
+        let new = Sought {
+            named: Default::default(),
+            failed: Default::default(),
+            search: None,
+            failures: 0,
+            not_before: now,
+        };
         Some(self.sought.entry(node).or_insert(new))
     }
 
