@@ -235,7 +235,8 @@ pub(crate) struct Changes {
 }
 
 pub(crate) fn changes(prefix: Name, since: Option<Position>) -> Typed<Changes, Query> {
-    typed!(Query::Changes { prefix, since }, Answer::Changes { page, next } => Changes { page, next })
+    let query = Query::Changes { prefix, since };
+    typed!(query, Answer::Changes { page, next } => Changes { page, next })
 }
 
 pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {

@@ -170,6 +170,7 @@ pub struct AttemptInfo {
     pub(super) logs: Option<Box<Logs>>,
 }
 
+#[doc(hidden)]
 impl From<AttemptRecord> for AttemptInfo {
     fn from(record: AttemptRecord) -> Self {
         AttemptInfo {
@@ -206,6 +207,7 @@ pub struct WorkerInfo {
     pub pause: Option<Duration>,
 }
 
+#[doc(hidden)]
 impl From<WorkerRow> for WorkerInfo {
     fn from(WorkerRow { queue, node, agent, key, mut tasks, failures, pause }: WorkerRow) -> Self {
         tasks.retain(|id| check_id(id).is_ok());
@@ -219,6 +221,7 @@ fn checked_name(name: String) -> String {
     if is_name(&name) { name } else { String::new() }
 }
 
+#[doc(hidden)]
 impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let state = task.state();

@@ -226,12 +226,12 @@ proptest! {
             let task = leader.bench.0.tasks.queues.get(&name()).and_then(|queue| queue.find(&id));
             let fence = task.map_or(0, |task| task.fence);
             let logs = logs([stored(b), stored(a)]);
-            let others = usize::from(b % 3);
+            let others = &[1, 2].map(|n| u64::from(a + n) % 3)[..usize::from(b % 3)];
             match kind {
                 0 => drop(leader.submit(TaskSpec { body: stored(b), ..spec(&id, &[]) }, schedule)),
                 1 => drop(leader.submit(spec(&id, &[&id_of(b)]), schedule)),
                 2 | 3 => drop(leader.submit(spec(&id, &[&batch]), schedule)),
-                4..=6 => drop(leader.ask((a % 3).into(), &[1, 2].map(|n| u64::from(a + n) % 3)[..others])),
+                4..=6 => drop(leader.ask((a % 3).into(), others)),
                 7 | 8 => drop(leader.bench.act(&id, Finish(fence, stored(b)))),
                 9 if b < 3 => drop(leader.bench.act(&id, Fail(fence, "e".into()))),
                 9 => drop(leader.bench.act(&id, Renew(fence, TTL))),
