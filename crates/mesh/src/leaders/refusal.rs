@@ -110,6 +110,14 @@ impl From<Stopped> for RefusalCause {
 }
 
 impl RefusalCause {
+    /// Converts an error of the own disk, and logs it as a warning with the message `what`.
+    pub(crate) fn warn_of_disk(what: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |error| {
+            tracing::warn!(target: "knhk_mesh", %error, "{what}");
+            RefusalCause::Disk(error)
+        }
+    }
+
     /// What the caller is told. Without an outcome, it tries again.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
         match self {

@@ -15,7 +15,7 @@ const COALESCE: Duration = Duration::from_millis(100);
 struct LeaseKey {
     agent: String,
     name: String,
-    /// The nonce of a claim or a path, or the fence of a task, which tells leases of one name apart.
+    /// The nonce of a claim or a path, or the fence of a task.
     id: u64,
 }
 

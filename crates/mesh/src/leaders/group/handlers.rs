@@ -101,9 +101,10 @@ impl Voters {
         other: LogEnd,
     ) -> Result<Answer, RefusalCause> {
         let _tasks = self.tasks[group.scope() as usize].lock().await;
-        let log = self.own_log(group.scope()).await.inspect_err(
-            |error| tracing::warn!(target: "knhk_mesh", %error, "the log of claims cannot be read"),
-        )?;
+        let log = self
+            .own_log(group.scope())
+            .await
+            .map_err(RefusalCause::warn_of_disk("the log of claims cannot be read"))?;
         let voter = self.voter(group.scope());
         let leads = voter.as_ref().is_some_and(|voter| voter.has_quorum());
         let started_alone = voter.and_then(|voter| voter.comparison.started_alone());
@@ -131,9 +132,10 @@ impl Voters {
         id: VoterId,
     ) -> Result<Answer, RefusalCause> {
         let mut tasks = self.tasks[group.scope() as usize].lock().await;
-        let log = self.own_log(group.scope()).await.inspect_err(
-            |error| tracing::warn!(target: "knhk_mesh", %error, "the log of claims cannot be read"),
-        )?;
+        let log = self
+            .own_log(group.scope())
+            .await
+            .map_err(RefusalCause::warn_of_disk("the log of claims cannot be read"))?;
         if let Some(log) = log.filter(|log| log.owner.group == *group && log.owner.id == id) {
             let members = log.state().members();
             let mut voters = members.voter_ids().map(|id| members.membership().get_node(&id));
@@ -142,7 +144,9 @@ impl Voters {
             if !is_leader && !voters.all(|node| node == Some(&from)) {
                 return Err(RefusalCause::UnknownSender);
             }
-            self.discard(&log, &mut tasks).await.inspect_err(|error| tracing::warn!(target: "knhk_mesh", %error, "a diverged log cannot be saved"))?;
+            self.discard(&log, &mut tasks)
+                .await
+                .map_err(RefusalCause::warn_of_disk("a diverged log cannot be saved"))?;
         }
         Ok(Answer::Yes)
     }

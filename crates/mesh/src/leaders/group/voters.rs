@@ -216,9 +216,8 @@ impl Voters {
             voter.hear_leader();
             return Ok(voter);
         }
-        if own.is_some()
-            || matches!(self.log_fault(scope), Some(LogFault::Disk { group: of, .. }) if of == group)
-        {
+        let fault = self.log_fault(scope);
+        if own.is_some() || matches!(fault, Some(LogFault::Disk { group: of, .. }) if of == group) {
             // The group may need this log for its majority.
             return Err(io::Error::other("the log waits for its disk"));
         }

@@ -184,7 +184,11 @@ impl Recoveries {
         };
         let copy = match goes_first {
             true => None,
-            false => self.voters.own_copy(scope).await.inspect_err(|error| tracing::warn!(target: "knhk_mesh", %error, "the log of claims cannot be read"))?,
+            false => self
+                .voters
+                .own_copy(scope)
+                .await
+                .map_err(RefusalCause::warn_of_disk("the log of claims cannot be read"))?,
         };
         let copy = copy.map(|copy| copy.position);
         let announced = self.context.announced(region);

@@ -76,10 +76,11 @@ impl WaitingPrefetches {
         let registration = Registration { prefetches: self, request: &request };
         // A task may also be ready already, or become so without being added.
         let has_task = |tasks: &Tasks| tasks.counts_if_no_task_for(&request).is_none();
+        let limit = voter.context.settings.failover / 4;
         let is_ready = tokio::select! {
             biased;
             result = &mut served => return Ok(result.unwrap_or(Err(CommitError::Stopped))?),
-            is_ready = until_tasks(voter, voter.context.settings.failover / 4, has_task) => is_ready,
+            is_ready = until_tasks(voter, limit, has_task) => is_ready,
         };
         if !registration.withdraw() {
             Ok(served.await.unwrap_or(Err(CommitError::Stopped))?)
