@@ -166,7 +166,7 @@ impl Dispatcher {
             }
             Request::Holdings => {
                 let holdings = handle.read(move |view| life::holdings(view, &asker)).await;
-                holdings.ok_or(Stopped)?.map(Answer::Holdings).ok_or(NotHere("those records"))
+                holdings.ok_or(Stopped)?.map(Answer::Holdings).ok_or(RefusalCause::Leaving)
             }
             Request::SeenAt => {
                 let seen =

@@ -53,7 +53,8 @@ impl Mesh {
     /// # Errors
     /// Fails if `address` is not valid, or if it names no receiver or several.
     pub async fn resolve(&self, address: &str) -> Result<Address, SendError> {
-        let (text, agents) = (address.to_owned(), self.inner.agents.clone());
+        let text = address.to_owned();
+        let agents = self.inner.agents.clone();
         let resolved = self.handle().read_now(move |view| resolve(view, &agents, &text));
         match resolved.await.ok_or(FindError::Stopped(Stopped))?? {
             Resolved::To(address) => Ok(address),
@@ -127,7 +128,8 @@ impl Mesh {
         if !is_name(name) {
             return Err(FindError::UnknownAddress(text.into()));
         }
-        let (wanted, agents) = (name.to_owned(), self.inner.agents.clone());
+        let wanted = name.to_owned();
+        let agents = self.inner.agents.clone();
         let located = self.handle().read_now(move |view| {
             let nodes = nodes.unwrap_or_else(|| member_ids(view.node));
             agents.locate(view, &wanted, Goal::Best, &nodes)

@@ -66,13 +66,13 @@ impl FileInfo {
             name,
             size,
             hash,
-            executable: Default::default(),
+            executable: false,
             author,
-            agent: Default::default(),
+            agent: String::new(),
             written,
-            expires: Default::default(),
-            holders: Default::default(),
-            copied: Default::default(),
+            expires: None,
+            holders: Vec::new(),
+            copied: None,
         })
     }
 

@@ -127,7 +127,8 @@ impl Mesh {
         if !self.rights().is_all() {
             Box::pin(self.require_send(address)).await?;
         }
-        let (agents, text) = (self.inner.agents.clone(), address.to_owned());
+        let agents = self.inner.agents.clone();
+        let text = address.to_owned();
         // An address that needs no other node costs no trip of its own.
         let begun = self.handle().begin_question(question, move |view| {
             match resolve(view, &agents, &text) {
@@ -164,7 +165,8 @@ impl Mesh {
             Err(cause) => return Err(self.unanswerable(&to, cause).await?),
         };
         let time = WallMs(wall.0 + began.elapsed().as_millis() as u64);
-        let (id, agent) = (MailId::default(), self.agent.to_string());
+        let id = MailId::default();
+        let agent = self.agent.to_string();
         Ok(DirectMessage { id, sender: to.node, sender_agent: to.agent, agent, time, payload })
     }
 

@@ -29,6 +29,8 @@ pub(crate) enum RefusalCause {
     Stopped,
     #[error("the request is malformed or of a later version: {0}")]
     Malformed(postcard::Error),
+    #[error("this node is leaving the mesh")]
+    Leaving,
     #[error("the caller has too many open requests")]
     TooManyRequests,
     /// The text names what was asked for.
@@ -81,6 +83,12 @@ pub(crate) enum RefusalCause {
 
     #[error("the caller is no voter of the group")]
     UnknownSender,
+    #[error("the caller is not the leader of the group")]
+    SenderNotLeader,
+    #[error("only a voter of the mesh starts a group, and only that of a region")]
+    MayNotFound,
+    #[error("this single voter has just started, and still compares its log with the copies")]
+    Comparing,
     #[error("the caller has another history than this single voter")]
     WouldOverwrite,
     #[error("this voter is transferring its leadership")]
@@ -97,8 +105,10 @@ pub(crate) enum RefusalCause {
     GroupNotAccepted,
     #[error("this node knows of a group, or cannot tell yet")]
     MayKnowGroup,
-    #[error("the voters were not changed in time")]
+    #[error("the change of the voters has failed or timed out")]
     SeatNotReleased,
+    #[error("too many voters are stopping at once")]
+    TooManyStops,
     #[error("long bodies or results have not arrived yet")]
     ContentsMissing,
 }

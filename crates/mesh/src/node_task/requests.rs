@@ -12,12 +12,13 @@ use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::budget::LinkBudgets;
 use super::questions::{Answered, read_answer};
-use crate::dropped::Dropped;
+use crate::refusals::RefusalLog;
 
 /// The shortest time between two dials of a node for requests.
 const DIAL_EVERY: Duration = Duration::from_millis(500);
@@ -40,6 +41,8 @@ pub(crate) struct Requests {
     dialled: BTreeMap<NodeId, Instant>,
     /// The requests of peers, for `dispatch.rs`. They are dropped if too many wait.
     incoming: mpsc::Sender<(Caller, Call)>,
+    /// Logs those that do not fit into that queue.
+    refusals: RefusalLog,
     pub(super) budgets: Arc<LinkBudgets>,
 }
 
@@ -60,7 +63,7 @@ impl Waiter {
 }
 
 impl Requests {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         random: u64,
         incoming: mpsc::Sender<(Caller, Call)>,
         budgets: Arc<LinkBudgets>,
@@ -73,6 +76,7 @@ impl Requests {
             unsent: Vec::new(),
             dialled: BTreeMap::new(),
             incoming,
+            refusals: RefusalLog::default(),
             budgets,
         }
     }
@@ -114,7 +118,10 @@ impl Requests {
     /// Queues the request of a peer for `dispatch.rs`.
     pub(super) fn dispatch(&self, from: Caller, call: &Call) {
         // The peer retries after its timeout.
-        self.incoming.try_send((from, call.clone())).or_debug("a request was dropped");
+        let caller = from.node;
+        if let Err(TrySendError::Full(_)) = self.incoming.try_send((from, call.clone())) {
+            self.refusals.record(caller, "unknown", "too many requests wait at this node");
+        }
     }
 
     /// Gives an answer to its caller, who may have stopped waiting. Returns whether it was the

@@ -130,14 +130,14 @@ fn attempt_of(span: Span) -> (String, AttemptInfo) {
         fence,
         node,
         agent,
-        worker: Default::default(),
-        is_shared: Default::default(),
-        is_prefetched: Default::default(),
+        worker: 0,
+        is_shared: false,
+        is_prefetched: false,
         started_ms,
         duration_ms,
         end,
-        error: Default::default(),
-        logs: Default::default(),
+        error: String::new(),
+        logs: None,
     };
     (task, record.into())
 }

@@ -39,12 +39,12 @@ impl NewTask {
         let limit = Duration::from_secs(30 * 60);
         NewTask {
             body: body.into(),
-            id: Default::default(),
-            after: Default::default(),
+            id: None,
+            after: Vec::new(),
             attempts: 3,
             limit,
-            priority: Default::default(),
-            delay: Default::default(),
+            priority: 0,
+            delay: Duration::ZERO,
         }
     }
 

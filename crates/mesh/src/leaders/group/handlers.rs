@@ -44,7 +44,7 @@ impl Voters {
         running.voter.require_current()?;
         let (reply, outcome) = oneshot::channel();
         let stop = Stop { node: from, for_good, reply };
-        running.stops.try_send(stop).map_err(|_| RefusalCause::SeatNotReleased)?;
+        running.stops.try_send(stop).map_err(|_| RefusalCause::TooManyStops)?;
         match timeout(CHANGE_TIMEOUT, outcome).await {
             Ok(Ok(outcome)) => Ok(Answer::StopOutcome(outcome)),
             _ => Err(RefusalCause::SeatNotReleased),
@@ -142,7 +142,7 @@ impl Voters {
             let is_leader =
                 self.context.announced(&group.region).is_some_and(|it| it.leader == from);
             if !is_leader && !voters.all(|node| node == Some(&from)) {
-                return Err(RefusalCause::UnknownSender);
+                return Err(RefusalCause::SenderNotLeader);
             }
             self.discard(&log, &mut tasks)
                 .await

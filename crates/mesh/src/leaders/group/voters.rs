@@ -1,7 +1,7 @@
 //! The voters of this node, at most one in each scope: starts, replaces and stops them, and finds
 //! their logs.
 
-use std::io::{self};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

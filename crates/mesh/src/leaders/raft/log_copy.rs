@@ -7,9 +7,9 @@ use super::log::Log;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
-use crate::protocol::RequestError;
+
 use crate::protocol::copies::LogPosition;
-use crate::protocol::{NodeKey, typed};
+use crate::protocol::{NodeKey, RequestError, typed};
 
 /// The bytes of a copy in one answer.
 pub(crate) const COPY_PART_BYTES: usize = 128 << 10;

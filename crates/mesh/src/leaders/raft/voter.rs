@@ -86,10 +86,16 @@ struct Timers {
     committed: Option<Vote<VoterId>>,
     /// The vote under which it last began sequences of event ids.
     begun: Option<Vote<VoterId>>,
-    /// The vote under which this voter has resigned, and when it resumes if no other one takes
-    /// over.
-    resigned: Option<(Vote<VoterId>, Instant)>,
+    resigned: Option<Resignation>,
     rng: Rng,
+}
+
+#[derive(Clone, Copy)]
+struct Resignation {
+    /// The vote under which the voter has led.
+    vote: Vote<VoterId>,
+    /// When it leads again, if no other one has taken over.
+    until: Instant,
 }
 
 /// Whether the voter `id` has the log up to `entry`, by the metrics of its leader.
@@ -246,11 +252,11 @@ impl Voter {
     pub(crate) fn pause_leading(&self, vote: Vote<VoterId>) {
         let until = Instant::now() + 2 * self.context.settings.failover;
         self.hear_leader();
-        self.timers.lock().resigned = Some((vote, until));
+        self.timers.lock().resigned = Some(Resignation { vote, until });
     }
 
     fn has_resigned(&self) -> bool {
-        let Some((vote, until)) = self.timers.lock().resigned else { return false };
+        let Some(Resignation { vote, until }) = self.timers.lock().resigned else { return false };
         Instant::now() < until && self.raft.metrics().borrow().vote == vote
     }
 

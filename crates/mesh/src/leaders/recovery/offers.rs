@@ -165,7 +165,7 @@ impl Recoveries {
 
     fn scope_of(&self, region: &str) -> Result<Scope, RefusalCause> {
         let scope = Scope::ALL.into_iter().find(|scope| self.context.region_of(*scope) == region);
-        scope.ok_or(RefusalCause::CallerOutsideRegion)
+        scope.ok_or(RefusalCause::NotHere("the group of that region"))
     }
 
     /// The node `from` wants to recover the group of `region`.

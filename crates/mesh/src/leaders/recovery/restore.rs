@@ -13,9 +13,9 @@ use crate::error::{Stopped, VersionError};
 use crate::fs::blocking;
 use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
-use crate::leaders::merge::sending::item_without_events;
+
 use crate::leaders::merge::sending::{
-    check_may_lead, done_claims, merge_leaving, missing_tasks, of_claims,
+    check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, of_claims,
 };
 use crate::leaders::merge::unmerged::Items;
 use crate::protocol::copies::Origin;

@@ -10,8 +10,8 @@ use crate::dropped::Dropped;
 use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
 use crate::leaders::merge::sending::{merge_table, missing_items};
-use crate::leaders::merge::superseded::SLOTS;
-use crate::leaders::merge::superseded::{Saved, all_items, items_in, regions_in, terms_of};
+
+use crate::leaders::merge::superseded::{SLOTS, Saved, all_items, items_in, regions_in, terms_of};
 use crate::leaders::merge::unmerged::Items;
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::ClaimError;
@@ -40,13 +40,22 @@ pub(crate) async fn review_superseded(voters: &Voters, client: &Client) {
     }
 }
 
+/// Why a copy is not merged yet.
+#[derive(Debug, thiserror::Error)]
+enum NotMerged {
+    #[error("this node has not heard of the copy's group, or of a later one")]
+    UnknownGroup,
+    #[error(transparent)]
+    Leaders(#[from] ClaimError),
+}
+
 /// Merges `copy`. Returns what is left, and the terms of the merge. After an error, it has to be
 /// tried again.
 async fn merge_copy(
     client: &Client,
     scope: Scope,
     copy: &LogCopy,
-) -> Result<(Items, MergeTerms), ClaimError> {
+) -> Result<(Items, MergeTerms), NotMerged> {
     let context = &client.context;
     let known = context.announced(context.region_of(scope));
     let group = known.as_ref().map(|known| ShortGroupId::of(&known.group));
@@ -61,7 +70,7 @@ async fn merge_copy(
         left.extend(all_items(context, scope, copy).into_iter().filter(|_| !is_covered));
     } else if !(is_covered && copy.table.head() == 0) {
         if group < Some(copy.position.group) {
-            return Err(ClaimError::NoLeaders);
+            return Err(NotMerged::UnknownGroup);
         }
         for region in &regions_in(context, scope, copy) {
             // A leader takes the claims of a region only from its members.
@@ -82,7 +91,7 @@ async fn merge_copy(
                     left.extend(missing_items(client, region, &copy.table, &origin).await?);
                 }
                 Err(error) if error.is_transient() || matches!(error, ClaimError::Stopped(_)) => {
-                    return Err(error);
+                    return Err(error.into());
                 }
                 Err(error) => {
                     tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");

@@ -3,6 +3,7 @@
 use knhk_mesh_core::messages::sink::Caller;
 
 use crate::leaders::refusal::RefusalCause;
+use crate::protocol::merge::MergeOutcome;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Action, Name, Outcome, Query};
 use crate::refusals::RefusalLog;
@@ -39,7 +40,7 @@ impl BatchLog {
 
 /// Why the table has not done what a request asked for; `None` if it has, or if a worker merely
 /// finds no task.
-const fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
+fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
     Some(match outcome {
         Outcome::Taken { .. } => "another holder has the claim, or it is done",
         Outcome::Lost => "the caller does not hold it any more",
@@ -50,6 +51,9 @@ const fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
         Outcome::Task(TaskOutcome::State { .. }) => "the state of the task does not allow that",
         Outcome::Task(TaskOutcome::Blocked { .. }) => "a dependency has to be done first",
         Outcome::Task(TaskOutcome::Paused { .. }) => "the worker is paused after its failures",
+        Outcome::Task(TaskOutcome::Merged(all)) if all.contains(&MergeOutcome::Rejected) => {
+            "a merged task or claim has a wrong signature, or its signer lacks the right"
+        }
         _ => return None,
     })
 }
@@ -98,6 +102,8 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         TaskOp::Log { .. } => "store output of task of",
         TaskOp::Clear | TaskOp::ClearOwn => "clear queue",
         TaskOp::Merge { .. } | TaskOp::MergeCopy { .. } => "merge into",
+        TaskOp::Paths { action: Action::Renew(_), .. } => "renew paths under",
+        TaskOp::Paths { action: Action::Release, .. } => "release paths under",
         TaskOp::Paths { .. } => "reserve paths under",
         TaskOp::DoneFor { .. } => "finish claim",
         TaskOp::Reopen => "reopen claim",

@@ -15,7 +15,6 @@ pub(crate) use batch_log::describe_query;
 use std::sync::Arc;
 use std::time::Duration;
 
-use batch_log::describe_task_request;
 use knhk_mesh_core::messages::sink::Caller;
 
 use super::raft::learners::until_copied;
@@ -25,7 +24,7 @@ use super::refusal::{CommitError, RefusalCause};
 use crate::protocol::tasks::TaskRequest;
 use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{admit_claim, admit_task_request, check_decides, check_holder, check_name, rights_of};
-use batch_log::{BatchLog, describe_claim};
+use batch_log::{BatchLog, describe_claim, describe_task_request};
 use queues::QueueService;
 
 /// Answers the queries of members at one voter, while that leads.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_table::{Pending, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -67,7 +68,13 @@ impl WaitingPrefetches {
                     _ => false,
                 };
             let mut queues = self.0.lock();
-            if !may_take || queues.get(name).is_some_and(|all| all.len() >= MAX_WAITING) {
+            let is_full = queues.get(name).is_some_and(|all| all.len() >= MAX_WAITING);
+            if may_take && is_full {
+                let caller = NodeId(holder.node);
+                let request = format_args!("prefetch task of {}", name.text);
+                voter.context.refusals.record(caller, request, "too many prefetches wait");
+            }
+            if !may_take || is_full {
                 return Ok(empty(&table.tasks, &request.name));
             }
             let waiting = queues.entry(name.clone()).or_default();

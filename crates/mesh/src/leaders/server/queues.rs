@@ -106,7 +106,12 @@ impl QueueService {
 
     async fn apply(&self, all: Vec<Checked>) -> Vec<Result<Outcome, RefusalCause>> {
         if !self.voter.has_quorum() {
-            return all.iter().map(|_| Err(CommitError::NoQuorum.into())).collect();
+            // A voter without its majority gives no final answer, so that the caller asks again.
+            let refuse = |checked: Checked| match checked {
+                Err(cause) if cause.outcome().is_none() => Err(cause),
+                _ => Err(CommitError::NoQuorum.into()),
+            };
+            return all.into_iter().map(refuse).collect();
         }
         let Plan { steps, wall_clock, requests } = self.plan(all, self.usable_version().await);
         let (prefetches, replies): (Vec<_>, Vec<_>) = self

@@ -31,15 +31,16 @@ impl Diagnostics {
             let state = voter.log.state();
             let mut queues = state.table.queues();
             all.extend(queues.by_ref().take(MAX_NAMED).map(|(name, counts)| (name.into(), counts)));
-            let rest = queues.map(|(_, counts)| counts).reduce(|mut sum, counts| {
+            let mut rest = None;
+            for (_, counts) in queues {
+                let sum = rest.get_or_insert_with(Counts::default);
                 sum.waiting += counts.waiting;
                 sum.ready += counts.ready;
                 sum.held += counts.held;
                 sum.done += counts.done;
                 sum.failed += counts.failed;
                 sum.cancelled += counts.cancelled;
-                sum
-            });
+            }
             all.extend(rest.map(|counts| (String::new(), counts)));
         }
         all

@@ -52,17 +52,17 @@ impl Voter {
             }
         };
         let enqueued: Vec<_> = all.into_iter().map(enqueue).collect();
-        let mut results = vec![Err(CommitError::Overdue); enqueued.len()];
+        let unanswered =
+            |it: &Result<_, _>| Err(it.as_ref().err().copied().unwrap_or(CommitError::Overdue));
+        let mut results: Vec<_> = enqueued.iter().map(unanswered).collect();
         let mut overdue = pin!(self.until_commit_is_overdue());
         for (result, enqueued) in results.iter_mut().zip(enqueued) {
-            *result = match enqueued {
-                Ok(outcome) => tokio::select! {
-                    biased;
-                    outcome = outcome => outcome.unwrap_or(Err(CommitError::Stopped)),
-                    () = &mut overdue => break,
-                },
-                Err(error) => Err(error),
-            };
+            let Ok(outcome) = enqueued else { continue };
+            tokio::select! {
+                biased;
+                outcome = outcome => *result = outcome.unwrap_or(Err(CommitError::Stopped)),
+                () = &mut overdue => break,
+            }
         }
         results
     }

@@ -48,16 +48,15 @@ impl Voter {
         let context = &self.context;
         let group = &self.log.owner.group;
         if matches!(rpc, Rpc::FoundGroup(_) | Rpc::FoundWith(_)) {
-            if !context.announced("").is_some_and(|mesh| mesh.names(from)) {
-                return Err(RefusalCause::UnknownSender);
-            }
-            if group.region.is_empty() {
-                return Err(RefusalCause::GroupNotAccepted);
-            }
-            return Ok(());
+            let is_mesh_voter = context.announced("").is_some_and(|mesh| mesh.names(from));
+            let may_found = is_mesh_voter && !group.region.is_empty();
+            return if may_found { Ok(()) } else { Err(RefusalCause::MayNotFound) };
         }
         if self.would_overwrite(rpc) {
-            return Err(RefusalCause::WouldOverwrite);
+            return Err(match self.comparison.is_asking() {
+                true => RefusalCause::Comparing,
+                false => RefusalCause::WouldOverwrite,
+            });
         }
         let mut recruiter = self.recruiter.lock();
         if self.knows(from) {
