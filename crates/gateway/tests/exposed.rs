@@ -323,6 +323,8 @@ async fn the_hop_that_refuses_a_call_logs_it_without_its_path() {
     capture();
     rest(send(&pair.host, "GET /s3cret/x", "").await).await;
     logged_once(&["a call to web from 127.0.0.1:", "the path does not begin with the secret"]);
+    rest(send(&pair.host, "GET /s3cret not-http", "").await).await;
+    logged_once(&["a call to web from 127.0.0.1:", "invalid HTTP"]);
 
     rest(pair.send("GET", "/s3cret/../x?s3cret", "").await).await;
     let caller = format!("node {}", pair.bob.mesh.node_id());

@@ -21,6 +21,10 @@ impl Error {
 /// Removes all from the first quote to the last, because serde does not escape what it quotes.
 fn without_quoted(message: &str) -> String {
     let Some((before, rest)) = message.split_once(QUOTES) else { return message.into() };
+    // serde takes that name from our own type.
+    if before.ends_with("missing field ") && rest.matches(QUOTES).count() == 1 {
+        return message.into();
+    }
     let after = rest.rsplit_once(QUOTES).map_or("", |(_, after)| after);
     format!("{before}[...]{after}")
 }

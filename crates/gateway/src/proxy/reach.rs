@@ -149,9 +149,12 @@ impl Endpoint {
     async fn serve_client(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr) {
         // A failure only delays events.
         let _ = socket.set_nodelay(true);
-        let refuse = |error: Error| {
+        let log_refusal = |cause: String| {
             let request = format_args!("a call to {} from {peer}", self.forwarder.address);
-            self.refusals.record("a client on loopback", request, error.cause_for_log());
+            self.refusals.record("a client on loopback", request, cause);
+        };
+        let refuse = |error: Error| {
+            log_refusal(error.cause_for_log());
             failure(error)
         };
         let service = service_fn(|request: Request<Incoming>| {
@@ -159,7 +162,12 @@ impl Endpoint {
             async { Ok::<_, Infallible>(response.await.unwrap_or_else(&refuse)) }
         });
         // After an error, the client has gone, or sees that its response is cut short.
-        let _ = server_builder().serve_connection(TokioIo::new(&mut socket), service).await;
+        let served = server_builder().serve_connection(TokioIo::new(&mut socket), service).await;
+        if let Err(error) = served
+            && error.is_parse()
+        {
+            log_refusal(error.to_string());
+        }
         let _ = socket.shutdown().await;
         let _ = timeout(LINGER, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
     }

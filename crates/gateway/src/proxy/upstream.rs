@@ -39,10 +39,13 @@ pub(crate) async fn serve(
     accepted: Accepted,
 ) {
     let Accepted { node, agent, stream: Stream { io, status }, .. } = accepted;
-    let refuse = |error: Error| {
+    let log_refusal = |cause: String| {
         let by = if agent.is_empty() { "" } else { " by " };
         let request = format_args!("a call{by}{agent} to the server at {}", server.authority);
-        refusals.record(format_args!("node {node}"), request, error.cause_for_log());
+        refusals.record(format_args!("node {node}"), request, cause);
+    };
+    let refuse = |error: Error| {
+        log_refusal(error.cause_for_log());
         failure(error)
     };
     let service = service_fn(|request: Request<Incoming>| {
@@ -54,7 +57,11 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         _ = status.ended() => {}
-        _ = connection => {}
+        served = connection => {
+            if let Some(error) = served.err().filter(hyper::Error::is_parse) {
+                log_refusal(error.to_string());
+            }
+        }
     }
 }
 
@@ -69,7 +76,7 @@ async fn forward(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let rest = request.uri().path().strip_prefix(STREAM_PATH);
-    let path = server.path_for(rest.ok_or_else(|| Error::no_such_path(request.uri().path()))?)?;
+    let path = server.path_for(rest.ok_or_else(|| Error::no_such_path("that path"))?)?;
     retarget(&mut request, &server.authority, &path)?;
     let headers = request.headers_mut();
     remove_headers(headers, |name| {

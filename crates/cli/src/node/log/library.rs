@@ -24,15 +24,15 @@ impl LibraryEvents {
     /// peers can cause, of which there may be many.
     pub(crate) fn collect() -> Self {
         let (events, waiting) = sync_channel(QUEUE_CAPACITY);
-        let verbose = verbose_targets(&std::env::var("RUST_LOG").unwrap_or_default());
+        let filter = Filter::from_environment();
         // A process runs one command, so it has no subscriber yet.
-        let _ = tracing::subscriber::set_global_default(Forwarder { events, verbose });
+        let _ = tracing::subscriber::set_global_default(Forwarder { events, filter });
         LibraryEvents(waiting)
     }
 
     /// For commands that have no log of their own: writes the events only if `RUST_LOG` asks.
     pub(crate) fn write_on_request(log: Log) {
-        if !verbose_targets(&std::env::var("RUST_LOG").unwrap_or_default()).is_empty() {
+        if Filter::from_environment().has_verbose_target() {
             LibraryEvents::collect().write_to(log);
         }
     }
@@ -55,19 +55,46 @@ impl LibraryEvents {
     }
 }
 
-/// The prefixes of the targets of this project for which `filter` asks for the level `debug`. It
-/// has the usual form of `RUST_LOG`: `LEVEL`, `TARGET=LEVEL` or `TARGET`, separated by commas.
-fn verbose_targets(filter: &str) -> Vec<String> {
-    let verbose_target = |directive: &str| {
-        let (target, level) = match directive.split_once('=') {
-            Some(both) => both,
-            None if directive.starts_with(PROJECT) => (directive, "debug"),
-            None => (PROJECT, directive),
+/// What `RUST_LOG` says about the `debug` events of this project.
+#[derive(Default)]
+struct Filter(Vec<Directive>);
+
+struct Directive {
+    /// How the targets begin; empty for all.
+    prefix: String,
+    is_verbose: bool,
+}
+
+impl Filter {
+    fn from_environment() -> Self {
+        Filter::parse(&std::env::var("RUST_LOG").unwrap_or_default())
+    }
+
+    /// Reads `LEVEL`, `TARGET=LEVEL` or `TARGET`, separated by commas.
+    fn parse(text: &str) -> Self {
+        let directive = |text: &str| {
+            let (prefix, level) = match text.split_once('=') {
+                Some(both) => both,
+                None if text.starts_with(PROJECT) => (text, "debug"),
+                None => ("", text),
+            };
+            let is_verbose = level.parse::<LevelFilter>().ok()? >= LevelFilter::DEBUG;
+            let is_ours = prefix.is_empty() || prefix.starts_with(PROJECT);
+            is_ours.then(|| Directive { prefix: prefix.into(), is_verbose })
         };
-        let is_verbose = level.parse().is_ok_and(|level: Level| level >= Level::DEBUG);
-        (is_verbose && target.starts_with(PROJECT)).then(|| target.to_owned())
-    };
-    filter.split(',').map(str::trim).filter_map(verbose_target).collect()
+        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+        Filter(parts.filter_map(directive).collect())
+    }
+
+    /// The directive with the longest prefix decides.
+    fn is_verbose(&self, target: &str) -> bool {
+        let matching = self.0.iter().filter(|directive| target.starts_with(&directive.prefix));
+        matching.max_by_key(|directive| directive.prefix.len()).is_some_and(|it| it.is_verbose)
+    }
+
+    fn has_verbose_target(&self) -> bool {
+        self.is_verbose(PROJECT) || self.0.iter().any(|it| it.is_verbose && !it.prefix.is_empty())
+    }
 }
 
 #[derive(PartialEq, Debug)]
@@ -104,19 +131,18 @@ impl Visit for Entry {
 /// Takes the events of this project's crates, and ignores spans.
 struct Forwarder {
     events: SyncSender<Entry>,
-    /// The prefixes of the targets whose `debug` events it takes too.
-    verbose: Vec<String>,
+    filter: Filter,
 }
 
 impl Subscriber for Forwarder {
     fn enabled(&self, of: &Metadata<'_>) -> bool {
-        let is_verbose = self.verbose.iter().any(|prefix| of.target().starts_with(prefix));
+        let is_verbose = self.filter.is_verbose(of.target());
         let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
         of.is_event() && *of.level() <= finest && of.target().starts_with(PROJECT)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(if self.verbose.is_empty() { LevelFilter::INFO } else { LevelFilter::DEBUG })
+        Some(if self.filter.has_verbose_target() { LevelFilter::DEBUG } else { LevelFilter::INFO })
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -146,12 +172,19 @@ mod tests {
 
     #[test]
     fn rust_log_selects_the_debug_events_of_this_project() {
-        for filter in ["debug", "DEBUG", "trace", "knhk_mesh", "quinn=off, knhk_mesh=debug"] {
-            assert_eq!(verbose_targets(filter), ["knhk_mesh"], "{filter}");
+        let selects = |text: &str| {
+            let filter = Filter::parse(text);
+            let selected = ["knhk_mesh", "knhk_mesh::refusals"].map(|it| filter.is_verbose(it));
+            assert_eq!(filter.has_verbose_target(), selected.contains(&true), "{text}");
+            selected
+        };
+        for text in ["debug", "DEBUG", "trace", "knhk_mesh", "quinn=off, knhk_mesh=debug"] {
+            assert_eq!(selects(text), [true, true], "{text}");
         }
-        assert_eq!(verbose_targets("info,knhk_mesh::refusals=debug"), ["knhk_mesh::refusals"]);
-        for filter in ["", "info", "quinn", "quinn=debug", "knhk_mesh=warn"] {
-            assert!(verbose_targets(filter).is_empty(), "{filter}");
+        assert_eq!(selects("info,knhk_mesh::refusals=debug"), [false, true]);
+        assert_eq!(selects("knhk_mesh::refusals=off,debug"), [true, false]);
+        for text in ["", "info", "quinn", "quinn=debug", "debug,knhk_mesh=warn"] {
+            assert_eq!(selects(text), [false, false], "{text}");
         }
     }
 
@@ -159,7 +192,7 @@ mod tests {
     fn only_events_of_the_library_are_logged_and_each_is_one_line() {
         let (events, waiting) = sync_channel(2);
         let forged = "a\nwarn \u{1b}[2J";
-        tracing::subscriber::with_default(Forwarder { events, verbose: Vec::new() }, || {
+        tracing::subscriber::with_default(Forwarder { events, filter: Filter::default() }, || {
             tracing::warn!(target: "quinn", "of a dependency");
             tracing::debug!(target: "knhk_mesh::leaders", "a detail");
             tracing::warn!(target: "knhk_mesh::leaders", why = %forged, tries = 3, "no {forged}");
