@@ -35,6 +35,7 @@ fn refused_requests() -> Vec<[String; 4]> {
         ["GET /v1/keys?s3cret=1", "", "GET /v1/keys from", "has no parameter"],
         ["PUT /v1/agents/coder", r#"{"skills":"s3cret"}"#, "/v1/agents/{", "expected a sequence"],
         ["PUT /v1/agents/coder", r#"{"state":"`s3cret"}"#, "/v1/agents/{", "the expected JSON"],
+        ["POST /v1/claims/own/c", r#"{"action":"take"}"#, "/v1/claims/{", "missing field `nonce`"],
         ["GET /v1/kyes/s3cret", "", "GET /v1/kyes/... from", "no_such_path"],
         ["GET /s3cret", "", "GET /... from", "no_such_path"],
         ["s3cret /v1/keys/s3cret", "", "... /v1/keys/{", "does not support the method"],

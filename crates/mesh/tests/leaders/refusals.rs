@@ -38,7 +38,7 @@ async fn a_refusal_names_its_caller_and_its_cause_and_no_body() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_its_majority_says_so() {
-    let cluster = Cluster::new("a", 3, 1).await;
+    let cluster = Cluster::new("aaa", 3, 1).await;
     let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
     for other in (0..3).filter(|other| *other != leader) {
         cluster.kill(other).await;
