@@ -27,6 +27,8 @@ show() {
     echo "$line"
 }
 
+show_for_nodes() { echo "  \$ for n in $NODES; do $* --node \$n; done"; }
+
 # Prints and runs a command that has to succeed. Its output stays in $out.
 # usage: [QUIET=1] run COMMAND...
 run() {

@@ -14,6 +14,7 @@ digests() { for node in $NODES; do knhk-mesh digest --node $node || return; done
 count_digests() { digests | sort -u | grep -c .; }
 
 step "Seven nodes start on loopback"
+show export 'KNHK_MESH_CONTROL_SOCKET=$PWD/dev.sock'
 show knhk-mesh dev --agents 7 --transport quic --for 90s '&'
 exec 3< <(knhk-mesh dev --agents 7 --transport quic --for 90s 2>&1 | tee dev.log)
 until [[ ${line:-} == "Ctrl-C ends it." ]]; do
@@ -25,7 +26,7 @@ ok "7 nodes run, and 3 of them are voters"
 
 step "A value reaches all nodes"
 run knhk-mesh set greeting hello --timeout 30s
-show knhk-mesh watch greeting --existing --count 1 --node N
+show_for_nodes knhk-mesh watch greeting --existing --count 1
 for node in $NODES; do
     expect "greeting = hello" knhk-mesh watch greeting --existing --count 1 --node $node
 done
@@ -43,7 +44,7 @@ worker=$!
 expect "begun = n-1" knhk-mesh watch begun --existing --count 1
 eventually "*held by node-001*" knhk-mesh task show squares n-1
 ok "the worker at node 1 holds task n-1"
-show kill -9 $worker
+show kill -9 '$!'
 { kill -9 $worker && wait $worker || (($? == 137)); } 2>/dev/null || fail "the worker had ended"
 QUIET=1 run knhk-mesh work squares --node 2 -j 4 --until-empty --timeout 30s -I{} -- expr {} '*' {}
 run knhk-mesh task results squares --timeout 30s
@@ -77,7 +78,7 @@ eventually 1 count_digests
 ok "all 7 nodes are healthy, have both writes, and have the same digest"
 
 step "Totals stay right beside a lying aggregator"
-show knhk-mesh report load 10 --node N
+show_for_nodes knhk-mesh report load 10
 for node in $NODES; do expect "" knhk-mesh report load 10 --node $node --timeout 30s; done
 eventually 70 knhk-mesh aggregate sum load
 run knhk-mesh chaos lie 1
@@ -85,7 +86,7 @@ liar=$(sed -n 's/^lying: node //p' <<<"$out")
 voters | grep -x "${liar:-none}" >/dev/null || fail "the liar is not one of the aggregators"
 # A new number shows that the total is computed during the lie. No reading may be doubled.
 run knhk-mesh report load 15 --node 3 --timeout 30s
-show knhk-mesh aggregate sum load --node N
+show_for_nodes knhk-mesh aggregate sum load
 for node in $NODES; do
     NEVER='1??' eventually 75 knhk-mesh aggregate sum load --node $node
 done

@@ -425,7 +425,7 @@ fn rust_log_adds_refused_requests_to_the_log() {
         assert_eq!(node.get("absent"), None);
         let line = node.logged("refused");
         assert_eq!(line["level"], "debug");
-        assert_eq!(line["caller"], "no token on the socket");
+        assert_eq!(line["caller"], "the owner on the socket");
         assert!(line["request"].as_str().unwrap().starts_with("GET /v1/keys/"), "{line}");
         assert!(line["cause"].as_str().unwrap().starts_with("not_found: "), "{line}");
     }

@@ -61,7 +61,7 @@ async fn a_refusal_over_http_is_logged_once_with_its_caller_and_cause() {
     send(socket().await, "GET /v1/call/web/s3cret?s3cret", &head, "").await;
     logged_once(&["coder (token ", "GET /v1/call/{*target} from", "`call:web` is missing"]);
     send(socket().await, "POST /", "host: node", "").await;
-    logged_once(&["no token on the socket", "POST / from", "does not support the method"]);
+    logged_once(&["the owner on the socket", "POST / from", "does not support the method"]);
     send(socket().await, "GET /v1/connection", "host: node", "").await;
     logged_once(&["GET /v1/connection from", "only the handshake of a WebSocket"]);
     send(socket().await, "GET /", "s3cret without a colon", "").await;
@@ -93,6 +93,12 @@ async fn a_refusal_on_the_long_connection_is_logged_once_with_its_caller_and_cau
     assert!(socket.next().in_time().await.unwrap().unwrap().is_close());
     logged_once(&["coder (token ", "the connection from process", "a message is malformed"]);
     while let Some(Ok(_)) = socket.next().in_time().await {}
+
+    // A client that exits without a Close frame is not refused.
+    let mut socket = connect().await;
+    socket.get_mut().shutdown().await.unwrap();
+    while let Some(Ok(_)) = socket.next().in_time().await {}
+    assert_eq!(take_lines(), [""; 0]);
 
     let mut socket = connect().await;
     node.client().await.call(RevokeToken::new("coder")).await.unwrap();

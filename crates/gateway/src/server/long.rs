@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{self, Message};
@@ -185,6 +186,11 @@ impl Requests {
                 Err(tungstenite::Error::Capacity(_)) => {
                     return Some(close_frame(CloseCode::Size, "a message has more than 520 KiB"));
                 }
+                // A process that exits sends no Close frame.
+                Err(
+                    tungstenite::Error::Io(_)
+                    | tungstenite::Error::Protocol(ProtocolError::ResetWithoutClosingHandshake),
+                ) => return None,
                 Err(_) => return Some(malformed()),
             };
             let Some(parts) = wire::split(&message) else { return Some(malformed()) };

@@ -112,6 +112,7 @@ impl Connection {
         let secret = http::bearer(headers);
         let token = match served.tokens.find(secret) {
             Ok(Some(token)) => &token.describe(),
+            Ok(None) if secret.is_empty() && self.is_from_owner() => "the owner",
             Ok(None) if secret.is_empty() => "no token",
             Ok(None) if served.freeze_token.is(secret) => "the freeze token",
             Ok(None) => match &self.gate {

@@ -5,7 +5,7 @@ use knhk_mesh_core::messages::sink::Caller;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::merge::MergeOutcome;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskRequest};
-use crate::protocol::{Action, Name, Outcome, Query};
+use crate::protocol::{Action, ClaimState, Name, Outcome, Query};
 use crate::refusals::RefusalLog;
 
 /// The descriptions of the parts of a batch. It is empty unless refusals are logged.
@@ -42,7 +42,8 @@ impl BatchLog {
 /// finds no task.
 fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
     Some(match outcome {
-        Outcome::Taken { .. } => "another holder has the claim, or it is done",
+        Outcome::Taken(lease) if lease.state == ClaimState::Done => "the claim is done",
+        Outcome::Taken(_) => "another holder has the claim",
         Outcome::Lost => "the caller does not hold it any more",
         Outcome::Full => "a quota of the caller or of the table is used up",
         Outcome::Elsewhere => "another group decides for the region",

@@ -262,7 +262,8 @@ async fn run_dial(
             run(shared, connection, link, replaced, digest).await;
         }
         Err(error) if renews => {
-            tracing::debug!(target: "knhk_mesh", %error, "a link cannot be renewed");
+            let address = target.addr;
+            tracing::debug!(target: "knhk_mesh", %address, %error, "a link cannot be renewed");
         }
         Err(why) => {
             let addr = shared.carriers.origin(target.addr);

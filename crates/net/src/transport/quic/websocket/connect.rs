@@ -134,7 +134,9 @@ impl Connector {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut direct = pin!(async {
             let stream = timeout_at(deadline, TcpStream::connect(addr)).await.ok();
-            let stream = stream.and_then(|stream| stream.or_debug("TCP cannot connect"));
+            let stream = stream.and_then(|stream| {
+                stream.map_err(|error| format!("{addr}: {error}")).or_debug("TCP cannot connect")
+            });
             self.upgrade(stream.ok_or(DialError::TimedOut)?, host, deadline).await
         });
         let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.serves(addr.ip())) else {

@@ -233,6 +233,7 @@ impl Fallback {
         };
         let opened = connector.open(self.target.addr, host).await;
         let is_silent = matches!(opened, Err(DialError::TimedOut));
+        let opened = opened.map_err(|error| format!("{}: {error}", self.target.addr));
         let Some(mapped) = opened.or_debug("TCP does not get through") else {
             return if is_silent { Break(()) } else { Continue(()) };
         };
