@@ -13,18 +13,8 @@
 //! ```
 //!
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
-//!
-//! A module uses only those below its own line:
-//!
-//! | modules | what they do |
-//! |---|---|
-//! | `status`, `waiting` | explain why claims fail and where the copies are; wait for changes |
-//! | `recovery` | starts a group from a copy, a backup or nothing |
-//! | `group` | runs this node's voters, and changes the members of a group |
-//! | `merge`, `server` | keep and send diverged copies; answer members at a leader |
-//! | `client`, `raft` | ask the leader; replicate the log |
-//! | the other files | what all of these share |
 
+// The layers, from the top. A module uses only those below its own (ARCHITECTURE.md).
 mod status;
 pub(crate) mod waiting;
 
