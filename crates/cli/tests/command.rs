@@ -81,6 +81,28 @@ fn a_swarm_without_updates_shows_its_nodes() {
 }
 
 #[test]
+fn a_load_is_reported_in_json_and_a_wrong_one_is_refused() {
+    // A task would be held for a minute, and with this seed none is due.
+    let line = "dev --agents 3 --transport memory --load 20 --for 3s --seed 1 -o json";
+    let output = run(&Vec::from_iter(line.split(' ')));
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for kind in ["writes", "messages"] {
+        let figures = &report["load"][kind];
+        assert!(
+            figures["offered"] == 3 && figures["done"] == 3 && figures["lost"] == 0,
+            "{report}"
+        );
+        assert!(figures["p99_ms"].is_f64(), "{report}");
+    }
+    assert_eq!(report["load"]["tasks"]["offered"], 0);
+    for wrong in ["0", "-1", "NaN", "much", "1 --updates 3", "1 --for 0s"] {
+        let output = run(&Vec::from_iter(format!("dev --load={wrong}").split(' ')));
+        assert_eq!(output.status.code(), Some(2), "{wrong}: {}", text(&output.stderr));
+    }
+}
+
+#[test]
 fn a_failure_is_json_on_standard_error_when_the_output_is_json() {
     let output = run(&["dev", "--agents", "3", "--updates", "1", "--for", "1ms", "-o", "json"]);
     assert_eq!(output.status.code(), Some(1));

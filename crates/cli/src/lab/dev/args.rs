@@ -48,7 +48,13 @@ pub(crate) struct Dev {
     /// Before the updates, measure the idle nodes for this time
     #[arg(long, value_name = "D", value_parser = duration)]
     pub(crate) idle: Option<Duration>,
-    /// Exit after this time at the latest, such as 90s [default with --updates: 60s for 100 nodes]
+    /// Let the agents write, send messages and work on tasks, print the measurements, and exit.
+    /// With 1, each writes and sends once a minute, and does a task every ten minutes
+    #[arg(long, value_name = "FACTOR", value_parser = load_factor)]
+    #[arg(conflicts_with_all = ["updates", "idle", "exercise", "scope"])]
+    pub(crate) load: Option<f64>,
+    /// Exit after this time at the latest, such as 90s [default with --updates: 60s for 100 nodes].
+    /// With --load, how long the load lasts [default: 60s]
     #[arg(long = "for", value_name = "D", value_parser = duration)]
     pub(crate) time: Option<Duration>,
     /// Keep keys and records in DIR/node-000 and so on
@@ -71,8 +77,13 @@ pub(crate) struct Dev {
 impl Dev {
     /// The number of updates of a run that measures; `None` if the nodes run until Ctrl-C.
     pub(crate) fn measured_updates(&self) -> Option<u32> {
-        self.updates.or(self.idle.map(|_| 0))
+        self.updates.or(self.idle.map(|_| 0)).or(self.load.map(|_| 0))
     }
+}
+
+fn load_factor(text: &str) -> Result<f64, &'static str> {
+    let factor = text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor));
+    factor.ok_or("give a number from 0.001 to 1000, such as 0.5 or 4")
 }
 
 /// What carries the links.

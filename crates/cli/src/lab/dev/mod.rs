@@ -6,6 +6,7 @@ mod chaos;
 mod exercise;
 mod idle;
 mod live;
+mod load;
 mod measure;
 mod measure_agents;
 mod plan;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::control::running::{self, Kind};
 use crate::control::socket::{self, Socket, SocketError};
-use crate::failure::{Failure, Local};
+use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::Output;
 use crate::node::fixed_access::FixedAccess;
 use crate::node::log::{LibraryEvents, Log};
@@ -41,8 +42,12 @@ use swarm::Swarm;
 
 /// How long a run with `--updates` may take without `--for`, for each hundred nodes.
 const DEFAULT_TIME: Duration = Duration::from_secs(60);
+/// With `--load`, whose `--for` counts from the end of the start, the start may take so many times
+/// as long.
+const LOAD_SETUP_FACTOR: u32 = 10;
 /// After this time, an update that has not reached every node counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(20);
+const MORE_TIME: &str = "allow more time with --for";
 /// Orders from `knhk-mesh chaos` that may wait in the queue.
 const ORDER_QUEUE_CAPACITY: usize = 16;
 /// The part of the time that is kept for printing the result.
@@ -53,6 +58,10 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(clock_seed);
     if args.exercise && args.config.is_none() {
         args.distance.regions.get_or_insert(3);
+    }
+    if args.load.is_some() && args.time.is_some_and(|time| time.is_zero()) {
+        let failure = Failure::new(Code::Usage, &"the load would last no time", "raise --for");
+        return Err(failure.with_exit_code(exit::WRONG_USAGE));
     }
     let log = Log::new(None, output == Output::Json)?;
     LibraryEvents::write_on_request(log);
@@ -68,7 +77,10 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
         Failure::new(Local::OpenFiles, &message, &format!("run `ulimit -n {needed}` first"))
     })?;
     let usual = DEFAULT_TIME * plan.shape.nodes().div_ceil(100) as u32;
-    let time = args.time.or_else(|| args.measured_updates().map(|_| usual));
+    let time = match args.load {
+        Some(_) => Some(usual * LOAD_SETUP_FACTOR),
+        None => args.time.or_else(|| args.measured_updates().map(|_| usual)),
+    };
     let deadline = time.map_or_else(far_future, |time| started + time);
     let session = Session { args: &args, output, log, plan: &plan, seed, started, deadline };
     let mut stop = None;
@@ -108,32 +120,17 @@ impl Session<'_> {
     async fn run(&self, started_swarm: &mut Option<Swarm>) -> Result<(), Failure> {
         let Session { args, output, plan, deadline, .. } = self;
         let mut rng = Rng::new(self.seed);
-        let too_late = |what: &str| {
-            let message = format!("the time is over: {what}");
-            Failure::new(Local::Time, &message, "allow more time with --for")
-        };
         let end = *deadline - RESERVE;
-        let swarm = tokio::time::timeout_at(end, Swarm::start(plan, &mut rng)).await;
-        let swarm: &mut Swarm = started_swarm
-            .insert(swarm.map_err(|_| too_late("not all nodes have started and met"))??);
-        match tokio::time::timeout_at(end, swarm.joined()).await {
-            Ok(result) => result?,
-            Err(_) => return Err(too_late(&join_progress(swarm).await)),
-        }
-        let setup = self.started.elapsed();
-        if let Some(first) = swarm.nodes.get(0).filter(|_| plan.shape.leaders() > 0) {
-            let received = 0;
-            let totals = measure_agents::settled(&first, received, end).await;
-            if totals.is_none_or(|totals| totals.coverage < 1.0) {
-                return Err(too_late("the totals do not cover all nodes"));
-            }
-        }
+        let (swarm, setup) = self.start(started_swarm, &mut rng).await?;
         let ready_ms = self.started.elapsed().as_millis() as u64;
         progress_done();
         let (order_sender, orders) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let stays = args.measured_updates().is_none();
         let served = serving::served(swarm.nodes.clone(), stays.then_some(order_sender));
         let control = serve(args, swarm, served, self.log).await?;
+        if let Some(factor) = args.load {
+            return self.run_load(swarm, factor, &mut rng, setup).await;
+        }
         let idle = match args.idle {
             Some(rest) => Some(idle::measured(swarm, rest, end).await?),
             None => None,
@@ -164,7 +161,7 @@ impl Session<'_> {
         }
         if !report.converged {
             let message = report.missing(updates);
-            return Err(Failure::new(Local::NotConverged, &message, "allow more time with --for"));
+            return Err(Failure::new(Local::NotConverged, &message, MORE_TIME));
         }
         if args.measured_updates().is_some() {
             return Ok(());
@@ -174,6 +171,61 @@ impl Session<'_> {
         }
         let chaos = Chaos::new(Arc::clone(plan), swarm.nodes.clone(), rng);
         live::show(swarm, chaos, orders, *output, *deadline).await
+    }
+
+    /// Starts the swarm, and waits until it is ready. Also returns when its nodes had joined.
+    async fn start<'a>(
+        &self,
+        started_swarm: &'a mut Option<Swarm>,
+        rng: &mut Rng,
+    ) -> Result<(&'a mut Swarm, Duration), Failure> {
+        let Session { args, plan, deadline, .. } = self;
+        let too_late = |what: &str| {
+            let message = format!("the time is over: {what}");
+            let help = if args.load.is_some() { "start fewer nodes" } else { MORE_TIME };
+            Failure::new(Local::Time, &message, help)
+        };
+        let end = *deadline - RESERVE;
+        let swarm = tokio::time::timeout_at(end, Swarm::start(plan, rng)).await;
+        let swarm: &mut Swarm = started_swarm
+            .insert(swarm.map_err(|_| too_late("not all nodes have started and met"))??);
+        match tokio::time::timeout_at(end, swarm.joined()).await {
+            Ok(result) => result?,
+            Err(_) => return Err(too_late(&join_progress(swarm).await)),
+        }
+        let setup = self.started.elapsed();
+        if let Some(first) = swarm.nodes.get(0).filter(|_| plan.shape.leaders() > 0) {
+            let received = 0;
+            let totals = measure_agents::settled(&first, received, end).await;
+            if totals.is_none_or(|totals| totals.coverage < 1.0) {
+                return Err(too_late("the totals do not cover all nodes"));
+            }
+        }
+        Ok((swarm, setup))
+    }
+
+    async fn run_load(
+        &self,
+        swarm: &Swarm,
+        factor: f64,
+        rng: &mut Rng,
+        setup: Duration,
+    ) -> Result<(), Failure> {
+        let time = self.args.time.unwrap_or(load::DEFAULT_TIME);
+        let load = load::run(&self.plan.shape, swarm, factor, time, rng).await?;
+        let losses = load.losses();
+        let text = load.text();
+        let deadline = Instant::now() + LOST_AFTER;
+        let report = measured(self.plan, swarm, Scope::Mesh, rng, setup, 0, deadline).await?;
+        let converged = report.converged && losses.is_none();
+        let report = Report { converged, load: Some(load), ..report };
+        stdout::print_line(&if self.output == Output::Json { report.json() } else { text })?;
+        if converged {
+            return Ok(());
+        }
+        let message = losses.unwrap_or_else(|| report.missing(0));
+        let help = "lower --load or the number of agents; all nodes share this machine";
+        Err(Failure::new(Local::NotConverged, &message, help))
     }
 }
 
@@ -244,6 +296,7 @@ async fn measured(
         rss_bytes: process::resident_bytes(),
         crossings: Crossings::between(&crossed),
         idle: None,
+        load: None,
         agent_figures: None,
     })
 }

@@ -94,19 +94,22 @@ impl Plan {
         }
         file.iter_mut().for_each(|file| share_machine(file, nodes));
         let stays = args.measured_updates().is_none();
+        // A run that only measures updates leaves out what would disturb them.
+        let is_complete = stays || args.load.is_some();
         let detect = match (args.detect, &file) {
             (Some(detect), _) => detect.of_core(),
             (None, Some(file)) => file.core_config().detect,
-            (None, None) if stays && nodes <= DETECT_UP_TO => Detect::Fast,
-            (None, None) if stays => Detect::Thrifty,
+            (None, None) if is_complete && nodes <= DETECT_UP_TO => Detect::Fast,
+            (None, None) if is_complete => Detect::Thrifty,
             (None, None) => config.detect,
         };
         let are_described = file.is_some() || args.per_node.is_some();
         // Reports would disturb the measurements of other topologies.
-        let report = shape.leaders() > 0 || (stays && (are_described || nodes <= DETECT_UP_TO));
+        let report =
+            shape.leaders() > 0 || (is_complete && (are_described || nodes <= DETECT_UP_TO));
         Ok(Plan {
             export: Export::start(&telemetry(args, file.as_ref(), &shape)?, log, false).await?,
-            agents: (stays || are_described).then(|| Agents::new(report, args.scope.into())),
+            agents: (is_complete || are_described).then(|| Agents::new(report, args.scope.into())),
             wire,
             fanout: args.fanout.filter(|_| file.is_none()).map_or(config.fanout, usize::from),
             interval: args

@@ -9,6 +9,7 @@ use knhk_mesh_core::node::Status;
 use knhk_mesh_sim::shape::Shape;
 use serde::Serialize;
 
+use super::load::LoadReport;
 use super::measure_agents::AgentFigures;
 
 /// With more nodes, a summary replaces the table.
@@ -46,6 +47,9 @@ pub(crate) struct Report {
     /// With `--idle` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) idle: Option<Idle>,
+    /// With `--load` only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) load: Option<LoadReport>,
     #[serde(flatten)]
     pub(crate) agent_figures: Option<AgentFigures>,
 }
@@ -273,6 +277,7 @@ mod tests {
             rss_bytes: Some(50_000_000),
             crossings: None,
             idle: None,
+            load: None,
             agent_figures: None,
         }
     }

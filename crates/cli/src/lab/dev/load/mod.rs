@@ -1,0 +1,298 @@
+//! `dev --load`: the agents write values, send messages and work on tasks at a fixed rate. An
+//! operation that is not done some time after the load has stopped is lost.
+
+mod ledger;
+mod payload;
+mod work;
+mod writes;
+
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use knhk_mesh_core::rng::Rng;
+use knhk_mesh_sim::shape::Shape;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::report::{progress, progress_done, round};
+use super::swarm::{Swarm, stopped};
+use crate::failure::Failure;
+use crate::process::{self, boxed};
+use ledger::Figures;
+use work::{Host, Ledgers, Schedule};
+
+/// How long the load lasts without `--for`.
+pub(super) const DEFAULT_TIME: Duration = Duration::from_secs(60);
+/// With `--load 1`, each agent writes and sends once in this time.
+const WRITE_EVERY: Duration = Duration::from_secs(60);
+const TASK_EVERY: Duration = Duration::from_secs(600);
+/// The time that operations get after the load has stopped. A task is held for most of it.
+const DRAIN: Duration = Duration::from_secs(70);
+const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+
+/// The result of `--load`; the field names are part of the command's interface.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub(crate) struct LoadReport {
+    pub(crate) factor: f64,
+    pub(crate) seconds: f64,
+    pub(crate) writes: Figures,
+    pub(crate) messages: Figures,
+    pub(crate) tasks: Figures,
+    /// The CPU time of the process while the load was offered, for one node and second.
+    pub(crate) cpu_ms_per_node_per_s: Option<f64>,
+    pub(crate) peak_rss_bytes: Option<u64>,
+}
+
+/// Offers `factor` times the usual load for `time`, and waits for its end.
+pub(super) async fn run(
+    shape: &Shape,
+    swarm: &Swarm,
+    factor: f64,
+    time: Duration,
+    rng: &mut Rng,
+) -> Result<LoadReport, Failure> {
+    let ledgers = Arc::new(Ledgers::default());
+    let hosts = hosts(shape, swarm);
+    // Dropping the set ends the watchers, the readers and all operations.
+    let mut tasks = JoinSet::new();
+    for number in 0..hosts.len() {
+        observe(&hosts, number, &ledgers, &mut tasks).await?;
+    }
+    let cpu_before = process::cpu_time();
+    let start = Instant::now();
+    let end = start + time;
+    // The channel closes when every node has offered all its operations.
+    let (offering, mut offered) = mpsc::channel::<()>(1);
+    for number in 0..hosts.len() {
+        let driver = Driver { hosts: Arc::clone(&hosts), number, ledgers: Arc::clone(&ledgers) };
+        tasks.spawn(boxed(driver.run(factor, start..end, rng.next_u64(), offering.clone())));
+    }
+    drop(offering);
+    let measure = async {
+        sleep_until(end).await;
+        let cpu = process::cpu_time().zip(cpu_before).map(|(now, then)| now.saturating_sub(then));
+        offered.recv().await;
+        let drained = async {
+            ledgers.writes.ledger.until_empty().await;
+            ledgers.messages.until_empty().await;
+            ledgers.tasks.until_empty().await;
+        };
+        // What is still open then is lost.
+        let _ = timeout_at(end + DRAIN, drained).await;
+        cpu
+    };
+    let cpu = tokio::select! {
+        cpu = measure => cpu,
+        () = show_progress(&ledgers, start..end) => None,
+    };
+    progress_done();
+    let node_seconds = hosts.len() as f64 * time.as_secs_f64();
+    Ok(LoadReport {
+        factor,
+        seconds: time.as_secs_f64(),
+        writes: ledgers.writes.ledger.figures(),
+        messages: ledgers.messages.figures(),
+        tasks: ledgers.tasks.figures(),
+        cpu_ms_per_node_per_s: cpu.map(|cpu| round(cpu.as_secs_f64() * 1_000.0 / node_seconds)),
+        peak_rss_bytes: process::peak_resident_bytes(),
+    })
+}
+
+fn hosts(shape: &Shape, swarm: &Swarm) -> Arc<[Host]> {
+    let nodes_in_mesh = shape.nodes();
+    let host = |(number, node)| Host {
+        node,
+        agents: shape.agents_of(number),
+        nodes_in_mesh,
+        nodes_in_region: (0..nodes_in_mesh)
+            .filter(|other| shape.region(*other) == shape.region(number))
+            .count(),
+    };
+    swarm.nodes.running().into_iter().map(host).collect()
+}
+
+/// Starts the watchers and the readers of messages at one node.
+async fn observe(
+    hosts: &Arc<[Host]>,
+    number: usize,
+    ledgers: &Arc<Ledgers>,
+    tasks: &mut JoinSet<()>,
+) -> Result<(), Failure> {
+    let node = &hosts[number].node;
+    for node in [node.clone(), node.region()] {
+        let watch = node.watch(writes::PREFIX).await.map_err(|error| stopped(&error))?;
+        let ledgers = Arc::clone(ledgers);
+        tasks.spawn(boxed(async move { ledgers.writes.follow(node, number, watch).await }));
+    }
+    let hosts = Arc::clone(hosts);
+    let ledgers = Arc::clone(ledgers);
+    tasks.spawn(boxed(async move { hosts[number].read_messages(&ledgers.messages).await }));
+    Ok(())
+}
+
+/// Offers the load of the node with this number.
+struct Driver {
+    hosts: Arc<[Host]>,
+    number: usize,
+    ledgers: Arc<Ledgers>,
+}
+
+impl Driver {
+    /// Drops `offering` once it has started the last operation of each kind.
+    async fn run(self, factor: f64, time: Range<Instant>, seed: u64, offering: mpsc::Sender<()>) {
+        let host = &self.hosts[self.number];
+        let Ledgers { writes, messages, tasks } = &*self.ledgers;
+        let schedule =
+            |period: Duration| Schedule { period: period.div_f64(factor), time: time.clone() };
+        let often = schedule(WRITE_EVERY);
+        let rarely = schedule(TASK_EVERY);
+        let mut seeds = Rng::new(seed);
+        let [mut of_writes, mut of_messages, mut of_tasks, mut of_receivers] =
+            [(); 4].map(|()| Rng::new(seeds.next_u64()));
+        let [writing, sending, working] = [offering.clone(), offering.clone(), offering];
+        let write = async {
+            let write = |agent, due| host.write(writes, agent, due);
+            let running = host.repeat(&often, &mut of_writes, write).await;
+            drop(writing);
+            running.count().await
+        };
+        let send = async {
+            let send = |agent, due| {
+                host.send(messages, agent, self.random_address(&mut of_receivers), due)
+            };
+            let running = host.repeat(&often, &mut of_messages, send).await;
+            drop(sending);
+            running.count().await
+        };
+        let work = async {
+            let work = |agent, due| host.work(tasks, agent, due);
+            let running = host.repeat(&rarely, &mut of_tasks, work).await;
+            drop(working);
+            running.count().await
+        };
+        tokio::join!(write, send, work);
+    }
+
+    fn random_address(&self, rng: &mut Rng) -> String {
+        let agents = self.hosts.last().map_or(0, |last| last.agents.end);
+        let agent = rng.below(agents as u32) as usize;
+        let host = &self.hosts[self.hosts.partition_point(|host| host.agents.end <= agent)];
+        format!("agent-{agent}@{}", host.node.name())
+    }
+}
+
+/// Never returns.
+async fn show_progress(ledgers: &Ledgers, time: Range<Instant>) {
+    loop {
+        let now = Instant::now();
+        let mut line = match now < time.end {
+            true => format!("{} s of load left", (time.end - now).as_secs()),
+            false => format!("up to {} s for the rest", (time.end + DRAIN - now).as_secs()),
+        };
+        let Ledgers { writes, messages, tasks } = ledgers;
+        for (name, ledger) in [("writes", &writes.ledger), ("messages", messages), ("tasks", tasks)]
+        {
+            let Figures { offered, done, .. } = ledger.figures();
+            let _ = write!(line, "; {name} {done} of {offered}");
+        }
+        progress(&line);
+        sleep(PROGRESS_EVERY).await;
+    }
+}
+
+impl LoadReport {
+    fn kinds(&self) -> [(&'static str, &Figures); 3] {
+        [("writes", &self.writes), ("messages", &self.messages), ("tasks", &self.tasks)]
+    }
+
+    /// Says what was lost, if anything was.
+    pub(super) fn losses(&self) -> Option<String> {
+        let describe =
+            |(name, Figures { offered, lost, refused, first_error, .. }): (_, &Figures)| {
+                let cause = first_error
+                    .as_ref()
+                    .map(|error| format!(", {refused} after an error: {error}"));
+                format!("{lost} of {offered} {name} were lost{}", cause.unwrap_or_default())
+            };
+        let losing = self.kinds().into_iter().filter(|(_, figures)| figures.lost > 0);
+        losing.map(describe).reduce(|all, next| format!("{all}; {next}"))
+    }
+
+    pub(super) fn text(&self) -> String {
+        let show = |value: Option<f64>| value.map_or("-".into(), |value| format!("{value:.1}"));
+        let mut out = format!("load {} for {} s\n", self.factor, self.seconds);
+        out.push_str(
+            "              offered       done       lost     p50 ms     p99 ms     max ms\n",
+        );
+        for (name, figures) in self.kinds() {
+            let Figures { offered, done, lost, .. } = figures;
+            let [p50, p99, max] = [figures.p50_ms, figures.p99_ms, figures.max_ms].map(show);
+            let _ = writeln!(
+                out,
+                "  {name:<8} {offered:>10} {done:>10} {lost:>10} {p50:>10} {p99:>10} {max:>10}"
+            );
+        }
+        let cpu = show(self.cpu_ms_per_node_per_s);
+        let memory = show(self.peak_rss_bytes.map(|bytes| bytes as f64 / 1_048_576.0));
+        out + &format!("  CPU of one node {cpu} ms a second, peak memory of all {memory} MiB")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+
+    use super::*;
+    use crate::lab::dev::Dev;
+    use crate::lab::dev::plan::Plan;
+    use crate::node::log::Log;
+
+    /// 300 agents on five nodes.
+    async fn swarm() -> (Arc<Plan>, Swarm) {
+        let line = "dev --agents 300 --per-node 60 --transport memory --load 2";
+        let matches =
+            Dev::augment_args(clap::Command::new("dev")).get_matches_from(line.split(' '));
+        let args = Dev::from_arg_matches(&matches).unwrap();
+        let plan = Arc::new(Plan::new(&args, 1, Log::new(None, false).unwrap()).await.unwrap());
+        let swarm = Swarm::start(&plan, &mut Rng::new(1)).await.unwrap();
+        swarm.joined().await.unwrap();
+        (plan, swarm)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_agents_do_the_load_at_its_rate_and_the_mesh_has_their_work() {
+        let (plan, swarm) = swarm().await;
+        let time = Duration::from_secs(30);
+        let report = run(&plan.shape, &swarm, 2.0, time, &mut Rng::new(2)).await.unwrap();
+        let counts = report.kinds().map(|(_, figures)| (figures.offered, figures.done));
+        assert_eq!(counts, [(300, 300), (300, 300), (30, 30)], "{report:?}");
+        assert_eq!(report.losses(), None);
+        assert!(report.tasks.max_ms < Some(30_000.0), "the delay ends when a task is taken");
+        let node = swarm.nodes.get(4).unwrap();
+        assert_eq!(node.list("load/").await.unwrap().len(), 3);
+        assert_eq!(node.region().list("load/").await.unwrap().len(), 297);
+        assert_eq!(node.region().queue("load").counts().await.unwrap().done, 30);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_a_dead_node_does_not_get_is_lost() {
+        let (plan, swarm) = swarm().await;
+        let mut rng = Rng::new(2);
+        let load = run(&plan.shape, &swarm, 2.0, Duration::from_secs(30), &mut rng);
+        let kill = async {
+            sleep(Duration::from_secs(15)).await;
+            swarm.nodes.get(4).unwrap().vanish().await;
+        };
+        let report = tokio::join!(load, kill).0.unwrap();
+        assert_eq!(report.writes.offered, 300);
+        assert!((145..=155).contains(&report.writes.lost), "{report:?}");
+        assert!(report.messages.lost > report.messages.refused, "{report:?}");
+        let losses = report.losses().unwrap();
+        assert!(losses.contains("of 300 writes were lost, 30 after an error"), "{losses}");
+    }
+}

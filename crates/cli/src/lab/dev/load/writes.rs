@@ -1,0 +1,95 @@
+//! Follows each write of the load until every node of its scope has seen it.
+
+use std::collections::HashMap;
+
+use knhk_mesh::{Change, Mesh, Value, Watch};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::ledger::Ledger;
+use super::payload::id_in;
+
+/// Each agent has the key with this prefix and its number.
+pub(super) const PREFIX: &str = "load/";
+
+#[derive(Default)]
+pub(super) struct Writes {
+    pub(super) ledger: Ledger,
+    /// The writes that some node lacks, by agent.
+    spreading: Mutex<HashMap<usize, Vec<Spreading>>>,
+}
+
+struct Spreading {
+    id: u64,
+    /// A bit for each node that has seen it.
+    seen: Vec<u64>,
+    missing: usize,
+}
+
+impl Writes {
+    /// Returns the id of a write of `agent` that so many nodes have to see.
+    pub(super) fn offer(&self, agent: usize, receivers: usize, due: Instant) -> u64 {
+        let id = self.ledger.offer(due);
+        let write = Spreading { id, seen: Vec::new(), missing: receivers };
+        self.spreading.lock().entry(agent).or_default().push(write);
+        id
+    }
+
+    /// Notes what the node with this number sees, until it stops.
+    pub(super) async fn follow(&self, node: Mesh, number: usize, mut watch: Watch) {
+        while let Some(item) = watch.next().await {
+            let changes = match item {
+                Ok(change) => vec![change],
+                Err(_) => node.list(PREFIX).await.unwrap_or_default(),
+            };
+            for (agent, id) in changes.iter().filter_map(agent_and_id) {
+                self.see(number, agent, id);
+            }
+        }
+    }
+
+    /// A node that has a write of an agent needs its earlier ones no more.
+    fn see(&self, node: usize, agent: usize, id: u64) {
+        let mut spreading = self.spreading.lock();
+        let Some(writes) = spreading.get_mut(&agent) else { return };
+        let bit = 1 << (node % 64);
+        for write in writes.iter_mut().filter(|write| write.id <= id) {
+            write.seen.resize(write.seen.len().max(node / 64 + 1), 0);
+            if write.seen[node / 64] & bit == 0 {
+                write.seen[node / 64] |= bit;
+                write.missing -= 1;
+            }
+        }
+        for write in writes.extract_if(.., |write| write.missing == 0) {
+            self.ledger.finish(write.id);
+        }
+        if writes.is_empty() {
+            spreading.remove(&agent);
+        }
+    }
+}
+
+fn agent_and_id(change: &Change) -> Option<(usize, u64)> {
+    let Some(Value::Lww(entry)) = &change.value else { return None };
+    let number = change.key.as_bytes().strip_prefix(PREFIX.as_bytes())?;
+    Some((str::from_utf8(number).ok()?.parse().ok()?, id_in(&entry.value)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_is_done_when_every_node_has_it_or_a_later_one() {
+        let writes = Writes::default();
+        let [first, second] = [(); 2].map(|()| writes.offer(7, 2, Instant::now()));
+        writes.see(0, 7, first);
+        writes.see(0, 7, first);
+        writes.see(70, 8, second);
+        assert_eq!(writes.ledger.figures().done, 0);
+        writes.see(70, 7, second);
+        assert_eq!(writes.ledger.figures().done, 1);
+        writes.see(0, 7, second);
+        assert_eq!(writes.ledger.figures().done, 2);
+    }
+}
