@@ -28,7 +28,7 @@ pub(crate) struct Figures {
 }
 
 pub(super) struct Ledger {
-    /// It comes from the clock, so that what an earlier run has left in a data folder has lower ids.
+    /// From the clock, so that what an earlier run has left in a data folder has lower ids.
     first_id: u64,
     state: Mutex<State>,
     /// Notified when no operation is open any more.
