@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::control::running::{self, Kind};
 use crate::control::socket::{self, Socket, SocketError};
-use crate::failure::{Code, Failure, Local, exit};
+use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::node::fixed_access::FixedAccess;
 use crate::node::log::{LibraryEvents, Log};
@@ -42,8 +42,7 @@ use swarm::Swarm;
 
 /// How long a run with `--updates` may take without `--for`, for each hundred nodes.
 const DEFAULT_TIME: Duration = Duration::from_secs(60);
-/// With `--load`, whose `--for` counts from the end of the start, the start may take so many times
-/// as long.
+/// With `--load`, `--for` does not limit the start. Its timeout is this multiple of the usual one.
 const LOAD_SETUP_FACTOR: u32 = 10;
 /// After this time, an update that has not reached every node counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(20);
@@ -59,10 +58,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     if args.exercise && args.config.is_none() {
         args.distance.regions.get_or_insert(3);
     }
-    if args.load.is_some() && args.time.is_some_and(|time| time.is_zero()) {
-        let failure = Failure::new(Code::Usage, &"the load would last no time", "raise --for");
-        return Err(failure.with_exit_code(exit::WRONG_USAGE));
-    }
+
     let log = Log::new(None, output == Output::Json)?;
     LibraryEvents::write_on_request(log);
     let plan = Arc::new(Plan::new(&args, seed, log).await?);

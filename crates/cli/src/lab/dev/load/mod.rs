@@ -1,8 +1,8 @@
 //! `dev --load`: the agents write values, send messages and work on tasks at a fixed rate. An
 //! operation that is not done some time after the load has stopped is lost.
 
-mod ledger;
 mod payload;
+mod recorder;
 mod work;
 mod writes;
 
@@ -23,8 +23,8 @@ use super::report::{progress, progress_done, round};
 use super::swarm::{Swarm, stopped};
 use crate::failure::Failure;
 use crate::process::{self, boxed};
-use ledger::Figures;
-use work::{Host, Ledgers, Schedule};
+use recorder::Figures;
+use work::{Host, Recorders, Schedule};
 
 /// How long the load lasts without `--for`.
 pub(super) const DEFAULT_TIME: Duration = Duration::from_secs(60);
@@ -56,12 +56,12 @@ pub(super) async fn run(
     time: Duration,
     rng: &mut Rng,
 ) -> Result<LoadReport, Failure> {
-    let ledgers = Arc::new(Ledgers::default());
+    let recorders = Arc::new(Recorders::default());
     let hosts = hosts(shape, swarm);
     // Dropping the set ends the watchers, the readers and all operations.
     let mut tasks = JoinSet::new();
     for number in 0..hosts.len() {
-        observe(&hosts, number, &ledgers, &mut tasks).await?;
+        observe(&hosts, number, &recorders, &mut tasks).await?;
     }
     let cpu_before = process::cpu_time();
     let start = Instant::now();
@@ -69,7 +69,8 @@ pub(super) async fn run(
     // The channel closes when every node has offered all its operations.
     let (offering, mut offered) = mpsc::channel::<()>(1);
     for number in 0..hosts.len() {
-        let driver = Driver { hosts: Arc::clone(&hosts), number, ledgers: Arc::clone(&ledgers) };
+        let driver =
+            Driver { hosts: Arc::clone(&hosts), number, recorders: Arc::clone(&recorders) };
         tasks.spawn(boxed(driver.run(factor, start..end, rng.next_u64(), offering.clone())));
     }
     drop(offering);
@@ -78,9 +79,9 @@ pub(super) async fn run(
         let cpu = process::cpu_time().zip(cpu_before).map(|(now, then)| now.saturating_sub(then));
         offered.recv().await;
         let drained = async {
-            ledgers.writes.ledger.until_empty().await;
-            ledgers.messages.until_empty().await;
-            ledgers.tasks.until_empty().await;
+            recorders.writes.recorder.until_empty().await;
+            recorders.messages.until_empty().await;
+            recorders.tasks.until_empty().await;
         };
         // What is still open then is lost.
         let _ = timeout_at(end + DRAIN, drained).await;
@@ -88,16 +89,16 @@ pub(super) async fn run(
     };
     let cpu = tokio::select! {
         cpu = measure => cpu,
-        () = show_progress(&ledgers, start..end) => None,
+        () = show_progress(&recorders, start..end) => None,
     };
     progress_done();
     let node_seconds = hosts.len() as f64 * time.as_secs_f64();
     Ok(LoadReport {
         factor,
         seconds: time.as_secs_f64(),
-        writes: ledgers.writes.ledger.figures(),
-        messages: ledgers.messages.figures(),
-        tasks: ledgers.tasks.figures(),
+        writes: recorders.writes.recorder.figures(),
+        messages: recorders.messages.figures(),
+        tasks: recorders.tasks.figures(),
         cpu_ms_per_node_per_s: cpu.map(|cpu| round(cpu.as_secs_f64() * 1_000.0 / node_seconds)),
         peak_rss_bytes: process::peak_resident_bytes(),
     })
@@ -120,18 +121,18 @@ fn hosts(shape: &Shape, swarm: &Swarm) -> Arc<[Host]> {
 async fn observe(
     hosts: &Arc<[Host]>,
     number: usize,
-    ledgers: &Arc<Ledgers>,
+    recorders: &Arc<Recorders>,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), Failure> {
     let node = &hosts[number].node;
     for node in [node.clone(), node.region()] {
         let watch = node.watch(writes::PREFIX).await.map_err(|error| stopped(&error))?;
-        let ledgers = Arc::clone(ledgers);
-        tasks.spawn(boxed(async move { ledgers.writes.follow(node, number, watch).await }));
+        let recorders = Arc::clone(recorders);
+        tasks.spawn(boxed(async move { recorders.writes.follow(node, number, watch).await }));
     }
     let hosts = Arc::clone(hosts);
-    let ledgers = Arc::clone(ledgers);
-    tasks.spawn(boxed(async move { hosts[number].read_messages(&ledgers.messages).await }));
+    let recorders = Arc::clone(recorders);
+    tasks.spawn(boxed(async move { hosts[number].read_messages(&recorders.messages).await }));
     Ok(())
 }
 
@@ -139,14 +140,14 @@ async fn observe(
 struct Driver {
     hosts: Arc<[Host]>,
     number: usize,
-    ledgers: Arc<Ledgers>,
+    recorders: Arc<Recorders>,
 }
 
 impl Driver {
     /// Drops `offering` once it has started the last operation of each kind.
     async fn run(self, factor: f64, time: Range<Instant>, seed: u64, offering: mpsc::Sender<()>) {
         let host = &self.hosts[self.number];
-        let Ledgers { writes, messages, tasks } = &*self.ledgers;
+        let Recorders { writes, messages, tasks } = &*self.recorders;
         let schedule =
             |period: Duration| Schedule { period: period.div_f64(factor), time: time.clone() };
         let often = schedule(WRITE_EVERY);
@@ -187,17 +188,18 @@ impl Driver {
 }
 
 /// Never returns.
-async fn show_progress(ledgers: &Ledgers, time: Range<Instant>) {
+async fn show_progress(recorders: &Recorders, time: Range<Instant>) {
     loop {
         let now = Instant::now();
         let mut line = match now < time.end {
             true => format!("{} s of load left", (time.end - now).as_secs()),
             false => format!("up to {} s for the rest", (time.end + DRAIN - now).as_secs()),
         };
-        let Ledgers { writes, messages, tasks } = ledgers;
-        for (name, ledger) in [("writes", &writes.ledger), ("messages", messages), ("tasks", tasks)]
+        let Recorders { writes, messages, tasks } = recorders;
+        for (name, recorder) in
+            [("writes", &writes.recorder), ("messages", messages), ("tasks", tasks)]
         {
-            let Figures { offered, done, .. } = ledger.figures();
+            let Figures { offered, done, .. } = recorder.figures();
             let _ = write!(line, "; {name} {done} of {offered}");
         }
         progress(&line);

@@ -10,8 +10,8 @@ use knhk_mesh::tasks::{NewTask, Payload};
 use knhk_mesh_core::rng::Rng;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::ledger::Ledger;
 use super::payload::{id_in, with_id};
+use super::recorder::Recorder;
 use super::writes::{PREFIX, Writes};
 
 const VALUE_BYTES: usize = 100;
@@ -23,12 +23,12 @@ const QUEUE: &str = "load";
 /// For how long an agent holds a task.
 const HOLD: Duration = Duration::from_secs(60);
 
-/// The records of one run, which all nodes share.
+/// The measurements of one run, which all nodes share.
 #[derive(Default)]
-pub(super) struct Ledgers {
+pub(super) struct Recorders {
     pub(super) writes: Writes,
-    pub(super) messages: Ledger,
-    pub(super) tasks: Ledger,
+    pub(super) messages: Recorder,
+    pub(super) tasks: Recorder,
 }
 
 /// A node with its agents.
@@ -97,14 +97,14 @@ impl Host {
         async move {
             let written = author.set(format!("{PREFIX}{agent}"), with_id(id, VALUE_BYTES)).await;
             if let Err(error) = written {
-                writes.ledger.refuse(id, &error);
+                writes.recorder.refuse(id, &error);
             }
         }
     }
 
     pub(super) fn send(
         &self,
-        messages: &Ledger,
+        messages: &Recorder,
         agent: usize,
         address: String,
         due: Instant,
@@ -118,7 +118,7 @@ impl Host {
     }
 
     /// Each agent reads its inbox, until the node stops.
-    pub(super) async fn read_messages(&self, messages: &Ledger) {
+    pub(super) async fn read_messages(&self, messages: &Recorder) {
         let read = async |agent: usize| {
             let mut inbox = self.agent(agent).inbox();
             while let Ok(message) = inbox.next().await {
@@ -131,7 +131,7 @@ impl Host {
     /// Adds a task, and then takes one, which may be that of another agent.
     pub(super) fn work(
         &self,
-        tasks: &Ledger,
+        tasks: &Recorder,
         agent: usize,
         due: Instant,
     ) -> impl Future<Output = ()> {

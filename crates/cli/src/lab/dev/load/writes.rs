@@ -6,20 +6,20 @@ use knhk_mesh::{Change, Mesh, Value, Watch};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ledger::Ledger;
 use super::payload::id_in;
+use super::recorder::Recorder;
 
 /// Each agent has the key with this prefix and its number.
 pub(super) const PREFIX: &str = "load/";
 
 #[derive(Default)]
 pub(super) struct Writes {
-    pub(super) ledger: Ledger,
+    pub(super) recorder: Recorder,
     /// The writes that some node lacks, by agent.
-    spreading: Mutex<HashMap<usize, Vec<Spreading>>>,
+    pending: Mutex<HashMap<usize, Vec<PendingWrite>>>,
 }
 
-struct Spreading {
+struct PendingWrite {
     id: u64,
     /// A bit for each node that has seen it.
     seen: Vec<u64>,
@@ -29,9 +29,9 @@ struct Spreading {
 impl Writes {
     /// Returns the id of a write of `agent` that so many nodes have to see.
     pub(super) fn offer(&self, agent: usize, receivers: usize, due: Instant) -> u64 {
-        let id = self.ledger.offer(due);
-        let write = Spreading { id, seen: Vec::new(), missing: receivers };
-        self.spreading.lock().entry(agent).or_default().push(write);
+        let id = self.recorder.offer(due);
+        let write = PendingWrite { id, seen: Vec::new(), missing: receivers };
+        self.pending.lock().entry(agent).or_default().push(write);
         id
     }
 
@@ -50,8 +50,8 @@ impl Writes {
 
     /// A node that has a write of an agent needs its earlier ones no more.
     fn see(&self, node: usize, agent: usize, id: u64) {
-        let mut spreading = self.spreading.lock();
-        let Some(writes) = spreading.get_mut(&agent) else { return };
+        let mut pending = self.pending.lock();
+        let Some(writes) = pending.get_mut(&agent) else { return };
         let bit = 1 << (node % 64);
         for write in writes.iter_mut().filter(|write| write.id <= id) {
             write.seen.resize(write.seen.len().max(node / 64 + 1), 0);
@@ -61,10 +61,10 @@ impl Writes {
             }
         }
         for write in writes.extract_if(.., |write| write.missing == 0) {
-            self.ledger.finish(write.id);
+            self.recorder.finish(write.id);
         }
         if writes.is_empty() {
-            spreading.remove(&agent);
+            pending.remove(&agent);
         }
     }
 }
@@ -86,10 +86,10 @@ mod tests {
         writes.see(0, 7, first);
         writes.see(0, 7, first);
         writes.see(70, 8, second);
-        assert_eq!(writes.ledger.figures().done, 0);
+        assert_eq!(writes.recorder.figures().done, 0);
         writes.see(70, 7, second);
-        assert_eq!(writes.ledger.figures().done, 1);
+        assert_eq!(writes.recorder.figures().done, 1);
         writes.see(0, 7, second);
-        assert_eq!(writes.ledger.figures().done, 2);
+        assert_eq!(writes.recorder.figures().done, 2);
     }
 }

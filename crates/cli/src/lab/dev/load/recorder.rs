@@ -27,7 +27,7 @@ pub(crate) struct Figures {
     pub(crate) max_ms: Option<f64>,
 }
 
-pub(super) struct Ledger {
+pub(super) struct Recorder {
     /// From the clock, so that what an earlier run has left in a data folder has lower ids.
     first_id: u64,
     state: Mutex<State>,
@@ -53,14 +53,14 @@ struct Open {
     has_arrived: bool,
 }
 
-impl Default for Ledger {
+impl Default for Recorder {
     fn default() -> Self {
         let first_id = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
-        Ledger { first_id, state: Mutex::default(), emptied: Notify::new() }
+        Recorder { first_id, state: Mutex::default(), emptied: Notify::new() }
     }
 }
 
-impl Ledger {
+impl Recorder {
     /// Returns the id of a new operation. Ids grow.
     pub(super) fn offer(&self, due: Instant) -> u64 {
         let mut state = self.state.lock();
@@ -144,16 +144,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_operation_counts_once_and_one_without_an_end_is_lost() {
-        let ledger = Ledger::default();
-        let ids = Vec::from_iter((0..103).map(|_| ledger.offer(Instant::now())));
+        let recorder = Recorder::default();
+        let ids = Vec::from_iter((0..103).map(|_| recorder.offer(Instant::now())));
         for id in &ids[..100] {
             tokio::time::advance(Duration::from_millis(10)).await;
-            ledger.finish(*id);
-            ledger.finish(*id);
+            recorder.finish(*id);
+            recorder.finish(*id);
         }
-        ledger.refuse(ids[0], &"too late to count");
-        ledger.refuse(ids[100], &"first");
-        ledger.refuse(ids[101], &"second");
+        recorder.refuse(ids[0], &"too late to count");
+        recorder.refuse(ids[100], &"first");
+        recorder.refuse(ids[101], &"second");
         let expected = Figures {
             offered: 103,
             done: 100,
@@ -164,7 +164,7 @@ mod tests {
             p99_ms: Some(990.0),
             max_ms: Some(1_000.0),
         };
-        assert_eq!(ledger.figures(), expected);
+        assert_eq!(recorder.figures(), expected);
         assert_eq!(bucket(Duration::from_micros(1_234_567)), 1_240_000);
     }
 }
