@@ -6,7 +6,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help demo test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
-	help-accept kill-loop lives machines hostile attacker chaos leaders clients clients-python \
+	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check compat compat-api compat-python \
 	compat-typescript compat-upgrade compat-older api-accept released-source released-binary
@@ -119,6 +119,9 @@ kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of
 lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
 	.ci/test --only --crate cli life::three_hundred --ignored
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
+
+scale: ## Runs whole nodes in virtual time, for docs/SCALE.md; SCALE="fleet [NODES]" or SCALE="claims [REGION]".
+	$(CARGO) run $(LOCKED) --release -p knhk-mesh-cli --example scale -- $(or $(SCALE),claims)
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
 	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::

@@ -27,6 +27,9 @@ interface Job extends Terms {
 }
 
 const { port, memory } = workerData as { port: MessagePort; memory: SharedArrayBuffer };
+/** From this many leases on, all are renewed together. */
+const MANY_LEASES = 16;
+
 const slots = new Slots(memory);
 const clients = new Map<number, Client>();
 const jobs = new Map<number, Job>();
@@ -46,10 +49,12 @@ function schedule(job: Job, step: (job: Job) => Promise<void>, delay: number): v
     if (!job.isOver) job.timer = setTimeout(() => void step(job), delay);
 }
 
-/** Renews when a third of the time is over, and tries again soon after a failure. */
+/** Renews by when a third of the time is over, and tries again soon after a failure. */
 async function renew(job: Job): Promise<void> {
     const { id, ttl, kind } = job;
-    const early = timeLeft(ttl, job.at) - (ttl * 2) / 3;
+    let early = timeLeft(ttl, job.at) - (ttl * 2) / 3;
+    // Renewals at the same moment share one command of the node.
+    if (jobs.size >= MANY_LEASES && early > 0) early -= (performance.now() + early) % (ttl * 0.3);
     // Timers stop while the machine sleeps, so no wait is long.
     if (early > 0) return schedule(job, renew, Math.min(early, kind === "agent" ? ttl : 1000));
     if (kind === "claim" && timeLeft(ttl, job.at) <= ttl / 5) return;

@@ -48,6 +48,7 @@ mod recovery_guide;
 mod run;
 #[cfg(feature = "s3")]
 mod s3;
+mod scale;
 #[cfg(target_os = "linux")]
 mod service;
 mod setup;

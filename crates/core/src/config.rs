@@ -10,6 +10,8 @@ use std::sync::Arc;
 use crate::identity::{Genesis, MeshId, NodeId, Scope, ScopeId};
 use crate::time::WallMs;
 
+pub(crate) const DEFAULT_MAX_LINKS: usize = 64;
+
 /// The settings of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -33,7 +35,8 @@ pub struct Config {
     pub admission: Admission,
     /// The number of links that this node dials, at least `fanout` (default 12).
     pub chosen_links: usize,
-    /// The maximum number of links, including inbound ones (default 64).
+    /// The maximum number of links, including inbound ones (default 64). From 64 on, it grows with
+    /// the members: see [`Node::link_limit`](crate::node::Node::link_limit).
     pub max_links: usize,
     /// The maximum number of records in a frame, 1-256 (default 128).
     pub batch_size: usize,
@@ -75,7 +78,7 @@ impl Default for Config {
             delivery: Delivery::TreeAndRounds,
             admission: Admission::Open,
             chosen_links: 12,
-            max_links: 64,
+            max_links: DEFAULT_MAX_LINKS,
             batch_size: 128,
             byzantine_threshold: 0.5,
             rate_limit_per_peer: 1_000,
@@ -143,8 +146,8 @@ impl Config {
         check_share("security.byzantine_threshold", f64::from(self.byzantine_threshold))
     }
 
-    /// The effective limit on links. It is raised above `max_links` for the failure detector's
-    /// links to and from witnesses, and on a leader for the nodes that report to it.
+    /// The limit on links before members add to it. It is raised above `max_links` for the failure
+    /// detector's links to and from witnesses, and on a leader for the nodes that report to it.
     #[must_use]
     pub fn most_links(&self) -> usize {
         let witnessing = match self.detect {
@@ -357,8 +360,8 @@ impl Mode {
 pub enum Detect {
     /// The node does not detect partitions.
     Off,
-    /// [`Detect::Fast`] in mode [`Mode::ReadOnly`] with up to 64 members, otherwise
-    /// [`Detect::Thrifty`].
+    /// In mode [`Mode::ReadOnly`], [`Detect::Fast`] with up to 64 members. With more, writes wait
+    /// within a second, and a sample of the members decides. Otherwise [`Detect::Thrifty`].
     Auto,
     /// Detection takes less than a second.
     Fast,

@@ -1,16 +1,22 @@
 //! The links of a node. A link always carries the scope of the mesh, and that of the region if both
 //! ends are in the same region.
 
+use foldhash::fast::FixedState;
+use hashbrown::HashMap;
+
 use crate::digest::Root;
 use crate::identity::{PeerIx, Scope};
 use crate::time::Time;
+
+/// Fewer links are searched one by one, which saves the memory of an index.
+const INDEXED_FROM: usize = 48;
 
 /// A link with a peer.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Link {
     /// The peer at the other end.
     pub peer: PeerIx,
-    /// Until this time the link is needed for requests, and is not replaced.
+    /// Until this time the link is needed for requests, and is not replaced. Since then it is idle.
     pub used_until: Time,
     /// What the link is for.
     role: Role,
@@ -128,6 +134,11 @@ impl Link {
         self.distrusted = yes;
     }
 
+    /// The link has come up, or has carried a request, an answer or a direct message.
+    pub(crate) fn note_use(&mut self, now: Time) {
+        self.used_until = self.used_until.max(now);
+    }
+
     /// Notes that the peer has records of this node's region. It may say so before this node knows
     /// that the link carries the scope.
     pub(crate) const fn note_records_of_region(&mut self) {
@@ -172,7 +183,11 @@ impl Link {
 
 /// The links of a node, in no particular order.
 #[derive(Clone, Debug, Default)]
-pub struct Links(Vec<Link>);
+pub struct Links {
+    all: Vec<Link>,
+    /// The position of each link in `all`, once there are [`INDEXED_FROM`].
+    index: Option<Box<HashMap<PeerIx, usize, FixedState>>>,
+}
 
 impl Links {
     /// Adds a link. Returns false if there is one with this peer.
@@ -180,30 +195,49 @@ impl Links {
         if self.get(link.peer).is_some() {
             return false;
         }
-        self.0.push(link);
+        if let Some(index) = &mut self.index {
+            index.insert(link.peer, self.all.len());
+        }
+        self.all.push(link);
+        if self.index.is_none() && self.all.len() >= INDEXED_FROM {
+            let positions = self.all.iter().enumerate().map(|(at, link)| (link.peer, at));
+            self.index = Some(Box::new(positions.collect()));
+        }
         true
+    }
+
+    fn position(&self, peer: PeerIx) -> Option<usize> {
+        match &self.index {
+            Some(index) => index.get(&peer).copied(),
+            None => self.all.iter().position(|link| link.peer == peer),
+        }
     }
 
     /// Reserves capacity for exactly `links` more.
     pub fn reserve(&mut self, links: usize) {
-        self.0.reserve_exact(links);
+        self.all.reserve_exact(links);
     }
 
     /// Removes the link with `peer`.
     pub fn remove(&mut self, peer: PeerIx) -> Option<Link> {
-        let at = self.0.iter().position(|link| link.peer == peer)?;
-        Some(self.0.swap_remove(at))
+        let at = self.position(peer)?;
+        let removed = self.all.swap_remove(at);
+        if let Some(index) = &mut self.index {
+            index.remove(&peer);
+            index.extend(self.all.get(at).map(|moved| (moved.peer, at)));
+        }
+        Some(removed)
     }
 
     /// The link with `peer`.
     #[must_use]
     pub fn get(&self, peer: PeerIx) -> Option<&Link> {
-        self.0.iter().find(|link| link.peer == peer)
+        self.position(peer).map(|at| &self.all[at])
     }
 
     /// The link with `peer`.
     pub fn get_mut(&mut self, peer: PeerIx) -> Option<&mut Link> {
-        self.0.iter_mut().find(|link| link.peer == peer)
+        self.position(peer).map(|at| &mut self.all[at])
     }
 
     /// The state of `scope` in the link with `peer`; `None` if it does not carry the scope.
@@ -219,7 +253,7 @@ impl Links {
 
     /// The peers whose links have this role, except distrusted ones.
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = PeerIx> {
-        self.0
+        self.all
             .iter()
             .filter(move |link| link.role == role && !link.distrusted)
             .map(|link| link.peer)
@@ -227,36 +261,36 @@ impl Links {
 
     /// All links.
     pub fn iter(&self) -> core::slice::Iter<'_, Link> {
-        self.0.iter()
+        self.all.iter()
     }
 
     /// The links that carry `scope`.
     pub fn carrying(&self, scope: Scope) -> impl Iterator<Item = (&Link, &LinkScope)> {
-        self.0.iter().filter_map(move |link| Some((link, link.in_scope(scope)?)))
+        self.all.iter().filter_map(move |link| Some((link, link.in_scope(scope)?)))
     }
 
     /// The number of links.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     /// Whether there are no links.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     /// The number of links that this node dialled or decided to keep.
     #[must_use]
     pub fn chosen(&self) -> usize {
-        self.0.iter().filter(|link| link.chosen()).count()
+        self.all.iter().filter(|link| link.chosen()).count()
     }
 
     /// The number of links in the tree of the mesh.
     #[must_use]
     pub fn eager(&self) -> usize {
-        self.0.iter().filter(|link| link.eager()).count()
+        self.all.iter().filter(|link| link.eager()).count()
     }
 }
 
@@ -273,6 +307,18 @@ mod tests {
         assert!(links.get(PeerIx::new(5, 0)).is_none(), "this is another peer");
         assert_eq!((links.len(), links.chosen(), links.eager()), (1, 0, 0));
         assert!(links.remove(peer).is_some() && links.is_empty());
+    }
+
+    #[test]
+    fn each_of_many_links_is_found_while_others_come_and_go() {
+        let mut links = Links::default();
+        let peers = || (0..1_000).map(|index| PeerIx::new(index, 0));
+        assert!(peers().all(|peer| links.add(Link::new(peer, false))));
+        assert!(peers().step_by(3).all(|peer| links.remove(peer).is_some()));
+        for peer in peers() {
+            let expected = (peer.index() % 3 != 0).then_some(peer);
+            assert_eq!(links.get(peer).map(|link| link.peer), expected);
+        }
     }
 
     #[test]

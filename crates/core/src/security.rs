@@ -65,6 +65,7 @@ pub struct Blame {
 /// The accounts of all peers, and the barred nodes.
 #[derive(Debug, Default)]
 pub struct Accounts {
+    /// By peer.
     accounts: Vec<Account>,
     barred: Vec<(NodeId, Time)>,
 }
@@ -73,31 +74,40 @@ pub struct Accounts {
 struct Account {
     peer: PeerIx,
     bucket: TokenBucket,
-    blames: Vec<Blame>,
+    /// Most peers have none, so they are boxed.
+    blames: Option<Box<Blames>>,
 }
+
+#[derive(Clone, Debug, Default)]
+struct Blames(Vec<Blame>);
 
 impl Account {
     fn is_idle(&self, now: Time) -> bool {
-        self.bucket.is_full(now) && self.blames.is_empty()
+        self.bucket.is_full(now) && self.blames.is_none()
     }
 }
 
 impl Accounts {
     fn of(&self, peer: PeerIx) -> Option<&Account> {
-        self.accounts.iter().find(|account| account.peer == peer)
+        self.position(peer).ok().map(|at| &self.accounts[at])
+    }
+
+    fn position(&self, peer: PeerIx) -> Result<usize, usize> {
+        self.accounts.binary_search_by_key(&peer, |account| account.peer)
     }
 
     fn account(&mut self, peer: PeerIx, now: Time) -> &mut Account {
-        let known = self.accounts.iter().position(|account| account.peer == peer);
-        let at = known.unwrap_or_else(|| {
+        let at = self.position(peer).unwrap_or_else(|_| {
             self.accounts.retain(|account| !account.is_idle(now));
             if self.accounts.len() == MAX_ACCOUNTS {
                 let all = self.accounts.iter().enumerate();
                 let oldest = all.min_by_key(|(_, account)| account.bucket.full_at());
-                self.accounts.swap_remove(oldest.map_or(0, |(at, _)| at));
+                self.accounts.remove(oldest.map_or(0, |(at, _)| at));
             }
-            self.accounts.push(Account { peer, bucket: TokenBucket::new(now), blames: Vec::new() });
-            self.accounts.len() - 1
+            let at = self.accounts.partition_point(|account| account.peer < peer);
+            let bucket = TokenBucket::new(now);
+            self.accounts.insert(at, Account { peer, bucket, blames: None });
+            at
         });
         &mut self.accounts[at]
     }
@@ -115,7 +125,7 @@ impl Accounts {
 
     /// Records that `peer` lost `amount` of its reputation because of `why`.
     pub fn blame(&mut self, peer: PeerIx, why: Refused, amount: f32, now: Time) {
-        let blames = &mut self.account(peer, now).blames;
+        let blames = &mut self.account(peer, now).blames.get_or_insert_default().0;
         // The list is bounded by the number of reasons.
         match blames.iter_mut().find(|blame| blame.why == why) {
             Some(blame) => {
@@ -130,13 +140,13 @@ impl Accounts {
     /// The blames of `peer`, in the order of their first occurrence.
     #[must_use]
     pub fn blames(&self, peer: PeerIx) -> &[Blame] {
-        self.of(peer).map_or(&[], |account| &account.blames)
+        self.of(peer).and_then(|account| account.blames.as_ref()).map_or(&[], |blames| &blames.0)
     }
 
     /// Removes the blames of all peers for which `keep` returns false.
     pub fn retain_blames(&mut self, keep: impl Fn(PeerIx) -> bool) {
         let forgiven = self.accounts.iter_mut().filter(|account| !keep(account.peer));
-        forgiven.for_each(|account| account.blames.clear());
+        forgiven.for_each(|account| account.blames = None);
     }
 
     /// Bars `node` for a minute.

@@ -33,7 +33,15 @@ use crate::{discovery, life, survey};
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
 
-/// A peer has permits for one batch of claims in each class, so that no class displaces another.
+/// The actions on claims and tasks that one peer may have open. Over a round trip of 500 ms, that
+/// is 2,000 a second.
+const MAX_ACTIONS: usize = 8 * PAGE;
+/// So many leases of a request to renew take one permit.
+const RENEWALS_PER_PERMIT: usize = 16;
+/// What it takes besides for each queue, in which all attempts of the node are scanned.
+const PERMITS_PER_QUEUE: usize = 32;
+
+/// A peer has its own permits in each class, so that no class displaces another.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     /// Between voters.
@@ -44,10 +52,16 @@ enum Class {
     Waiting,
     /// Scans of a queue run one at a time, so many of them can be open.
     Scan,
+    /// They wait for a commit.
+    Actions,
     Other,
 }
 
 impl Class {
+    const fn permits(&self) -> usize {
+        if matches!(self, Class::Actions) { MAX_ACTIONS } else { PAGE }
+    }
+
     fn of(request: &Request) -> Self {
         match request {
             Request::Voter { .. } | Request::Join(_) | Request::Stop { .. } => Class::Raft,
@@ -64,6 +78,10 @@ impl Class {
             Request::Leader { query: Query::ReadQueue { query, .. }, .. } if query.is_scan() => {
                 Class::Scan
             }
+            Request::Leader { query: Query::Claim { .. } | Query::Claims(_), .. }
+            | Request::Leader { query: Query::TaskRequests(_) | Query::Renew(_), .. } => {
+                Class::Actions
+            }
             _ => Class::Other,
         }
     }
@@ -71,13 +89,18 @@ impl Class {
 
 /// Each action on a claim or a task takes a permit, however many share a request.
 fn permits_for(request: &Request) -> u32 {
-    match request {
-        Request::Leader { query: Query::Claims(all), .. } => all.len().clamp(1, PAGE + 1) as u32,
-        Request::Leader { query: Query::TaskRequests(all), .. } => {
-            all.len().clamp(1, PAGE + 1) as u32
+    // A longer batch gets none, because its answer might not fit into a message.
+    let of_batch = |len: usize| if len > PAGE { MAX_ACTIONS + 1 } else { len };
+    let permits = match request {
+        Request::Leader { query: Query::Claims(all), .. } => of_batch(all.len()),
+        Request::Leader { query: Query::TaskRequests(all), .. } => of_batch(all.len()),
+        Request::Leader { query: Query::Renew(all), .. } => {
+            let queues = all.groups.iter().filter(|group| group.queue.is_some()).count();
+            all.count() / RENEWALS_PER_PERMIT + queues * PERMITS_PER_QUEUE
         }
         _ => 1,
-    }
+    };
+    permits.max(1) as u32
 }
 
 /// The parts of a node that answer.
@@ -134,7 +157,9 @@ impl Dispatcher {
         let request = postcard::from_bytes(body)
             .map_err(RefusalCause::Malformed)
             .inspect_err(|cause| self.refusals().record(from.node, "unknown", cause))?;
-        let semaphore = permits.of((from.node, Class::of(&request)), PAGE);
+        let class = Class::of(&request);
+        let limit = class.permits();
+        let semaphore = permits.of((from.node, class), limit);
         match semaphore.try_acquire_many_owned(permits_for(&request)) {
             Ok(permit) => Ok((request, permit)),
             Err(_) => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use knhk_mesh_core::time::WallMs;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::clock::WallClock;
 
@@ -91,11 +91,24 @@ pub enum Loss {
 pub async fn keep<F: Future<Output = Renewal>>(
     deadline: &mut Deadline,
     reserve: Duration,
+    renew: impl FnMut(Deadline) -> F,
+) -> Loss {
+    keep_on_schedule(deadline, reserve, |due| due, renew).await
+}
+
+/// Like [`keep`], but `schedule` may bring the time of each renewal forward.
+pub(crate) async fn keep_on_schedule<F: Future<Output = Renewal>>(
+    deadline: &mut Deadline,
+    reserve: Duration,
+    schedule: impl Fn(Instant) -> Instant,
     mut renew: impl FnMut(Deadline) -> F,
 ) -> Loss {
     loop {
         let renewing = async {
-            deadline.until_left(deadline.ttl * 2 / 3).await;
+            let rest = deadline.ttl * 2 / 3;
+            let due = deadline.began.0 + (deadline.ttl - deadline.ttl / 100 - rest);
+            // Unlike the timer, `until_left` notices that the machine has slept.
+            let _ = timeout_at(schedule(due), deadline.until_left(rest)).await;
             loop {
                 let next = deadline.renewed();
                 match renew(next.clone()).await {

@@ -1,4 +1,4 @@
-//! Nodes whose links are all in use.
+//! The limits of links: their number, and the rate of each.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::{EVENT_CAPACITY, Profile, Settings, Transport};
-use knhk_mesh_testkit::{eventually, on, swarm};
+use knhk_mesh_testkit::{await_members, eventually, on, swarm};
 
 #[tokio::test(start_paused = true)]
 async fn peers_that_fill_all_links_of_a_node_do_not_cut_it_off_from_its_own_choice() {
@@ -60,4 +60,39 @@ async fn a_member_without_room_for_links_does_not_count_as_failed() {
     for node in &nodes {
         assert!(node.peers().await.unwrap().iter().any(|peer| peer.id == id));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_keeps_to_the_lower_rate_limit_of_its_peer() {
+    let hub = MemoryHub::new();
+    let ada = on(&hub, 1).join().await.unwrap();
+    let config = Config { rate_limit_per_peer: 100, ..Config::default() };
+    let bob = on(&hub, 2).config(config).seed(ada.local_addr()).join().await.unwrap();
+    await_members(&ada, 2).await;
+    for number in 0..3_000 {
+        ada.set(format!("key-{number}"), "value").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(3)).await;
+    }
+    eventually(|| async { bob.get("key-2999").await.unwrap().is_some() }).await;
+    let status = bob.status().await.unwrap();
+    assert_eq!(status.counters.refused_total(), 0);
+    assert_eq!(bob.list("key-").await.unwrap().len(), 3_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_a_tiny_rate_limit_catches_up_and_delays_nobody() {
+    let hub = MemoryHub::new();
+    let nodes = swarm(&hub, 2).await;
+    let config = Config { rate_limit_per_peer: 5, ..Config::default() };
+    let slow = on(&hub, 9).config(config).seed(nodes[0].local_addr()).join().await.unwrap();
+    await_members(&nodes[0], 3).await;
+    for number in 0..300 {
+        let key = format!("key-{number}");
+        nodes[0].set(&*key, "value").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(nodes[1].get(&*key).await.unwrap().is_some(), "{key}");
+    }
+    // The 300 frames alone take a minute of its limit.
+    tokio::time::sleep(Duration::from_secs(240)).await;
+    assert_eq!(slow.list("key-").await.unwrap().len(), 300);
 }

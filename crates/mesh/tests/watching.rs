@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{Value, Watch, WatchError};
-use knhk_mesh_testkit::{InTime, agree, eventually, over, swarm};
+use knhk_mesh_testkit::{InTime, agree, eventually, on, over, swarm};
 
 /// The next key that changed, and its value if that is a register.
 async fn next(watch: &mut Watch) -> (String, Option<String>) {
@@ -106,4 +106,26 @@ async fn linked_peers_stay_active_and_are_not_pruned() {
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(registry.prune_stale_peers(Duration::from_secs(60)).await, Ok(0));
     assert_eq!(registry.active_peer_count().await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_changes_are_read_at_once_and_a_gap_is_reported() {
+    let node = on(&MemoryHub::new(), 1).join().await.unwrap();
+    let mut watch = node.watch("k").await.unwrap();
+    let write = async |count: usize| {
+        for number in 0..count {
+            node.set(format!("k{number:04}"), "value").await.unwrap();
+        }
+        node.get("k0000").await.unwrap();
+    };
+    write(300).await;
+    let mut changes = watch.next_many().await.unwrap().unwrap();
+    assert_eq!(changes.len(), 256);
+    changes.extend(watch.next_many().await.unwrap().unwrap());
+    let mut keys =
+        Vec::from_iter(changes.iter().map(|it| str::from_utf8(it.key.as_bytes()).unwrap()));
+    keys.sort_unstable();
+    assert_eq!(keys, Vec::from_iter((0..300).map(|number| format!("k{number:04}"))));
+    write(1_100).await;
+    assert_eq!(watch.next_many().await, Some(Err(WatchError::Lagged(76))));
 }

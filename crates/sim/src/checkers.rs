@@ -75,7 +75,6 @@ fn forged_headers<'a>(engine: &'a Engine, node: &'a Node) -> impl Iterator<Item 
 }
 
 fn exceeded_limits(node: &Node) -> impl Iterator<Item = String> {
-    let settings = node.settings();
     let store = node.store(Scope::Mesh);
     let mut by_author: HashMap<NodeId, usize, FixedState> = HashMap::default();
     for live in store.all_entries().filter_map(|entry| store.live_record(entry)) {
@@ -86,7 +85,7 @@ fn exceeded_limits(node: &Node) -> impl Iterator<Item = String> {
     let (delayed, max_delayed) = node.delayed();
     let (waiting, max_waiting) = node.waiting_writes();
     [
-        (node.linked().count(), settings.most_links(), "links"),
+        (node.linked().count(), node.link_limit(), "links"),
         (store.departed_count(), 4_096, "authors that left"),
         (max_records, slots, "records of one author"),
         (delayed, max_delayed, "delayed messages"),

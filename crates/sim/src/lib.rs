@@ -3,7 +3,7 @@
 //! every machine and with any number of threads, so that a failure can be repeated.
 //!
 //! ```text
-//!   spread, scenario, drill   what is simulated      report   the results
+//!   spread, load, scenario, drill   what is simulated      report   the results
 //!          |
 //!     crowd, world            nodes, links, faults
 //!          |
@@ -20,6 +20,7 @@ mod crowd;
 pub mod drill;
 pub mod engine;
 pub mod latency;
+pub mod load;
 pub mod network;
 pub mod report;
 pub mod scenario;

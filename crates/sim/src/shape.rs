@@ -1,6 +1,6 @@
 //! How many nodes of each level a mesh has, and how its agents are spread over them.
 
-use knhk_mesh_core::config::Level;
+use knhk_mesh_core::config::{Level, Summaries};
 
 use crate::units::NodeIx;
 
@@ -47,6 +47,13 @@ impl Shape {
             _ if i < self.leaders() => Level::Aggregator,
             _ => Level::Edge,
         }
+    }
+
+    /// The coordinators and the aggregators that lead, with these settings.
+    pub(crate) fn roles(&self, summaries: &Summaries) -> [Vec<NodeIx>; 2] {
+        let coordinators = (0..self.coordinators.min(summaries.coordinators)).collect();
+        let each = self.aggregators.min(summaries.aggregators);
+        [coordinators, (self.coordinators..).take(each * self.regions.len()).collect()]
     }
 
     /// The numbers of the agents of node `i`.

@@ -13,7 +13,7 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use knhk_mesh_core::config::{Config, Delivery, OutOfRange, Settings};
+use knhk_mesh_core::config::{Config, Delivery, Detect, Mode, OutOfRange, Settings};
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::identity::Scope;
@@ -150,11 +150,11 @@ impl Spread {
         crowd::parts(self.agents, &self.adversaries)
     }
 
-    fn settings(&self) -> Result<Arc<Settings>, OutOfRange> {
+    fn settings(&self, config: Config) -> Result<Arc<Settings>, OutOfRange> {
         let fanout = self.fanout;
         let interval = self.interval;
         let delivery = self.delivery;
-        Settings::new(Config { fanout, interval, delivery, ..Config::default() })
+        Settings::new(Config { fanout, interval, delivery, ..config })
     }
 }
 
@@ -166,8 +166,25 @@ impl Spread {
 /// # Panics
 /// If the simulator itself has a bug. Violations of the protocol are in the report.
 pub fn run(spread: &Spread, progress: &mut dyn FnMut(Progress)) -> Result<Report, SpreadError> {
+    run_with(spread, Config::default(), progress)
+}
+
+/// Like [`run`], for nodes with this configuration where `spread` sets nothing. Their links are
+/// fixed, so they detect no partitions.
+///
+/// # Errors
+/// [`SpreadError`] if the options are out of range. Nothing has run then.
+///
+/// # Panics
+/// If the simulator itself has a bug.
+pub fn run_with(
+    spread: &Spread,
+    config: Config,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<Report, SpreadError> {
     let parts = spread.parts()?;
-    let settings = spread.settings()?;
+    let settings =
+        spread.settings(Config { detect: Detect::Off, mode: Mode::Available, ..config })?;
     let further = (spread.updates as usize).saturating_sub(1);
     let writers = spread.warm_up() as usize + 1 + further.min(FURTHER_WRITERS);
     // In the scope of a region all writers are in the region of the first one.

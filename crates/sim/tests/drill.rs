@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use knhk_mesh_sim::drill::{Figures, Partition};
+use knhk_mesh_core::config::{Config, Detect};
+use knhk_mesh_sim::drill::{Availability, Deployment, Figures, Partition, Side};
 
 fn play(drill: &Partition) -> Figures {
     drill.run(&|_| ()).unwrap()
@@ -36,4 +37,35 @@ fn a_lossy_world_with_silent_nodes_raises_no_alarm() {
     let silent = play(&Partition { agents: 30, loss: 0.02, silent: 0.2, ..calm });
     assert_eq!(silent.false_alarms, 0, "{silent:?}");
     assert!(silent.node_seconds > 24.0 * 60.0);
+}
+
+/// Runs the drill on nodes that join one after the other, with the default detection.
+fn deployed(drill: &Partition, side: Side) -> (Figures, Availability) {
+    let mut deployment = Deployment::new(Config { fanout: 10, ..Config::default() });
+    deployment.side = side;
+    let drill = Partition { detect: Detect::Auto, loss: 0.1, ..drill.clone() };
+    drill.run_on(&deployment, &|_| ()).unwrap()
+}
+
+#[test]
+fn above_64_members_the_smaller_side_stops_within_a_second_whenever_it_joined() {
+    let split = Duration::from_secs(10);
+    let drill = Partition { agents: 80, minority: 20, split, ..Partition::default() };
+    for side in [Side::Oldest, Side::Newest, Side::Random] {
+        let (figures, writers) = deployed(&drill, side);
+        let all = format!("{side:?}: {figures:?} {writers:?}");
+        assert_eq!((writers.cut_off, writers.late), (20, 0), "{all}");
+        assert_eq!((writers.refusing, writers.wrong_side), (0, 0), "{all}");
+        assert_eq!((figures.lost_writes, figures.unrecovered), (0, 0), "{all}");
+        assert!(writers.wait_ms.p99 <= 2_000 && figures.recovery_ms.max <= 5_000, "{all}");
+    }
+}
+
+#[test]
+fn above_64_members_a_silent_third_delays_no_write() {
+    let split = Duration::from_secs(30);
+    let drill = Partition { agents: 90, minority: 0, silent: 0.333, split, ..Partition::default() };
+    let (_, writers) = deployed(&drill, Side::Random);
+    assert_eq!((writers.nodes, writers.refusing, writers.wait_ms.max), (60, 0, 0), "{writers:?}");
+    assert!(writers.bytes_per_s.max <= 10_000, "{writers:?}");
 }

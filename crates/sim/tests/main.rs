@@ -22,6 +22,7 @@ mod hierarchy;
 mod hostile;
 mod leaders;
 mod lives;
+mod load;
 mod mail;
 mod membership;
 mod recovery;

@@ -11,6 +11,6 @@ mod tasks;
 
 pub mod protocol;
 
-pub use table::{ClaimCounts, Frozen, Table};
+pub use table::{ClaimCounts, Frozen, Renewal, Table};
 pub use tasks::prefetch::Pending;
 pub use tasks::{FORGOTTEN_AT_ONCE, Queue, Shared, Tasks};

@@ -7,6 +7,7 @@
 mod events;
 mod exclusion;
 mod merge;
+mod renewals;
 mod version_2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,6 +23,7 @@ use crate::protocol::{
     StoredLease, VoterAddress,
 };
 use crate::tasks::Tasks;
+pub use renewals::Renewal;
 pub use version_2::Frozen;
 
 /// How long nobody gets a claim that is done.
@@ -55,6 +57,9 @@ pub struct Table {
     /// The queues with their tasks.
     #[serde(skip)]
     pub tasks: Tasks,
+    /// The claims that are held. After a restore, two scopes can have the same fence.
+    #[serde(skip)]
+    by_fence: BTreeSet<(u64, Name)>,
     #[serde(skip)]
     done: usize,
     #[serde(skip)]
@@ -103,6 +108,7 @@ impl Table {
             }
             Command::Upgrade => self.is_version_2 = true,
             Command::TaskRequest(request) => return self.request(request),
+            Command::Renew(renewals) => return self.renew(&renewals),
             Command::Tasks(part) if !self.is_open => {
                 self.is_version_2 = true;
                 self.tasks.import(part, self.clock);
@@ -194,6 +200,8 @@ impl Table {
         if lease.state == ClaimState::Done {
             *self.done_by_node.entry(lease.holder.node).or_default() += 1;
             self.done += 1;
+        } else {
+            self.by_fence.insert((lease.fence, lease.name.clone()));
         }
         self.leases.insert(lease.name.clone(), lease);
     }
@@ -209,6 +217,8 @@ impl Table {
             if let Some(count @ 2..) = self.done_by_node.remove(&lease.holder.node) {
                 self.done_by_node.insert(lease.holder.node, count - 1);
             }
+        } else {
+            self.by_fence.remove(&(lease.fence, lease.name.clone()));
         }
         Some(lease)
     }

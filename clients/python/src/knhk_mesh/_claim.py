@@ -22,6 +22,9 @@ DOUBTFUL = {"no_majority", "timeout", "unreachable", "left"}
 # After these errors it is of no use to ask again that the work be marked as done.
 FINAL = {"usage", "conflict", "quota_exceeded", "too_large", "no_store", "disk_full"}
 
+# From this many leases on, all are renewed together.
+MANY_LEASES = 16
+
 C = TypeVar("C", bound="Claim")
 
 
@@ -131,6 +134,9 @@ class Claim:
     async def _renew(self) -> None:
         while True:
             early = self._left() - self._ttl * 2 / 3
+            if len(self._session.leases) >= MANY_LEASES:
+                # Renewals at the same moment share one command of the node.
+                early -= (time.monotonic() + early) % (self._ttl * 0.3)
             if early > 0:
                 await asyncio.sleep(min(early, RETRY))
             elif not await self._repeat(self._session.spare, "renew"):

@@ -78,3 +78,12 @@ pub async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + '
         Err(ended) => std::panic::resume_unwind(ended.into_panic()),
     }
 }
+
+/// How many files this process may have open; `None` if there is no limit, or it is not known.
+#[must_use]
+pub fn open_file_limit() -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    None
+}

@@ -32,3 +32,9 @@ impl Detection {
         }
     }
 }
+
+/// Parses the value of `--load`.
+fn load_factor(text: &str) -> Result<f64, &'static str> {
+    let factor = text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor));
+    factor.ok_or("give a number from 0.001 to 1000, such as 0.5 or 4")
+}

@@ -50,6 +50,11 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    /// Whether it began with the first root that the node heard.
+    pub(super) const fn is_initial(&self) -> bool {
+        self.is_initial
+    }
+
     pub(super) fn new(is_initial: bool, now: Time) -> Box<Self> {
         Box::new(Backlog { expected: None, is_initial, bytes: 0, since: now, progress: now })
     }

@@ -14,7 +14,10 @@
 //! links is silent and the tree is broken. Their interval backs off while all roots agree, and a
 //! change resets it.
 
+mod active;
 mod backlog;
+mod convergence;
+mod load;
 mod partners;
 pub mod reconcile;
 mod regional;
@@ -39,9 +42,12 @@ use crate::security::{Debts, Request, price_of};
 use crate::telemetry::{Counters, Event, Operation};
 use crate::time::{Now, Time};
 use crate::topology::Topology;
+use active::{ACTIVE_GRACE, Unsent};
+use load::ScopeLoad;
 use sessions::Sessions;
 
 pub use backlog::Behind;
+pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 
 /// The number of its own earlier roots that a node remembers.
 pub const ROOTS: usize = 16;
@@ -101,6 +107,13 @@ pub struct Gossip {
     /// Set after a restart. The node's disk may be outdated, so it sends no records in sessions
     /// until it has caught up with a peer.
     catching_up: Option<CatchingUp>,
+    load: ScopeLoad,
+    unsent: Option<Box<Unsent>>,
+    /// The number of sessions that this node has started in an active scope since the last repair.
+    /// Each doubles the interval.
+    empty_sessions: u8,
+    /// While sessions back off, the earliest time of the next one.
+    next_session: Time,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -205,6 +218,10 @@ impl Gossip {
             differed: false,
             shaped_by: None,
             catching_up: None,
+            load: ScopeLoad::default(),
+            unsent: None,
+            empty_sessions: 0,
+            next_session: Time::ZERO,
         }
     }
 
@@ -233,6 +250,7 @@ impl Gossip {
 
     /// Records that repair has brought something new.
     pub const fn repaired(&mut self) {
+        self.end_backoff();
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
         }
@@ -257,6 +275,9 @@ impl Gossip {
     /// Sends the root to some links.
     fn round<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         context.sink.begin(Operation::Round);
+        if !self.backs_off(context.now.mono) {
+            self.end_backoff();
+        }
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)
@@ -295,8 +316,8 @@ impl Gossip {
     /// The current interval between two rounds.
     #[must_use]
     pub fn effective_interval(&self, settings: &Settings) -> Duration {
-        settings.interval
-            * (1 << self.quiet_rounds.saturating_sub(QUIET_ROUNDS).max(self.late_doublings()))
+        let quiet = self.quiet_rounds.saturating_sub(QUIET_ROUNDS);
+        settings.interval * (1 << quiet.max(self.late_doublings()).max(self.empty_sessions))
     }
 
     fn late_doublings(&self) -> u8 {
@@ -334,6 +355,13 @@ impl Gossip {
         self.differed = true;
         let soon = context.rng.part_of(self.effective_interval(context.settings));
         self.next_round = self.next_round.min(context.now.mono + soon);
+    }
+
+    /// Resets the interval, and brings no round forward that is due within it.
+    fn schedule_next_round<S: Sink + ?Sized>(&mut self, context: &Context<'_, S>) {
+        self.quiet_rounds = 0;
+        let interval = self.effective_interval(context.settings);
+        self.next_round = self.next_round.min(context.now.mono + interval);
     }
 
     /// Schedules a round in the second half of the interval, after the tree had time to spread the
@@ -375,14 +403,15 @@ impl Gossip {
             self.recent.get(skip..)?.iter().filter(without_recent).map(|r| r.entry).collect();
         entries.sort_unstable();
         entries.dedup();
+        entries.retain(|entry| !self.is_unsent(entry));
         Some(entries)
     }
 
-    /// Removes the entries that the tree is still spreading from `entries`.
+    /// Removes the entries that the tree is still spreading, or has yet to, from `entries`.
     fn without_recent<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
-        entries: Vec<EntryIx>,
+        mut entries: Vec<EntryIx>,
     ) -> Vec<EntryIx> {
         let grace = Self::grace(context.settings);
         let now = context.now.mono;
@@ -390,7 +419,8 @@ impl Gossip {
         let mut hot: Vec<EntryIx> =
             self.recent.iter().rev().take_while(young).map(|r| r.entry).collect();
         hot.sort_unstable();
-        entries.into_iter().filter(|entry| hot.binary_search(entry).is_err()).collect()
+        entries.retain(|entry| hot.binary_search(entry).is_err() && !self.is_unsent(entry));
+        if self.backs_off(now) { self.without_newer(ACTIVE_GRACE, now, entries) } else { entries }
     }
 
     /// The time in which only the tree spreads a change.
@@ -446,10 +476,15 @@ impl Gossip {
         let chosen = context.links.get(from).is_some_and(Link::chosen);
         if unequal >= MISMATCHES_BEFORE_SESSION || context.settings.delivery == Delivery::RoundsOnly
         {
-            // This node probably lacks something, so it asks other peers as well.
-            self.compare_again(context);
+            // This node probably lacks something, so it asks other peers as well. If all roots
+            // differ for long, a round for each digest would make more digests without end.
+            match self.sessions.backlog.is_some() || self.is_active(now) {
+                true => self.schedule_next_round(context),
+                false => self.compare_again(context),
+            }
         }
-        let threshold = if first && chosen { 1 } else { MISMATCHES_BEFORE_SESSION };
+        let threshold =
+            if (first && chosen) || self.backs_off(now) { 1 } else { MISMATCHES_BEFORE_SESSION };
         if unequal >= threshold && self.start_session(context, from) {
             return;
         }
@@ -527,68 +562,6 @@ impl Gossip {
         let repair = context.store.export(&entries, MAX_REPAIR);
         context.debts.charge(from, Request::Frames, price_of(repair.len), context.now.mono);
         context.send_signed(from, Lane::Delta, repair.messages);
-    }
-
-    /// Whether peers that recently sent a root have another state. Peers without a recent root are
-    /// ignored: their intervals are long, and more rounds by this node would not change that.
-    fn peers_differ<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> bool {
-        self.current_root(context.store, context.now.mono);
-        let (heard, _) = self.count_agreeing(context.links, context.now.mono, context.settings);
-        heard > 0 && !self.converged_at(context.links, context.now.mono, context.settings)
-    }
-
-    /// Whether the scope has converged as far as this node can see: at least
-    /// `convergence_threshold` of the peers that sent a root in the last two intervals sent one of
-    /// the last 16 roots of this node. False if no peer did.
-    #[must_use]
-    pub fn converged_at(&self, links: &Links, now: Time, settings: &Settings) -> bool {
-        let (heard, agree) = self.count_agreeing(links, now, settings);
-        heard > 0 && f64::from(agree) >= settings.convergence_threshold * f64::from(heard)
-    }
-
-    /// Whether a peer sent a root that this node had after the last change of `entry`.
-    pub(crate) fn is_confirmed(&self, entry: EntryIx, links: &Links) -> bool {
-        let last = self.recent.iter().rposition(|recent| recent.entry == entry);
-        let changes = self.dropped + last.map_or(0, |at| at + 1);
-        let is_later = |tag| self.roots.iter().any(|own| own.tag == tag && own.changes >= changes);
-        let mut heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
-        heard.any(|(tag, _)| is_later(tag))
-    }
-
-    fn count_agreeing(&self, links: &Links, now: Time, settings: &Settings) -> (u32, u32) {
-        let mut heard = 0;
-        let mut agree = 0;
-        for tag in self.recent_roots(links, now, settings) {
-            heard += 1;
-            agree += u32::from(self.roots.iter().rev().any(|past| past.tag == tag));
-        }
-        (heard, agree)
-    }
-
-    fn recent_roots(
-        &self,
-        links: &Links,
-        now: Time,
-        settings: &Settings,
-    ) -> impl Iterator<Item = u64> {
-        let mine = self.roots.last().map(|past| past.tag);
-        let recent = 2 * self.effective_interval(settings);
-        // Peers that agree send their roots rarely.
-        let longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
-        let window = move |root: u64| if Some(root) == mine { longest } else { recent };
-        let heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
-        heard.filter(move |(root, at)| now.since(*at) <= window(*root)).map(|(root, _)| root)
-    }
-
-    /// The largest lag of a peer: the time since this node replaced the root that the peer sent.
-    /// Zero if all peers have the current root or an unknown one.
-    #[must_use]
-    pub fn lag(&self, links: &Links, now: Time, settings: &Settings) -> Duration {
-        let age = |tag: u64| {
-            let at = self.roots.iter().rposition(|past| past.tag == tag)?;
-            Some(now.since(self.roots.get(at + 1)?.since))
-        };
-        self.recent_roots(links, now, settings).filter_map(age).max().unwrap_or_default()
     }
 }
 

@@ -1,14 +1,22 @@
 //! Peer selection for a gossip round: how many peers, and which ones.
 
 use super::{Context, Gossip, MAX_QUIET_DOUBLINGS, PROBE_EVERY, QUIET_ROUNDS};
-use crate::config::{Delivery, Strategy};
+use crate::config::{Delivery, Settings, Strategy};
 use crate::identity::PeerIx;
-use crate::links::Role;
+use crate::links::{Links, Role};
 use crate::messages::Sink;
 use crate::partition::LARGE_MESH;
 
 /// The smallest fanout at which rounds meet their time bound while a third of the nodes is silent.
 const SUFFICIENT_FANOUT: usize = 3;
+
+/// The share of the links that peers have dialled which is considered in a round; `None` for all.
+/// Malicious members could otherwise crowd out the links that this node has chosen, by dialling it.
+fn inbound_share(links: &Links, settings: &Settings) -> Option<f64> {
+    let most = settings.most_links();
+    let chosen = (links.len() > most).then(|| links.chosen().min(most))?;
+    Some((most - chosen) as f64 / (links.len() - chosen) as f64)
+}
 
 impl Gossip {
     /// The fanout of this round. In a large mesh, the configured fanout is used only to repair a
@@ -18,8 +26,14 @@ impl Gossip {
         if context.settings.delivery == Delivery::RoundsOnly {
             return whole;
         }
+        if self.empty_sessions > 1 || self.is_overloaded(context.now.mono) {
+            // Only one session can follow.
+            return 1;
+        }
         let fanout = match context.registry.members() > LARGE_MESH {
             true if self.late_doublings() > 1 => 1,
+            // A node with a backlog has one session at a time.
+            _ if self.sessions.backlog.is_some() => whole.min(SUFFICIENT_FANOUT),
             true if !self.differed || self.late_steps > 0 => whole.min(SUFFICIENT_FANOUT),
             _ => whole,
         };
@@ -55,8 +69,12 @@ impl Gossip {
         let probe = context.rng.below(PROBE_EVERY) == 0;
         let mut open = Vec::new();
         let mut rest = Vec::new();
+        let inbound_share = inbound_share(context.links, context.settings);
         let trusted = context.links.carrying(self.scope).filter(|(l, _)| probe || !l.distrusted());
         for (link, in_scope) in trusted.filter(|(link, _)| link.role() != Role::Bridge) {
+            if inbound_share.is_some_and(|share| !link.chosen() && !context.rng.chance(share)) {
+                continue;
+            }
             let agrees = in_scope.last_root.is_some_and(|(root, _)| root == mine);
             if agrees { &mut rest } else { &mut open }.push(link.peer);
         }

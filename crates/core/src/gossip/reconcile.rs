@@ -90,6 +90,9 @@ impl Gossip {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) -> bool {
+        if self.delays_session(context.now.mono) {
+            return false;
+        }
         let distrusted = context.links.get(peer).is_some_and(Link::distrusted);
         if distrusted && context.rng.below(PROBE_EVERY) > 0 {
             return false;
@@ -117,6 +120,7 @@ impl Gossip {
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
+        self.count_session(context);
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
     }

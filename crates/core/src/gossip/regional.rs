@@ -22,6 +22,7 @@ use crate::identity::{NodeId, PeerIx, Scope};
 use crate::links::Role;
 use crate::messages::{Message, Sink};
 use crate::rng::mix;
+use crate::time::Time;
 
 /// The time allowed for leaders to forward a frame to any region. If repair began earlier, many
 /// lazy links would carry the frame as well.
@@ -96,25 +97,34 @@ impl Gossip {
         context.settings.delivery == Delivery::TreeAndRounds && !context.links.may_be_eager(peer)
     }
 
-    /// Removes the entries that leaders are still forwarding to `peer`'s region. Entries that
-    /// change constantly are kept, or they would never be repaired.
+    /// Removes the entries that leaders are still forwarding to `peer`'s region.
     pub(super) fn without_crossing<S: Sink + ?Sized>(
         &self,
         context: &Context<'_, S>,
         peer: PeerIx,
+        entries: Vec<EntryIx>,
+    ) -> Vec<EntryIx> {
+        match Self::is_behind_leaders(context, peer) {
+            true => self.without_newer(CROSS_REGION_DELAY, context.now.mono, entries),
+            false => entries,
+        }
+    }
+
+    /// Removes the entries that have changed within `grace`. Entries that change constantly are
+    /// kept, or they would never be repaired.
+    pub(super) fn without_newer(
+        &self,
+        grace: Duration,
+        now: Time,
         mut entries: Vec<EntryIx>,
     ) -> Vec<EntryIx> {
-        if !Self::is_behind_leaders(context, peer) {
-            return entries;
-        }
-        let now = context.now.mono;
         let older = |age| self.recent.partition_point(|recent| now.since(recent.at) >= age);
-        let first = older(2 * CROSS_REGION_DELAY);
+        let first = older(2 * grace);
         if first == 0 && self.dropped > 0 {
             // There are too many changes to know which entries change all the time.
             return entries;
         }
-        let (before, crossing) = self.recent.split_at(older(CROSS_REGION_DELAY));
+        let (before, crossing) = self.recent.split_at(older(grace));
         let [before, crossing] = [&before[first..], crossing]
             .map(|changes| changes.iter().map(|recent| recent.entry).collect::<BTreeSet<_>>());
         entries.retain(|entry| !crossing.contains(entry) || before.contains(entry));

@@ -20,7 +20,7 @@ use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
 /// The number of peers up to which an author sends its frames to everybody itself.
-const MAX_BROADCAST: usize = 15;
+pub(super) const MAX_BROADCAST: usize = 15;
 /// A node adds new links to the tree until it has this many eager links. Repair adds any others
 /// that are needed.
 const FIRST_LINKS: usize = 5;
@@ -82,12 +82,17 @@ impl Gossip {
         }
     }
 
-    /// Whether this node has a link with every member, and there are few.
-    fn has_links_with_all<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
-        let peers = match self.scope {
+    /// The number of other members in the scope.
+    pub(super) fn peers<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> usize {
+        match self.scope {
             Scope::Mesh => context.registry.count(),
             Scope::Region => context.registry.count_in(&context.settings.region),
-        };
+        }
+    }
+
+    /// Whether this node has a link with every member, and there are few.
+    fn has_links_with_all<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
+        let peers = self.peers(context);
         let links = context.links.carrying(self.scope).filter(|(link, _)| !link.distrusted());
         peers <= MAX_BROADCAST && links.count() >= peers
     }
@@ -139,6 +144,13 @@ impl Gossip {
         self.shaped_by.as_deref().is_none_or(|by| is_over(by) || *author <= by.0)
     }
 
+    /// The time for which [`LinkScope::is_needed`] is asked. In an active scope, duplicates can be
+    /// queued for long, so the links of the last frame that shapes the tree stay needed.
+    fn spread_time(&self, now: Time) -> Time {
+        let last = self.shaped_by.as_deref().map(|(_, last)| *last);
+        last.filter(|last| self.is_active(now) && now.since(*last) <= SHAPING_TIME).unwrap_or(now)
+    }
+
     /// Adds the link to the tree, because it brought something new from `author`.
     pub fn on_news<S: Sink + ?Sized>(
         &mut self,
@@ -181,7 +193,8 @@ impl Gossip {
             return;
         }
         let links = context.links.carrying(self.scope).filter(|(link, _)| !link.distrusted());
-        let needed = links.filter(|(_, in_scope)| in_scope.is_needed(now));
+        let at = self.spread_time(now);
+        let needed = links.filter(|(_, in_scope)| in_scope.is_needed(at));
         let needed: Vec<PeerIx> = needed.map(|(link, _)| link.peer).collect();
         if !needed.is_empty() && !needed.contains(&from) {
             let scope = context.settings.scope_id(self.scope);
@@ -192,7 +205,7 @@ impl Gossip {
     /// Removes the link from the tree and confirms it with the same message. If this node needs the
     /// link, it asks for it instead.
     pub fn on_prune<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
-        let now = context.now.mono;
+        let now = self.spread_time(context.now.mono);
         let is_other = |(link, in_scope): (&Link, &LinkScope)| {
             in_scope.eager && link.peer != from && !link.distrusted()
         };

@@ -27,6 +27,8 @@ const ROTATION_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_DIALS: usize = 3;
 /// The maximum number of concurrent urgent dials. It is high because they take long to fail.
 pub(super) const MAX_URGENT: usize = 64;
+/// Enough for the largest sample, and for what is left of the one before it.
+const MAX_SAMPLE_DIALS: usize = 512;
 /// The timeout of a dial, in case the shell never reports its result.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of an urgent dial. It is short, because the next dial may find the network healed.
@@ -219,6 +221,17 @@ impl Membership {
         }
     }
 
+    /// Dials `node` at once, to find out whether it is reachable.
+    pub(super) fn dial_for_sample<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        node: NodeId,
+    ) {
+        if self.dials.start(node, State::Sample, context.now) {
+            context.sink.connect(node, true);
+        }
+    }
+
     /// Records that a link with `node` came up. Returns whether this module dialled it; seeds are
     /// dialled by the shell.
     pub fn dial_answered(&mut self, node: &NodeId, now: Time) -> bool {
@@ -280,8 +293,17 @@ enum State {
     /// From a leader to another one.
     Leader,
     Urgent,
+    /// Urgent, for a sample. These have their own limit, or a member would count as unreachable
+    /// without a dial.
+    Sample,
     /// A non-urgent dial that has succeeded.
     Answered,
+}
+
+impl State {
+    const fn is_urgent(self) -> bool {
+        matches!(self, State::Urgent | State::Sample)
+    }
 }
 
 impl Dials {
@@ -292,13 +314,14 @@ impl Dials {
             State::Outside => OUTSIDE_LINKS,
             State::Leader => MAX_BRIDGES,
             State::Urgent => MAX_URGENT,
+            State::Sample => MAX_SAMPLE_DIALS,
             State::Region | State::Answered => MAX_DIALS,
         };
-        let timeout = if state == State::Urgent { URGENT_TIMEOUT } else { DIAL_TIMEOUT };
+        let timeout = if state.is_urgent() { URGENT_TIMEOUT } else { DIAL_TIMEOUT };
         let same_kind = || self.0.iter().filter(|dial| dial.state == state);
         let fits = same_kind().count() < limit
             && same_kind().all(|dial| dial.node != node)
-            && (state == State::Urgent || !self.just_answered(&node));
+            && (state.is_urgent() || !self.just_answered(&node));
         if fits {
             self.0.push(Dial { node, deadline: now + timeout, state });
         }
@@ -307,7 +330,7 @@ impl Dials {
 
     fn answered(&mut self, node: &NodeId, now: Time) -> bool {
         let dialled = self.0.iter().any(|d| d.node == *node && d.state != State::Answered);
-        self.0.retain(|dial| dial.node != *node || dial.state != State::Urgent);
+        self.0.retain(|dial| dial.node != *node || !dial.state.is_urgent());
         let answered = self.0.iter().filter(|dial| dial.state == State::Answered).count();
         let is_pending = |dial: &&mut Dial| dial.node == *node && dial.state != State::Answered;
         if let Some(dial) = self.0.iter_mut().find(is_pending) {
@@ -338,7 +361,8 @@ impl Dials {
 
     fn under_way(&self, outside: bool) -> usize {
         let same_kind = |dial: &&Dial| (dial.state == State::Outside) == outside;
-        let counts = |dial: &&Dial| !matches!(dial.state, State::Answered | State::Leader);
+        let counts =
+            |dial: &&Dial| !matches!(dial.state, State::Answered | State::Leader | State::Sample);
         self.0.iter().filter(same_kind).filter(counts).count()
     }
 }

@@ -19,6 +19,7 @@ mod links;
 mod member;
 mod probes;
 mod reliance;
+mod sampling;
 mod suspicions;
 mod versions;
 mod witnesses;
@@ -42,6 +43,7 @@ use links::Dials;
 pub use member::Member;
 use probes::Probes;
 pub use reliance::{Relayed, Reliance};
+use sampling::Sampling;
 use suspicions::Suspicions;
 pub use suspicions::{Suspected, Suspicion, Version};
 pub use versions::Announced;
@@ -65,6 +67,8 @@ pub struct Membership {
     next_rotation: Time,
     /// `None` if partition and failure detection is off; the fields below are then unused.
     detector: Option<Detector>,
+    /// Set in a large region in mode `read_only`.
+    sampling: Option<Box<Sampling>>,
     /// When the region last grew by more than a quarter, and how many members it had then.
     grown: (Time, usize),
     started: Time,
@@ -180,6 +184,7 @@ impl Membership {
     pub fn next_timeout(&self) -> Time {
         let Some(detector) = &self.detector else { return self.next_check };
         let next = self.next_check.min(detector.next_timeout());
+        let next = self.sampler().map_or(next, |sampler| next.min(sampler.next_timeout()));
         if self.may_be_cut_off() { next.min(self.next_reconnect) } else { next }
     }
 
@@ -190,6 +195,7 @@ impl Membership {
 
     /// Runs the timers that are due. Returns what the node itself has to do.
     pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Due {
+        self.run_sampler(context);
         let mut due = Due { compare: self.detect_partition(context), ..Due::default() };
         if context.now < self.next_check {
             return due;

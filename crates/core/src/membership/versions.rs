@@ -10,6 +10,8 @@ use crate::identity::{MeshId, NodeId, Signer};
 /// The only release that speaks protocol version 1. Its member records do not name it.
 const RELEASE_OF_VERSION_1: &str = "0.1.0";
 const MAX_RELEASE: usize = 32;
+/// The rate limit of a member whose record names none.
+const DEFAULT_RATE_LIMIT: u32 = 1_000;
 const FOUNDED: &[u8] = b"knhk-mesh founded v1\0";
 
 /// The versions that a member announces.
@@ -25,6 +27,9 @@ pub struct Announced {
     pub(crate) founded: Option<Founded>,
     pub(crate) conduct: Conduct,
     pub(crate) reliance: Reliance,
+    /// Its `rate_limit_per_peer`. The record has it from protocol version 4 on, unless it is the
+    /// default.
+    pub(crate) rate_limit: u32,
 }
 
 /// The operator's statement that the mesh began at this protocol version.
@@ -57,7 +62,21 @@ impl Announced {
 
     fn of(release: &str, protocol: u8, mesh: u8) -> Self {
         let (founded, conduct, reliance) = Default::default();
-        Announced { release: release.into(), protocol, mesh, founded, conduct, reliance }
+        let rate_limit = DEFAULT_RATE_LIMIT;
+        Announced {
+            release: release.into(),
+            protocol,
+            mesh,
+            founded,
+            conduct,
+            reliance,
+            rate_limit,
+        }
+    }
+
+    /// The messages a second that the member takes from one peer, if its version announces that.
+    pub(crate) fn rate_limit(&self) -> Option<u32> {
+        (self.protocol >= 4).then_some(self.rate_limit)
     }
 
     /// Whether the member runs or ran a release below protocol version 3, which signs no tasks.
@@ -76,12 +95,16 @@ impl Announced {
             None => w.u8(0),
             Some(founded) => w.u8(founded.version).bytes(&founded.signature),
         };
-        let needs_relays = self.reliance != Reliance::default();
-        if needs_relays || self.conduct != Conduct::default() {
+        let has_rate_limit = self.rate_limit != DEFAULT_RATE_LIMIT;
+        let has_reliance = has_rate_limit || self.reliance != Reliance::default();
+        if has_reliance || self.conduct != Conduct::default() {
             w.u8(self.conduct.to_byte());
         }
-        if needs_relays {
+        if has_reliance {
             self.reliance.write(&mut w);
+        }
+        if has_rate_limit {
+            w.u32(self.rate_limit);
         }
         w.into_vec()
     }
@@ -114,8 +137,15 @@ impl Announced {
             version => Some(Founded { version, signature: r.array()? }),
         };
         let conduct = Conduct::of_byte(r.u8().unwrap_or(0));
-        let reliance = Reliance::read(r).unwrap_or_default();
-        Ok(Announced { founded, conduct, reliance, ..Self::of(release, protocol, mesh) })
+        let reliance = Reliance::read(r).ok();
+        let rate_limit = r.u32().ok().filter(|_| protocol >= 4 && reliance.is_some());
+        Ok(Announced {
+            founded,
+            conduct,
+            reliance: reliance.unwrap_or_default(),
+            rate_limit: rate_limit.map_or(DEFAULT_RATE_LIMIT, |limit| limit.clamp(1, 1_000_000)),
+            ..Self::of(release, protocol, mesh)
+        })
     }
 }
 
@@ -155,6 +185,15 @@ mod tests {
         assert_eq!(Member::decode(&bytes), Ok(Member { wire_version: 2, ..member() }));
         assert_eq!(read(&[&bytes[..], b"of a later version"].concat()), announced);
         assert_eq!(read(&bytes[..bytes.len() - 1]), Announced::of("0.1.1", 2, 2));
+    }
+
+    #[test]
+    fn a_rate_limit_other_than_the_default_follows_the_relays() {
+        let bytes = Announced { rate_limit: 100, ..Announced::new(4) }.encode_with(member());
+        assert!(bytes.ends_with(&[0, 0, 0, 0, 100, 0, 0, 0]));
+        assert_eq!(read(&bytes).rate_limit(), Some(100));
+        assert_eq!(read(&Announced::new(4).encode_with(member())).rate_limit(), Some(1_000));
+        assert_eq!(read(&Announced::of("0.1.2", 3, 3).encode_with(member())).rate_limit(), None);
     }
 
     #[test]

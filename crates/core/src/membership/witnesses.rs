@@ -6,9 +6,12 @@ use std::collections::BTreeSet;
 
 use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
+use crate::config::{Detect, Mode};
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
-use crate::partition::{Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus};
+use crate::partition::{
+    Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus, WATCH_ALL_UP_TO,
+};
 use crate::telemetry::{Event, Operation};
 use crate::time::{Now, Time};
 
@@ -77,6 +80,10 @@ impl Membership {
         if let Some(detector) = &mut self.detector {
             detector.heartbeat_from(peer, hears_this_node);
         }
+        // A question does not show that the link works in both directions now.
+        if let Some(sampler) = self.sampler_mut().filter(|_| hears_this_node && !answer) {
+            sampler.on_answer(peer, context.now);
+        }
         if answer {
             let heartbeat = Message::Heartbeat { heard: true, answer: false };
             context.sink.send(&[peer], Lane::Digest, &heartbeat);
@@ -123,6 +130,7 @@ impl Membership {
             self.probes.link_up(view.id, context.registry);
             self.suspicions.note_alive(&view.id);
         }
+        self.sample_link_up(context, peer);
         if has_reconnected && context.is_active {
             self.reconnect(context, FURTHER_DIALS);
         }
@@ -225,7 +233,11 @@ impl Membership {
         let rotate = self.detector.is_some() && self.is_healthy() && self.rotate(context);
         let members = census(context).members;
         self.count_members(members, context.now);
-        let grows = self.grows(context.now);
+        let is_large = context.settings.mode == Mode::ReadOnly && members > WATCH_ALL_UP_TO;
+        // The sampler needs its neighbours also while the region grows.
+        let grows =
+            self.grows(context.now) && !(is_large && context.settings.detect == Detect::Auto);
+        self.sampling.take_if(|_| !is_large || grows);
         let Some(detector) = &mut self.detector else { return };
         self.clocks.update_offset(detector.wanted(), context.now, |peer| detector.is_witness(peer));
         detector.set_members(
@@ -243,7 +255,10 @@ impl Membership {
             return;
         }
         detector.set_distant(&[]);
-        self.sample_witnesses(context, grows, rotate);
+        match is_large && !grows {
+            true => self.rank_witnesses(context),
+            false => self.sample_witnesses(context, grows, rotate),
+        }
     }
 
     /// Adds missing witnesses and drops surplus ones. Silent witnesses are not replaced for being

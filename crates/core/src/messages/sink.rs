@@ -193,6 +193,10 @@ pub trait Sink {
     fn is_congested(&self, _peer: PeerIx) -> bool {
         false
     }
+    /// Whether frames wait for the rate limit of a peer, so that the node should batch its writes.
+    fn is_rate_limited(&self) -> bool {
+        false
+    }
     /// A counter of the bytes of large batches from `peer`, also of those that are still arriving.
     fn large_batch_bytes(&self, _peer: PeerIx) -> u64 {
         0

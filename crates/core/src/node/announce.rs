@@ -63,6 +63,7 @@ impl Node {
         head.ephemeral = left;
         let mut announced = self.version.announce();
         announced.conduct = self.presences.own;
+        announced.rate_limit = self.settings.rate_limit_per_peer;
         announced.reliance = self.presences.reliance.clone();
         let payload = announced.encode_with(member);
         self.put(now, scope, head, &payload, sink);

@@ -68,8 +68,7 @@ impl Node {
         edit: Edit,
         sink: &mut impl Sink,
     ) {
-        self.on_request(now, (id, scope, agent.into()), Request::Write(edit, false), sink);
-        self.follow_leaders(now, sink);
+        self.request_paced(now, (id, scope, agent.into()), Request::Write(edit, false), sink);
     }
 
     /// Like [`Node::edit`], but limits the agent to a share of the slots for large values.
@@ -82,8 +81,14 @@ impl Node {
         edit: Edit,
         sink: &mut impl Sink,
     ) {
-        self.on_request(now, (id, scope, agent.into()), Request::Write(edit, true), sink);
-        self.follow_leaders(now, sink);
+        self.request_paced(now, (id, scope, agent.into()), Request::Write(edit, true), sink);
+    }
+
+    fn request_paced(&mut self, now: Now, by: Origin, request: Request, sink: &mut dyn Sink) {
+        self.paced(now, sink, |node, sink| {
+            node.on_request(now, by, request, sink);
+            node.follow_leaders(now, sink);
+        });
     }
 
     pub(super) fn write(

@@ -240,6 +240,10 @@ impl Node {
         }
         self.after_merge(now, scope, &author, &changed, fields.hlc_max, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
+        match lane {
+            Lane::Bulk => gossip.count_repair(&mut context, via, message),
+            _ => gossip.count_frame(&context, message),
+        }
         let signed = Message::Signed(message.bytes().clone());
         if lane == Lane::Delta && message.tag() == Tag::Frame && merged.convicted.is_none() {
             gossip.on_news(&mut context, via, &author);
@@ -363,6 +367,9 @@ impl Node {
             }
             return;
         };
+        if self.has_link(peer) {
+            self.changed_peers.push(peer);
+        }
         self.assign_role(now, peer, sink);
         self.region_known(now, peer, sink);
         self.mail_receiver_back(now, author);
@@ -521,7 +528,8 @@ impl Node {
     }
 }
 
-fn approximate_len(message: &Message) -> usize {
+/// The bytes that a control message counts against the rate limit.
+pub(super) fn approximate_len(message: &Message) -> usize {
     match message {
         Message::Have(_, refs) | Message::Want(_, refs) => refs.len() * size_of::<FrameRef>(),
         Message::Missing(_, spans) => spans.len() * size_of::<Span>(),

@@ -1,8 +1,10 @@
 //! Handles links that open and close, and removes members.
 
+use core::time::Duration;
 use std::net::SocketAddr;
 
 use super::{Node, NodeId, Now, Phase, Scope};
+use crate::config::DEFAULT_MAX_LINKS;
 use crate::frame::Slot;
 use crate::identity::{Incarnation, PeerIx};
 use crate::links::Link;
@@ -10,6 +12,10 @@ use crate::membership::Member;
 use crate::messages::{Close, Sink};
 use crate::peer_registry::PeerInfo;
 use crate::telemetry::Event;
+
+/// A link is closed for one that a peer dials only if it has been idle for this long. Otherwise
+/// more peers than links would displace each other before they are served.
+const MIN_IDLE: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Returns the index for a peer with a new link. The caller needs it before
@@ -70,12 +76,14 @@ impl Node {
         }
         let gone = matches!(self.phase, Phase::Left | Phase::KeyInUse)
             || (self.phase == Phase::Denied && self.is_retired(&self.id()));
-        if gone || !self.make_room(dialled, sink) {
+        if gone || !self.make_room(now, dialled, sink) {
             sink.disconnect(peer, Close::Full);
             return;
         }
         let is_chosen = dialled && (asked_for || !self.was_dialled_for_mail(&node));
         let mut link = Link::new(peer, is_chosen);
+        link.note_use(now.mono);
+        self.changed_peers.push(peer);
         self.hierarchy.link_up(&node, &mut link, now.mono);
         self.hierarchy.report_soon(&node, now.mono);
         self.links.add(link);
@@ -112,21 +120,36 @@ impl Node {
         self.member(node).map(|member| member.addresses).unwrap_or_default()
     }
 
-    /// Makes room for one more link, if possible. For a link that this node dialled another one is
-    /// closed, preferably one that a peer dialled, so that peers cannot occupy all links and
-    /// isolate the node.
-    fn make_room(&mut self, dialled: bool, sink: &mut dyn Sink) -> bool {
-        let links = &self.links;
-        if links.len() < self.settings.most_links() {
+    /// The most links of this node. Every member can have one, and there is as much capacity again
+    /// for nodes that are joining. A limit below the default of `max_links` stays as it is.
+    #[must_use]
+    pub fn link_limit(&self) -> usize {
+        let least = self.settings.most_links();
+        if least < DEFAULT_MAX_LINKS {
+            return least;
+        }
+        let members = self.registry.members() - self.registry.count_in("");
+        (least + 2 * members).min(self.link_cap)
+    }
+
+    /// Keeps [`Node::link_limit`] at or below `cap`, if each link needs an open file.
+    pub const fn cap_links(&mut self, cap: usize) {
+        self.link_cap = cap;
+    }
+
+    /// Makes room for one more link, if possible, by closing the one that has been idle for the
+    /// longest time. For a link that this node dialled, one is closed in any case, preferably one
+    /// that a peer dialled, so that peers cannot occupy all links and isolate the node.
+    fn make_room(&mut self, now: Now, dialled: bool, sink: &mut dyn Sink) -> bool {
+        if self.links.len() < self.link_limit() {
             return true;
         }
-        let all_chosen = links.chosen() == links.len();
-        let may_go = |link: &&Link| dialled && (all_chosen || !link.chosen());
-        let may_go: Vec<PeerIx> = links.iter().filter(may_go).map(|link| link.peer).collect();
-        let Some(count) = u32::try_from(may_go.len()).ok().filter(|&n| n > 0) else {
-            return false;
+        let is_idle = |link: &Link| {
+            !link.chosen() && !link.eager() && now.mono.since(link.used_until) >= MIN_IDLE
         };
-        let out = may_go[self.rng.below(count) as usize];
+        let may_go = self.links.iter().filter(|link| dialled || is_idle(link));
+        let out = may_go.min_by_key(|link| (link.chosen(), link.eager(), link.used_until));
+        let Some(out) = out.map(|link| link.peer) else { return false };
         self.end_link(out, Close::Full, sink);
         true
     }
@@ -139,6 +162,7 @@ impl Node {
 
     fn forget_link(&mut self, peer: PeerIx) {
         self.links.remove(peer);
+        self.changed_peers.push(peer);
         self.registry.link_down(peer);
         self.topology.link_down(peer);
         self.membership.link_down(peer);
@@ -186,6 +210,11 @@ impl Node {
         let here = view.region == self.settings.region;
         if self.links.get_mut(peer).is_some_and(|link| link.set_in_region(here)) {
             let (gossip, mut context) = self.gossip_context(Scope::Region, now, sink);
+            // In an active scope the new link would duplicate every frame until it is pruned.
+            let in_region = context.links.in_scope_mut(peer, Scope::Region);
+            if let Some(in_region) = in_region.filter(|_| gossip.is_active(now.mono)) {
+                in_region.eager = false;
+            }
             // This node ignored what the peer has said about the region so far.
             let in_mesh = context.links.in_scope_mut(peer, Scope::Mesh);
             let has_spoken = in_mesh.is_some_and(|link| link.last_root.is_some());
@@ -200,6 +229,7 @@ impl Node {
     pub(super) fn compare_again(&mut self, now: Now, sink: &mut dyn Sink) {
         for scope in Scope::ALL {
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
+            gossip.end_backoff();
             gossip.compare_again(&mut context);
         }
     }

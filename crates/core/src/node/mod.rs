@@ -32,6 +32,8 @@ mod intake;
 mod joined;
 mod links;
 mod mail;
+mod pacer;
+mod pacing;
 mod phase;
 mod presence;
 mod publisher;
@@ -88,6 +90,7 @@ use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
 use intake::Delayed;
 use mail::Mailbox;
+use pacer::Pacer;
 pub use phase::Phase;
 pub use presence::EPHEMERAL_SILENCE;
 use presence::Presences;
@@ -136,6 +139,12 @@ pub struct Node {
     timekeeping: Timekeeping,
     outgoing: Outgoing,
     send_budget: SendBudget,
+    /// `None` while [`Node::paced`] has lent it to the sink.
+    pacer: Option<Pacer>,
+    /// The peers whose link or member record has changed since the pacer was last updated.
+    changed_peers: Vec<PeerIx>,
+    /// See [`Node::cap_links`].
+    link_cap: usize,
     recovery: Option<Box<Recovery>>,
     mail: Mailbox,
     hierarchy: Hierarchy,
@@ -274,6 +283,9 @@ impl Node {
             timekeeping: Timekeeping::new(now),
             outgoing: Outgoing::new(),
             send_budget: SendBudget::default(),
+            pacer: Some(Pacer::new(&settings)),
+            changed_peers: Vec::new(),
+            link_cap: usize::MAX,
             recovery: None,
             mail: Mailbox::default(),
             hierarchy: Hierarchy::default(),
@@ -302,6 +314,20 @@ impl Node {
 
     /// Handles one input. This never fails and never blocks.
     pub fn handle(&mut self, now: Now, input: Input<'_>, sink: &mut impl Sink) {
+        if let (Input::Control(via, message), Some(pacer)) = (&input, &mut self.pacer)
+            && requests::is_long_answer(message)
+        {
+            pacer.charge(*via, message, now.mono);
+        }
+        if matches!(input, Input::Leave { .. }) {
+            // The process ends before the pacer would send the goodbye.
+            self.handle_input(now, input, sink);
+            return self.flush_pacer(sink);
+        }
+        self.paced(now, sink, |node, sink| node.handle_input(now, input, sink));
+    }
+
+    fn handle_input(&mut self, now: Now, input: Input<'_>, sink: &mut dyn Sink) {
         if let Some(via) = input.came_over() {
             self.membership.heard(via, now.mono);
             if !self.charge(now, via, &input) {
@@ -360,9 +386,11 @@ impl Node {
     }
 
     fn on_control(&mut self, now: Now, via: PeerIx, message: &Message, sink: &mut dyn Sink) {
-        if self.links.get(via).is_none() {
-            self.counters.refuse(Refused::UnknownPeer);
-            return;
+        let Some(link) = self.links.get_mut(via) else {
+            return self.counters.refuse(Refused::UnknownPeer);
+        };
+        if matches!(message, Message::Call(_) | Message::Mail(_) | Message::MailStatus(_)) {
+            link.note_use(now.mono);
         }
         if let Some(id) = message.scope() {
             return match self.settings.topics_of(id) {
@@ -452,6 +480,7 @@ impl Node {
         let recovery = self.recovery.as_deref().and_then(Recovery::next_timeout);
         let start = self.writer.next_timeout(self.phase).into_iter();
         let start = start.chain(self.writer.twin.next_timeout());
+        let start = start.chain(self.pacer.as_ref().and_then(Pacer::next_timeout));
         let others = self
             .replicas
             .iter()
@@ -483,8 +512,12 @@ impl Node {
             self.compare_topics(now, scope, &compared, false, sink);
         }
         self.rebalance(now, sink);
+        let held_writes = self.holds_writes();
         let (membership, mut context) = self.membership_context(now, sink);
         let due = membership.on_timeout(&mut context);
+        if held_writes && !self.holds_writes() {
+            self.fill_frames(now, sink);
+        }
         for dead in due.dead_links {
             self.end_link(dead, Close::Silent, sink);
         }

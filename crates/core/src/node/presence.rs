@@ -133,6 +133,7 @@ impl Node {
             self.announce(now, Scope::Mesh, false, sink);
             self.sign_pending(now, sink);
         }
+        self.flush_pacer(sink);
     }
 
     /// The pass with which `node` was admitted, if the mesh uses passes.
@@ -230,10 +231,11 @@ impl Node {
         listed.chain(self.registry.failed().copied()).filter(is_near)
     }
 
-    /// Whether writes are held because the node expects to count for the quorum again shortly. If
-    /// that takes long, it reports a partition and refuses them.
+    /// Whether writes are held because the node expects to count for the quorum again shortly, or
+    /// is finding out whether it is cut off. If it reports a partition, it refuses them.
     pub(super) fn holds_writes(&self) -> bool {
-        self.is_returning() && self.partition() == PartitionStatus::Healthy
+        (self.is_returning() || self.membership.suspects_partition())
+            && self.partition() == PartitionStatus::Healthy
     }
 
     fn is_counted_again(&mut self, now: Time) -> bool {

@@ -79,7 +79,7 @@ impl Node {
         let mut deliveries = Vec::new();
         topics.add_own(now.mono, &frame, &mut deliveries);
         deliveries.iter().for_each(|delivery| sink.deliver(scope, delivery));
-        self.charge_own(now, &frame);
+        self.charge_own(now, scope, &frame, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.compare_soon(&mut context);
         gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);

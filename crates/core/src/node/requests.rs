@@ -20,7 +20,17 @@ const MAX_URGENT: usize = 4_096;
 /// This many short requests or answers cost one token, because they have no signature to verify.
 const CALLS_PER_TOKEN: u32 = 5;
 /// From protocol version 3 on, a node divides the cost of requests and answers by this (ADR 0101).
-const CALL_DISCOUNT: u32 = 16;
+pub(super) const CALL_DISCOUNT: u32 = 16;
+
+/// The cost of a request or answer of `len` bytes at a peer with this rate limit and no discount.
+pub(super) fn price_of_call(len: usize, rate_limit: u32) -> Duration {
+    tokens_for(len * CALLS_PER_TOKEN as usize, rate_limit * CALLS_PER_TOKEN)
+}
+
+/// Whether `message` is an answer that its sender charges to the node that has asked.
+pub(super) const fn is_long_answer(message: &Message) -> bool {
+    matches!(message, Message::Call(call) if call.is_answer && call.body.len() > MAX_URGENT)
+}
 
 impl Node {
     /// Sends a request or an answer if there is a link with `to`.
@@ -28,6 +38,7 @@ impl Node {
         self.send_deferred(now, sink);
         let Some(peer) = self.registry.by_id(to) else { return };
         let Some(link) = self.links.get_mut(peer) else { return };
+        link.note_use(now.mono);
         if !call.is_answer {
             link.used_until = now.mono + IN_USE;
         }
@@ -38,7 +49,8 @@ impl Node {
         }
         self.count_call_to(now, to, call.body.len());
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
-        sink.send(&[peer], lane, &Message::Call(call));
+        let message = Message::Call(call);
+        self.paced(now, sink, |_, sink| sink.send(&[peer], lane, &message));
     }
 
     /// Keeps the link with `node` from being replaced for a minute.
@@ -62,8 +74,7 @@ impl Node {
     /// the same settings and no [discount](Node::call_discount) grants this node.
     #[must_use]
     pub fn price_of_call(&self, len: usize) -> Duration {
-        let rate = self.settings.rate_limit_per_peer * CALLS_PER_TOKEN;
-        tokens_for(len * CALLS_PER_TOKEN as usize, rate)
+        price_of_call(len, self.settings.rate_limit_per_peer)
     }
 
     /// Charges a sent request or answer of `len` bytes to the send budget, which frames and direct

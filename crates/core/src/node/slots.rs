@@ -102,6 +102,11 @@ impl Pool {
     }
 }
 
+/// Whether this slot is for the values of applications, and not for a record of the node itself.
+pub(super) fn is_for_values(slot: SlotId) -> bool {
+    Pool::of(slot).is_some()
+}
+
 /// Whether this slot is reserved for deletions.
 pub(super) fn is_spare(slot: SlotId) -> bool {
     Pool::of(slot).is_some_and(|pool| Pool::SPARE.contains(&pool))

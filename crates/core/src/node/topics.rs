@@ -100,6 +100,9 @@ impl Node {
         if message.tag() != Tag::Frame {
             return;
         }
+        if lane != Lane::Bulk {
+            gossip.count_frame(&context, message);
+        }
         match lane {
             Lane::Delta => {
                 gossip.on_news(&mut context, via, &author);

@@ -329,7 +329,7 @@ impl Node {
             }
         });
         // The disk comes first, so that the sink can hold the frame back until it is stored.
-        if repeats == frame.leaves().len() {
+        if repeats == frame.leaves().len() && self.settings.has_disk {
             // The originals have their own sync.
             let batch = self.next_batch(writes, own_records(&frame), sink);
             sink.persist_unsynced(batch);
@@ -337,9 +337,11 @@ impl Node {
             self.persist(writes, own_records(&frame), sink);
         }
         if matches!(sending, Sending::Now { .. }) {
-            self.charge_own(now, &frame);
+            self.charge_own(now, scope, &frame, sink);
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
+        } else {
+            self.replicas[scope as usize].gossip.note_unsent(&changed);
         }
         if repeats > 0 {
             sink.sent_deferred();

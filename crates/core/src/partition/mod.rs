@@ -20,14 +20,16 @@
 //! ```
 //!
 //! With up to 64 members, the quorum is two thirds of them. In a larger mesh, and while a small one
-//! grows fast, it is half of the witnesses, and six in ten to recover. Failed members still count:
-//! otherwise every minority would soon be a quorum of its own. In a mesh of two, the other member
-//! is usually asleep and not cut off, so a partition is reported only if writes depend on it.
-//! Safety never depends on this detector; it only lets writes fail early that would otherwise merge
-//! late.
+//! grows fast, it is half of the witnesses, and six in ten to recover; by default in mode
+//! `read_only`, `sampler.rs` decides instead. Failed members still count: otherwise every minority
+//! would soon be a quorum of its own. In a mesh of two, the other member is usually asleep and not
+//! cut off, so a partition is reported only if writes depend on it. Safety never depends on this
+//! detector; it only lets writes fail early that would otherwise merge late.
 
 mod pace;
 mod quorum;
+mod sample;
+mod sampler;
 
 use core::time::Duration;
 
@@ -36,6 +38,8 @@ use crate::identity::PeerIx;
 use crate::time::Time;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
 pub(crate) use quorum::OwnVote;
+pub(crate) use sample::Population;
+pub(crate) use sampler::{NEIGHBOURS, Region, Sampler};
 
 /// The number of consecutive failed checks after which a partition is reported.
 const FAILED_CHECKS: u8 = 2;
@@ -43,6 +47,8 @@ const FAILED_CHECKS: u8 = 2;
 const MIN_RECOVERY: Duration = Duration::from_secs(1);
 /// The maximum time spent in the state `Recovering`.
 const MAX_RECOVERY: Duration = Duration::from_secs(5);
+/// The same after the verdict of a sample. In a large region, roots are seldom equal.
+const MAX_SAMPLED_RECOVERY: Duration = Duration::from_secs(2);
 /// A check that is this late shows that the process was paused (Lifeguard's local health).
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 /// A new witness counts as reachable for this long, until it has a link.
@@ -104,12 +110,22 @@ pub enum Change {
     Healed(Duration),
 }
 
+/// What a sample of the members has shown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Verdict {
+    pub(crate) is_cut_off: bool,
+    /// How many were reachable, and how many were required; `None` before the first sample.
+    counts: Option<(u32, u32)>,
+}
+
 /// The partition detector of one node.
 #[derive(Clone, Debug)]
 pub struct Detector {
     pace: Pace,
     mode: Mode,
     pub(crate) own_vote: OwnVote,
+    /// If this is set, it decides instead of the witnesses.
+    verdict: Option<Verdict>,
     /// By peer; at most as many as there may be links and witnesses.
     contacts: Vec<Contact>,
     state: State,
@@ -198,6 +214,7 @@ impl Detector {
             pace,
             mode: settings.mode,
             own_vote: OwnVote::Counts,
+            verdict: None,
             contacts: Vec::new(),
             state: State::Healthy,
             started: now,
@@ -362,6 +379,11 @@ impl Detector {
         self.contact(peer).is_some_and(reachable)
     }
 
+    /// Whether `peer` was heard within the timeout.
+    pub(crate) fn hears(&self, peer: PeerIx, now: Time) -> bool {
+        self.contact(peer).is_some_and(|contact| contact.is_heard(now, self.pace.silence))
+    }
+
     /// Makes `peer` a witness. It counts as reachable for some seconds, until it has a link.
     pub fn add_witness(&mut self, peer: PeerIx, now: Time) {
         self.contact_or_new(peer, now + GRACE).is_witness = true;
@@ -449,6 +471,13 @@ impl Detector {
         self.next_check + pause.saturating_sub(self.pace.check)
     }
 
+    /// Sets what the samples have shown. A change is checked at once.
+    pub(crate) fn set_verdict(&mut self, verdict: Option<Verdict>, now: Time) {
+        if core::mem::replace(&mut self.verdict, verdict) != verdict {
+            self.next_check = self.next_check.min(now);
+        }
+    }
+
     /// Whether [`Detector::check`] is due.
     #[must_use]
     pub fn is_due(&self, now: Time) -> bool {
@@ -488,7 +517,16 @@ impl Detector {
         } else {
             (self.failed_checks + 1).min(FAILED_CHECKS)
         };
-        self.update_status(now, reachable >= leave, converged)
+        let mut enough = reachable >= leave;
+        if let Some(verdict) = self.verdict.filter(|_| self.own_vote != OwnVote::Awaited) {
+            if let Some((reachable, required)) = verdict.counts {
+                self.reachable = reachable;
+                self.required = required;
+            }
+            self.failed_checks = if verdict.is_cut_off { FAILED_CHECKS } else { 0 };
+            enough = !verdict.is_cut_off;
+        }
+        self.update_status(now, enough, converged)
     }
 
     fn update_status(&mut self, now: Time, enough: bool, converged: bool) -> Option<Change> {
@@ -505,7 +543,8 @@ impl Detector {
             }
             State::Recovering { since } => {
                 let span = now.since(since);
-                if span < MIN_RECOVERY || (!converged && span < MAX_RECOVERY) {
+                let longest = self.verdict.map_or(MAX_RECOVERY, |_| MAX_SAMPLED_RECOVERY);
+                if span < MIN_RECOVERY || (!converged && span < longest) {
                     return None;
                 }
                 self.state = State::Healthy;

@@ -129,7 +129,7 @@ const SIM: Crate = Crate {
         &["checkers", "crowd"],
         &["spread"],
         &["scenario", "drill"],
-        &["chaos"],
+        &["chaos", "load"],
     ],
     beside: &[],
 };

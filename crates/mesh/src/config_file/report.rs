@@ -9,6 +9,8 @@ use super::sections::NodeConfig;
 
 /// The column of the comments that name origins.
 const ORIGIN_COLUMN: usize = 47;
+/// A lower rate limit gets a note.
+const LOW_RATE_LIMIT: u32 = 20;
 
 /// One value of the effective configuration.
 #[derive(Clone, Debug)]
@@ -153,6 +155,13 @@ impl NodeConfig {
             if self.backup.to.is_none() {
                 note(path, "no backups are scheduled: set `backup.to`".into());
             }
+        }
+        if self.security.rate_limit_per_peer < LOW_RATE_LIMIT {
+            let message = format!(
+                "below {LOW_RATE_LIMIT}, heartbeats take most of it: values arrive late, and \
+                 claims can fail"
+            );
+            note("security.rate_limit_per_peer", message);
         }
         let network = &self.network;
         let node = &self.node;

@@ -18,6 +18,7 @@ use crate::agents::index_of;
 use crate::leaders::raft::log::{Meta, Owner};
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
 use crate::protocol::quotas::{GroupQuotas, Use};
+use crate::protocol::renewals::{LeaseGroup, Renewals};
 use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};
 use crate::protocol::{
@@ -318,6 +319,17 @@ fn of_quotas_and_workers() -> [(&'static str, Samples); 2] {
     [("request", requests), ("answer", answers)]
 }
 
+fn of_renewals() -> [(&'static str, Samples); 2] {
+    let groups = vec![
+        LeaseGroup::new(None, TTL, &[300, 301].into()),
+        LeaseGroup::new(Some("q".into()), TTL, &[5].into()),
+    ];
+    let query = Query::Renew(Renewals { node: [2; 32], region: "eu".into(), groups });
+    let request = encode(&Request::Leader { region: "eu".into(), query });
+    let answer = encode(&Answer::Outcome(Outcome::Renewed { missing: vec![301] }));
+    [("request", vec![("renew_all", request)]), ("answer", vec![("renewed", answer)])]
+}
+
 fn stream_messages() -> Samples {
     let message = |is_from_opener, kind, segment: &[u8]| {
         Header { id: 300, is_from_opener, kind }.encode(segment).to_vec()
@@ -358,6 +370,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::merge_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
+        .chain(of_renewals())
     {
         for (name, bytes) in samples {
             lines.insert(format!("{kind} {name} {}", HEXLOWER.encode(&bytes)));

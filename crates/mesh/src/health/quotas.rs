@@ -57,6 +57,8 @@ pub enum QuotaKind {
     Retirements,
     /// The open calls to exposed servers: with one peer or with all, whichever is fuller.
     Calls,
+    /// The links of this node, if not every member can have one.
+    Links,
 }
 
 impl QuotaKind {
@@ -94,6 +96,7 @@ impl QuotaKind {
             QuotaKind::Tokens => "tokens",
             QuotaKind::Retirements => "retirements",
             QuotaKind::Calls => "calls",
+            QuotaKind::Links => "links",
         }
     }
 }
@@ -167,6 +170,8 @@ impl Quota {
         let whose = &self.whose;
         let delete = "Delete keys that it wrote and nobody needs; the room of a key that others \
                       wrote too returns within two hours";
+        let more_links = "With TCP, raise the limit of open files (`ulimit -n`); in a program, \
+                          raise `Config::max_links`";
         let clear = "Read the results that you need, and run `knhk-mesh task clear QUEUE`";
         let (what, remedy) = match self.kind {
             QuotaKind::SmallValues(_) => ("values of up to 1 KiB", delete),
@@ -191,10 +196,8 @@ impl Quota {
             QuotaKind::ReportKeys => {
                 ("keys of reports", "Detach agents that report under rare keys")
             }
-            QuotaKind::EphemeralLinks => (
-                "links with ephemeral members",
-                "Stop some of them, or raise `agent_count` on this node",
-            ),
+            QuotaKind::EphemeralLinks => ("links with ephemeral members", more_links),
+            QuotaKind::Links => ("links", more_links),
             QuotaKind::Files => (
                 "bytes of files",
                 "Delete some with `knhk-mesh file del`, forget the results and logs of finished \

@@ -8,6 +8,7 @@ use knhk_mesh_core::config::is_name;
 
 use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest};
 use crate::protocol::merge::MergeItem;
+use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
@@ -45,6 +46,17 @@ pub(super) fn check_claim(name: &Name, holder: &Holder, action: Action) -> Resul
     } else {
         Ok(())
     }
+}
+
+pub(super) fn check_renewals(renewals: &Renewals) -> Checked {
+    let fits = renewals.groups.len() <= Renewals::MAX_GROUPS
+        && renewals.count() <= Renewals::MAX_LEASES
+        && renewals.region.len() <= 64;
+    require(fits, "too many leases are renewed at once")?;
+    renewals.groups.iter().try_for_each(|group| {
+        require(TTLS.contains(&group.ttl), "a lease lasts from one second to one day")?;
+        group.queue.as_deref().map_or(Ok(()), check_queue)
+    })
 }
 
 pub(crate) fn check_queue(name: &str) -> Checked {

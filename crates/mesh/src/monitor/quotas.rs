@@ -42,7 +42,7 @@ pub(super) fn all(
             Quota::new(*kind, limit.saturating_sub(permits.available_permits()), *limit)
         },
     ));
-    all.extend(ephemeral_links(view));
+    all.extend(links(view));
     // A quota of 0 says that the node is not meant to hold files.
     if let Some(store) = monitor.blobs.store.as_ref().filter(|store| store.quota > 0) {
         all.push(Quota::of_u64(QuotaKind::Files, (store.used(), store.quota)));
@@ -86,14 +86,19 @@ pub(super) fn small_room_mismatch(view: &NodeView<'_>, names: &Names<'_>) -> Opt
     (!others.is_empty()).then_some(Problem::OtherRoom { is_small, others })
 }
 
-/// The links with ephemeral members. Lasting members can link elsewhere if this node is full, so
-/// their links are not counted as use, but lower the limit.
-fn ephemeral_links(view: &NodeView<'_>) -> Option<Quota> {
+/// All links, if their limit is near. A node with ephemeral members shows the links with those, and
+/// the others lower the limit.
+fn links(view: &NodeView<'_>) -> Option<Quota> {
     let peers = view.node.linked().filter_map(|peer| view.node.registry().get(peer));
     let (ephemeral, lasting): (Vec<_>, Vec<_>) =
         peers.partition(|peer| view.node.is_ephemeral(&peer.id));
-    let limit = view.node.settings().most_links().saturating_sub(lasting.len());
-    (!ephemeral.is_empty()).then(|| Quota::new(QuotaKind::EphemeralLinks, ephemeral.len(), limit))
+    let limit = view.node.link_limit().saturating_sub(lasting.len());
+    let of_ephemeral = Quota::new(QuotaKind::EphemeralLinks, ephemeral.len(), limit);
+    let all = Quota::new(QuotaKind::Links, view.node.links().len(), view.node.link_limit());
+    // A limit that every member fits into is no shortage, until it is reached.
+    let is_reached = ephemeral.is_empty() && all.used >= all.limit;
+    let is_short = is_reached || (all.is_short() && view.node.registry().count() > all.limit);
+    if is_short { Some(all) } else { (!ephemeral.is_empty()).then_some(of_ephemeral) }
 }
 
 fn outbox(view: &NodeView<'_>, undelivered: &[Undelivered]) -> Quota {

@@ -25,6 +25,7 @@ pub(crate) mod guarded;
 mod handle;
 pub(crate) mod inboxes;
 mod intake;
+mod link_limit;
 mod mail_traces;
 pub mod observer;
 mod peer_cache;
@@ -169,6 +170,7 @@ impl NodeTask {
         let mut next_refresh = Instant::now();
         loop {
             self.tell_contacts();
+            self.update_link_limit();
             let mut left = MESSAGES_PER_TURN;
             self.effects.has_more = true;
             tokio::select! {
@@ -204,6 +206,7 @@ impl NodeTask {
             self.follow_up();
             if Instant::now() >= next_refresh {
                 next_refresh = Instant::now() + REFRESH_EVERY;
+                self.cap_links();
                 self.refresh_links();
                 self.report_live_records();
             }
@@ -411,7 +414,8 @@ impl NodeTask {
 
     /// Sends the requests that wait for `node`, or dials it.
     fn send_requests(&mut self, node: NodeId) {
-        if node == self.node.id() || self.effects.links.has(Some(&node)) {
+        let link = self.node.peer(&node).and_then(|peer| self.effects.links.get(peer));
+        if node == self.node.id() || link.is_some() || self.effects.links.has(Some(&node)) {
             for call in self.effects.requests.take_unsent(&node) {
                 self.send_call(node, call);
             }

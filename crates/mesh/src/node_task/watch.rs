@@ -29,6 +29,8 @@ use crate::protocol::files::is_reserved;
 
 /// The most changed keys that wait for a watcher, besides the keys that existed at its start.
 const CAPACITY: usize = 1_024;
+/// The most changes that are read in one turn of the node task.
+const MAX_AT_ONCE: usize = 256;
 /// The number of changes of a scope from which a watch can be resumed.
 const LOG_CAPACITY: usize = 65_536;
 /// The change number of a key that existed when the watch began.
@@ -112,6 +114,22 @@ impl Watch {
     /// lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Change, WatchError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Waits for the next change, and returns it with up to 255 others that are waiting. On a busy
+    /// node this keeps up with far more changes than [`Watch::next`]. It is not cancel safe.
+    pub async fn next_many(&mut self) -> Option<Result<Vec<Change>, WatchError>> {
+        let first = match self.next().await? {
+            Ok(change) => change,
+            Err(error) => return Some(Err(error)),
+        };
+        let mut changes = vec![first];
+        let keys = self.feed.take(MAX_AT_ONCE - 1);
+        if !keys.is_empty() {
+            // If the node has stopped, the next call says so.
+            changes.extend(self.handle.changes(self.feed.scope, keys).await.unwrap_or_default());
+        }
+        Some(Ok(changes))
     }
 }
 
@@ -235,6 +253,17 @@ impl Feed {
         }
         drop(waiting);
         self.wake.notify_one();
+    }
+
+    /// Removes up to `limit` keys from the queue, unless the watcher has to learn of a gap first.
+    fn take(&self, limit: usize) -> Vec<Changed> {
+        let Waiting { order, all, lagged, .. } = &mut *self.state.lock();
+        let count = if lagged.is_some() { 0 } else { limit.min(order.len()) };
+        let keys = Vec::from_iter(order.drain(..count).map(|(_, changed)| changed));
+        for changed in &keys {
+            all.remove(changed);
+        }
+        keys
     }
 
     /// Waits for the next key that changed.

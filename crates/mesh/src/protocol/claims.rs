@@ -7,6 +7,7 @@ use knhk_mesh_core::error::{MissingRight, in_words};
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::renewals::Renewals;
 use super::tasks::{Part, TaskQuery, TaskRequest};
 use super::{Action, ClaimState, GroupId, Holder, Lease, Name, NodeKey};
 #[cfg(doc)]
@@ -36,6 +37,8 @@ pub(crate) enum Query {
     GroupQuotas { name: Name, node: NodeKey },
     /// The worker with this id on a queue has lost its connection with its node. Since version 4.
     WorkerDisconnected { name: Name, holder: Holder, worker: u64 },
+    /// Renews many leases of the sender. Since version 4.
+    Renew(Renewals),
 }
 
 /// One of the actions of a [`Query::Claims`].

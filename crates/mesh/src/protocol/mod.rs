@@ -31,7 +31,7 @@ use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
-    VoterId, attempts, changes, encode, inspection, merge, quotas, signatures, tasks,
+    VoterId, attempts, changes, encode, inspection, merge, quotas, renewals, signatures, tasks,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

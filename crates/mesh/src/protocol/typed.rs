@@ -16,6 +16,7 @@ use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::quotas::{GroupQuotas, Use};
+use super::renewals::Renewals;
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -212,6 +213,10 @@ pub(crate) fn yes_or_no(rpc: Rpc) -> Typed<(), Rpc> {
 
 pub(crate) fn claim(name: Name, holder: Holder, action: Action) -> Typed<Outcome, Query> {
     typed!(Query::Claim { name, holder, action }, Answer::Outcome(outcome) => outcome)
+}
+
+pub(crate) fn renew(renewals: Renewals) -> Typed<Outcome, Query> {
+    typed!(Query::Renew(renewals), Answer::Outcome(outcome) => outcome)
 }
 
 pub(crate) fn task_request(request: TaskRequest) -> Typed<Outcome, Query> {

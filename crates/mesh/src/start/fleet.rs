@@ -12,11 +12,13 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, Signer};
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::rng::{Rng, mix};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -36,6 +38,8 @@ use crate::transport::{DialError, Settings, Target};
 
 /// The most applications that wait for the node's task.
 const MAX_APPLICATIONS: usize = 64;
+/// How long a node retries at an inviter that is busy with others. It admits 30,000 in this time.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many inviters a member names.
 const NAMED_INVITERS: usize = 4;
 
@@ -128,12 +132,20 @@ pub(super) async fn redeem(
     let is_valid = |given: &Membership| {
         given.mesh_id() == invitation.mesh_id() && given.check(&own, settings.clock.now()).is_ok()
     };
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let began = Instant::now();
+    let mut deadline = began + JOIN_TIMEOUT;
     // A whole fleet may be waiting, and an inviter limits its handshakes.
-    let mut backoff = Backoff::new(PAUSE, 8 * PAUSE);
+    let mut backoff = Backoff::new(PAUSE, 16 * PAUSE);
+    let mut rng = Rng::new(own.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
     let given = loop {
-        let pause = backoff.next_delay();
-        match ask_all(&asker, &application, look_up(options).await, &is_valid).await {
+        let pause = backoff.next_delay_with_jitter(&mut rng);
+        let mut is_busy = false;
+        let seeds = look_up(options).await;
+        let asked = ask_all(&asker, &application, seeds, &is_valid, &mut is_busy).await;
+        if is_busy {
+            deadline = (Instant::now() + JOIN_TIMEOUT).min(began + BUSY_TIMEOUT);
+        }
+        match asked {
             Err(InvitationRefused::NoInviter(_)) if Instant::now() + pause < deadline => {}
             Err(why) => {
                 let shows = settings.clock.now();
@@ -165,12 +177,14 @@ async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
     (addresses, unknown)
 }
 
-/// Asks all addresses at once, and the inviters that other members name.
+/// Asks all addresses at once, and the inviters that other members name. Sets `is_busy` if one
+/// refuses the handshake at its rate limit.
 async fn ask_all(
     asker: &Arc<Asker>,
     application: &Application,
     (addresses, mut causes): (Vec<SocketAddr>, Vec<String>),
     is_valid: &impl Fn(&Membership) -> bool,
+    is_busy: &mut bool,
 ) -> Result<Membership, InvitationRefused> {
     let mut asked = BTreeSet::new();
     let mut asking = JoinSet::new();
@@ -197,7 +211,10 @@ async fn ask_all(
             }
             // Anybody may answer at an address, so a pass from another one counts more.
             Ok(Answer::Refused(why)) => refusal.insert(why).to_string(),
-            Err(why) => why.to_string(),
+            Err(why) => {
+                *is_busy |= matches!(why, DialError::Busy);
+                why.to_string()
+            }
         };
         causes.push(format!("{addr} ({cause})"));
     }

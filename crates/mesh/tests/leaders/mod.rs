@@ -94,6 +94,31 @@ async fn claims_that_share_a_request_each_get_their_own_answer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_leases_of_a_node_are_renewed_together_and_one_that_is_not_kept_expires() {
+    let cluster = Cluster::without_disks("aaa").await;
+    let group = cluster.complete(2, None, 3).await;
+    let node = &cluster.nodes[(cluster.leader_of(&group) + 1) % 3];
+    let datagrams_in_a_minute = async || {
+        let before = cluster.net.trace().datagrams;
+        sleep(seconds(60)).await;
+        cluster.net.trace().datagrams - before
+    };
+    let idle = datagrams_in_a_minute().await;
+    let _forgotten = node.claim("lease-forgotten", seconds(30)).await.unwrap();
+    let mut holders = tokio::task::JoinSet::new();
+    for number in 0..300 {
+        let mut claim = node.claim(&format!("lease-{number}"), seconds(30)).await.unwrap();
+        holders.spawn(async move { claim.keep().await });
+        sleep(Duration::from_millis(30)).await;
+    }
+    // Singly, these would be 1,800 commits.
+    let busy = datagrams_in_a_minute().await;
+    assert!(busy < idle + 1_000, "{busy} datagrams, and {idle} without leases");
+    assert!(holders.try_join_next().is_none());
+    assert_eq!(node.claims("lease-").await.unwrap().len(), 300);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_holder_whose_machine_slept_does_not_believe_in_its_lease() {
     let clock = WallClock::manual(START);
     let node = over(&Network::in_memory(1), 0).clock(clock.clone()).found().join().await.unwrap();

@@ -59,7 +59,7 @@ async fn a_grant_that_comes_after_its_lease_has_ended_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_the_rate_limit_drops_is_sent_again() {
+async fn a_renewal_overtakes_writes_that_exceed_the_rate_limit_of_the_leader() {
     let (net, strict) =
         (Network::in_memory(1), Config { rate_limit_per_peer: 20, ..Config::default() });
     let leader = over(&net, 0).bind(address(0)).config(strict).join().await.unwrap();
@@ -79,7 +79,8 @@ async fn a_renewal_that_the_rate_limit_drops_is_sent_again() {
     let began = Instant::now();
     held.renew().await.unwrap();
     let took = began.elapsed();
-    assert!((seconds(1) / 2..seconds(3)).contains(&took), "{took:?}");
+    assert!(took < seconds(1) / 2, "{took:?}");
+    assert_eq!(leader.status().await.unwrap().counters.refused_total(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,6 +183,7 @@ async fn a_queue_whose_tasks_were_lost_does_not_count_as_finished() {
     let queue = cluster.nodes[1].queue("q");
     eventually(|| async { queue.workers().await.is_ok() }).await;
     let _known = claim(&cluster.nodes[2], "known").await.unwrap();
+    eventually(|| async { cluster.nodes[2].versions().await.unwrap().require(2).is_ok() }).await;
     cluster.net.cut([address(2)], false);
     sleep(seconds(5)).await;
     queue.add(NewTask::new("x").id("a").delay(HOUR)).await.unwrap();

@@ -552,6 +552,12 @@ impl Transport {
         }
     }
 
+    /// Replaces [`Settings::max_links`]. Links that are up stay.
+    #[doc(hidden)]
+    pub fn set_max_links(&self, max_links: usize) {
+        self.local().links.set_max_links(max_links);
+    }
+
     /// The digest that is sent to new peers. The owner keeps it up to date.
     #[doc(hidden)]
     pub fn hello_digest(&self) -> Arc<HelloDigest> {

@@ -18,6 +18,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -302,7 +303,7 @@ async fn flush(links: &[Link], deadline: Instant) {
 pub(crate) struct LinkTable {
     own: NodeId,
     /// The maximum number of links, not counting [`DIAL_RESERVE`].
-    max_links: usize,
+    max_links: AtomicUsize,
     state: Mutex<State>,
     /// Notified when a link is added or a dial ends.
     changed: Notify,
@@ -342,7 +343,12 @@ pub(crate) struct Handshake {
 
 impl LinkTable {
     fn new(own: NodeId, max_links: usize) -> Self {
+        let max_links = AtomicUsize::new(max_links);
         LinkTable { own, max_links, state: Mutex::default(), changed: Notify::new() }
+    }
+
+    pub(crate) fn set_max_links(&self, max_links: usize) {
+        self.max_links.store(max_links, Ordering::Relaxed);
     }
 
     /// Begins a dial of `target`. If it `renews` a link, it replaces the one that there is.
@@ -422,15 +428,15 @@ impl LinkTable {
         }
     }
 
-    const fn link_limit(&self, dialled: bool) -> usize {
-        if dialled { self.max_links + DIAL_RESERVE } else { self.max_links }
+    fn link_limit(&self, dialled: bool) -> usize {
+        self.max_links.load(Ordering::Relaxed) + if dialled { DIAL_RESERVE } else { 0 }
     }
 
     /// Whether an inbound link from `node` would be accepted.
     pub(crate) fn would_accept(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
         let linked = state.links.contains_key(node);
-        *node != self.own && !state.closed && (linked || state.links.len() < self.max_links)
+        *node != self.own && !state.closed && (linked || state.links.len() < self.link_limit(false))
     }
 
     pub(crate) fn get(&self, node: &NodeId) -> Option<Link> {

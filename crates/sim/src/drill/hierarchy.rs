@@ -93,9 +93,7 @@ impl Hierarchy {
     /// If the configuration is out of range.
     #[must_use]
     pub fn new(shape: Shape, config: Config, latency: &Latency, seed: u64) -> Self {
-        let coordinators = (0..shape.coordinators.min(config.summaries.coordinators)).collect();
-        let each = shape.aggregators.min(config.summaries.aggregators);
-        let aggregators = (shape.coordinators..).take(each * shape.regions.len()).collect();
+        let [coordinators, aggregators] = shape.roles(&config.summaries);
         let network =
             Network { latency: latency.in_named_regions(&shape.regions), ..Network::default() };
         let world = World::new(shape.nodes(), config, network, seed);

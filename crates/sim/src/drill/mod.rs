@@ -2,14 +2,16 @@
 //! cuts a mesh in two parts, one makes a share of the nodes adversaries, and one runs a hierarchy
 //! through a series of faults.
 
+mod availability;
 pub mod byzantine;
 pub mod hierarchy;
 mod partition;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use availability::Availability;
 pub use byzantine::Byzantine;
-pub use partition::{Figures, Measure, Partition};
+pub use partition::{Deployment, Figures, Measure, Partition, Side};
 
 /// Calls `run` with the numbers below `runs` on several threads, and returns the results in order.
 /// `done` receives the number of completed runs.

@@ -7,6 +7,7 @@
 //! ```
 
 use core::time::Duration;
+use std::collections::BTreeMap;
 
 use knhk_mesh_core::config::{Config, Detect, Mode, OutOfRange, Settings};
 use knhk_mesh_core::crdt::{Key, Op};
@@ -19,6 +20,7 @@ use knhk_mesh_core::telemetry::Event;
 use knhk_mesh_core::time::Time;
 use serde::Serialize;
 
+use super::availability::{Availability, Recorder};
 use crate::adversary::Kind;
 use crate::latency::Latency;
 use crate::network::Network;
@@ -36,6 +38,44 @@ const CHECK_EVERY: Duration = Duration::from_millis(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a run continues after the recovery, to find false alarms.
 const AFTER: Duration = Duration::from_secs(1);
+
+/// In a [`Deployment`]: the time between two nodes that join, and from the last one until the cut.
+const JOIN_EVERY: Duration = Duration::from_millis(20);
+const SETTLE: Duration = Duration::from_secs(10);
+/// In a [`Deployment`], only one in so many writes of each side changes a value.
+const CHANGE_EVERY: usize = 10;
+
+/// Nodes that join one after the other, instead of knowing each other from the start.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Deployment {
+    /// Their settings. The drill sets the mode, and how partitions are detected.
+    pub config: Config,
+    /// How many nodes of each region lead it.
+    pub leaders: usize,
+    /// Which nodes are cut off.
+    pub side: Side,
+}
+
+/// Which nodes are cut off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Side {
+    /// Those that joined first.
+    Oldest,
+    /// Those that joined last.
+    Newest,
+    /// Random ones.
+    Random,
+}
+
+impl Deployment {
+    /// Nodes with these settings, of which the oldest are cut off.
+    #[must_use]
+    pub const fn new(config: Config) -> Self {
+        Deployment { config, leaders: 0, side: Side::Oldest }
+    }
+}
 
 /// The options of the drill.
 #[derive(Clone, Debug)]
@@ -95,7 +135,7 @@ pub struct Measure {
 }
 
 impl Measure {
-    fn of(mut all: Vec<u64>) -> Self {
+    pub(crate) fn of(mut all: Vec<u64>) -> Self {
         all.sort_unstable();
         let at = |share: f64| {
             let rank = (share * all.len() as f64).ceil() as usize;
@@ -145,6 +185,7 @@ struct Outcome {
     agreement_ms: Option<u64>,
     recovery_ms: Option<u64>,
     figures: Figures,
+    availability: Option<Recorder>,
 }
 
 impl Partition {
@@ -157,22 +198,70 @@ impl Partition {
     /// # Panics
     /// If the simulator itself has a bug.
     pub fn run(&self, done: &(dyn Fn(u64) + Sync)) -> Result<Figures, OutOfRange> {
-        Settings::new(self.config())?;
+        Ok(self.sum(&self.outcomes(None, done)?))
+    }
+
+    /// Runs the drill on `deployment`, and also measures what the cut means for writers.
+    ///
+    /// # Errors
+    /// Like [`Partition::run`].
+    ///
+    /// # Panics
+    /// If the simulator itself has a bug.
+    pub fn run_on(
+        &self,
+        deployment: &Deployment,
+        done: &(dyn Fn(u64) + Sync),
+    ) -> Result<(Figures, Availability), OutOfRange> {
+        let outcomes = self.outcomes(Some(deployment), done)?;
+        let recorded: Vec<_> =
+            outcomes.iter().filter_map(|run| run.availability.as_ref()).collect();
+        Ok((self.sum(&outcomes), Availability::of(&recorded)))
+    }
+
+    fn outcomes(
+        &self,
+        deployment: Option<&Deployment>,
+        done: &(dyn Fn(u64) + Sync),
+    ) -> Result<Vec<Outcome>, OutOfRange> {
+        Settings::new(self.config(deployment))?;
         let fits = self.agents >= 2 && self.minority < self.agents;
         if !fits {
             let key = "minority";
             let allowed = "less than agents, which are 2 at least";
             return Err(OutOfRange { key, value: self.minority.to_string(), allowed });
         }
-        let run = |n: u64| Run::new(self, self.seed + n).play();
-        let outcomes = super::run_all(self.runs.into(), self.threads, &run, done);
-        Ok(self.sum(&outcomes))
+        let run = |n: u64| Run::new(self, deployment, self.seed + n).play();
+        Ok(super::run_all(self.runs.into(), self.threads, &run, done))
     }
 
-    fn config(&self) -> Config {
-        let detect = self.detect;
-        let mode = self.mode;
-        Config { detect, mode, ..Config::default() }
+    fn config(&self, deployment: Option<&Deployment>) -> Config {
+        let config = deployment.map(|it| it.config.clone()).unwrap_or_default();
+        Config { detect: self.detect, mode: self.mode, ..config }
+    }
+
+    fn world(&self, deployment: Option<&Deployment>, seed: u64) -> World {
+        let network =
+            Network { latency: self.latency.clone(), loss: self.loss, ..Network::default() };
+        let nodes = self.agents as usize;
+        let config = self.config(deployment);
+        let Some(deployment) = deployment else {
+            return World::standing(nodes, config, network, seed);
+        };
+        let mut world = World::new(1, config, network, seed);
+        while world.len() < nodes {
+            world.run_for(JOIN_EVERY);
+            world.add();
+        }
+        let leaders = deployment.leaders * self.latency.regions().len();
+        if leaders > 0 {
+            world.appoint(&[], &Vec::from_iter(0..leaders.min(nodes)));
+        }
+        if self.silent > 0.0 {
+            // Nodes that are silent at once would keep the last ones from joining.
+            world.run_for(SETTLE);
+        }
+        world
     }
 
     fn sum(&self, outcomes: &[Outcome]) -> Figures {
@@ -206,13 +295,17 @@ struct Run<'a> {
     drill: &'a Partition,
     world: World,
     rng: Rng,
+    /// All nodes that are cut off.
+    side: Vec<NodeIx>,
+    /// When that happens, apart from a random delay.
+    cut_at: Time,
     /// Honest nodes that are cut off.
     minority: Vec<NodeIx>,
     /// Honest nodes that are not cut off.
     majority: Vec<NodeIx>,
     /// Writes without a result.
-    open: Vec<(NodeIx, WriteId, Key)>,
-    /// How many writes each side has made.
+    open: BTreeMap<WriteId, Key>,
+    /// How often each side has had its turn to write.
     begun: usize,
     /// Keys of acknowledged writes.
     kept: Vec<Key>,
@@ -221,38 +314,49 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(drill: &'a Partition, seed: u64) -> Self {
-        let latency = drill.latency.clone();
-        let network = Network { latency, loss: drill.loss, ..Network::default() };
+    fn new(drill: &'a Partition, deployment: Option<&Deployment>, seed: u64) -> Self {
         let n = drill.agents as usize;
-        let mut world = World::standing(n, drill.config(), network, seed);
+        let mut world = drill.world(deployment, seed);
         let mut rng = Rng::new(mix(seed ^ 0x0064_7269_6c6c));
         let all: Vec<NodeIx> = (0..n).collect();
         let mut silent = Vec::new();
         rng.sample(&all, (n as f64 * drill.silent).round() as usize, &mut silent);
         silent.iter().for_each(|&i| world.corrupt(i, Kind::Silent));
+        let count = drill.minority as usize;
+        let mut side = Vec::new();
+        match deployment.map_or(Side::Oldest, |it| it.side) {
+            Side::Oldest => side.extend(&all[..count]),
+            Side::Newest => side.extend(&all[n - count..]),
+            Side::Random => rng.sample(&all, count, &mut side),
+        }
         let honest = all.into_iter().filter(|i| !silent.contains(i));
-        let (minority, majority) = honest.partition(|&i| i < drill.minority as usize);
+        let (minority, majority): (Vec<_>, Vec<_>) = honest.partition(|i| side.contains(i));
+        let availability = deployment.map(|_| Recorder::new(&minority, &majority));
+        let start = world.now();
         Run {
             drill,
             world,
             rng,
+            side,
+            cut_at: start + if deployment.is_some() { SETTLE } else { WARM_UP },
             minority,
             majority,
-            open: Vec::new(),
+            open: BTreeMap::new(),
             begun: 0,
             kept: Vec::new(),
-            next_write: Time::ZERO + WARM_UP / 2,
-            outcome: Outcome::default(),
+            next_write: if deployment.is_some() { start } else { start + WARM_UP / 2 },
+            outcome: Outcome { availability, ..Outcome::default() },
         }
     }
 
     fn play(mut self) -> Outcome {
         // The cut happens at a random time between two heartbeats.
         let phase = Duration::from_millis(self.rng.below(500).into());
-        self.run_until(Time::ZERO + WARM_UP + phase, |_, _| false);
+        self.run_until(self.cut_at + phase, |_, _| false);
+        self.outcome.availability.iter_mut().for_each(|it| it.begin_cut(&self.world));
         if self.drill.minority == 0 {
             self.run_until(self.world.now() + self.drill.split, |_, _| false);
+            self.outcome.availability.iter_mut().for_each(|it| it.end_cut(&self.world));
             self.outcome.figures.false_alarms = self.alarms(&self.majority);
             self.outcome.figures.node_seconds = self.node_seconds(&self.majority, Time::ZERO);
             return self.outcome;
@@ -260,7 +364,7 @@ impl<'a> Run<'a> {
         let before = self.alarms(&self.minority);
         let cut_at = self.world.now();
         self.outcome.figures.node_seconds = self.node_seconds(&self.minority, Time::ZERO);
-        self.world.network().split(self.drill.minority as usize);
+        self.world.cut_off(&self.side);
         let healed_at = cut_at + self.drill.split;
         let detected = self.run_until(healed_at, |world, minority| {
             minority.iter().all(|&i| is_partitioned(world, i))
@@ -269,7 +373,8 @@ impl<'a> Run<'a> {
         self.write_at_minority();
         self.run_until(healed_at, |_, _| false);
         let during = self.alarms(&self.minority);
-        self.world.network().cuts.clear();
+        self.outcome.availability.iter_mut().for_each(|it| it.end_cut(&self.world));
+        self.world.cut_off(&[]);
         self.recover(healed_at);
         let end = self.world.now() + AFTER;
         self.world.run_until(end, |_| false);
@@ -293,14 +398,26 @@ impl<'a> Run<'a> {
             if self.world.now() >= self.next_write {
                 self.next_write = self.world.now() + WRITE_EVERY;
                 self.collect();
-                if self.begun < MAX_WRITES {
-                    self.begun += 1;
-                    let sides = [self.majority.clone(), self.minority.clone()];
-                    sides.iter().for_each(|side| self.write(side));
-                }
+                self.write_on_both_sides();
             }
         }
         false
+    }
+
+    fn write_on_both_sides(&mut self) {
+        self.begun += 1;
+        let changes = match &mut self.outcome.availability {
+            Some(recorder) => {
+                recorder.write(&mut self.world);
+                self.collect();
+                self.begun.is_multiple_of(CHANGE_EVERY)
+            }
+            None => self.begun <= MAX_WRITES,
+        };
+        if changes {
+            let sides = [self.majority.clone(), self.minority.clone()];
+            sides.iter().for_each(|side| self.write(side));
+        }
     }
 
     fn write(&mut self, side: &[NodeIx]) {
@@ -318,28 +435,27 @@ impl<'a> Run<'a> {
         let Ok(key) = key else { unreachable!() };
         let op = Op::Set { key: key.clone(), value: name.into_bytes().into(), ttl: None };
         let id = self.world.write(i, &op);
-        self.open.push((i, id, key));
+        self.open.insert(id, key);
         id
     }
 
     /// Takes the results of the open writes.
     fn collect(&mut self) {
-        let mut open = core::mem::take(&mut self.open);
-        open.retain(|(i, id, key)| {
-            let Some(outcome) = self.world.outcome(*i, *id) else { return true };
-            match outcome {
-                Ok(_) => {
-                    self.kept.push(key.clone());
-                    self.outcome.figures.acknowledged_writes += 1;
+        let Outcome { figures, availability, .. } = &mut self.outcome;
+        for i in 0..self.world.len() {
+            for (id, result) in self.world.take_outcomes(i) {
+                if let Some(recorder) = availability {
+                    recorder.on_outcome(i, id, result.is_ok(), self.world.now());
                 }
-                Err(_) if *i >= self.drill.minority as usize => {
-                    self.outcome.figures.majority_writes_refused += 1;
+                let Some(key) = self.open.remove(&id) else { continue };
+                if result.is_ok() {
+                    self.kept.push(key);
+                    figures.acknowledged_writes += 1;
+                } else if !self.side.contains(&i) {
+                    figures.majority_writes_refused += 1;
                 }
-                Err(_) => {}
             }
-            false
-        });
-        self.open = open;
+        }
     }
 
     /// Writes at every node of the minority that has detected the partition. Read-only nodes have

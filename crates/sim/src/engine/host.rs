@@ -63,6 +63,8 @@ pub(crate) struct Host {
     pub(crate) is_brief: bool,
     /// Bytes sent.
     pub(crate) sent: u64,
+    /// Signed messages that it has verified.
+    pub(crate) verified: u32,
     /// A fingerprint of each record that it signed in the scope of the mesh.
     pub(crate) signed: HashMap<(Incarnation, Seq), u64, FixedState>,
 }
@@ -99,6 +101,7 @@ impl Host {
             moves: 0,
             is_brief: false,
             sent: 0,
+            verified: 0,
             signed: HashMap::default(),
         }
     }

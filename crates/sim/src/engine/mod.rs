@@ -47,6 +47,8 @@ pub(crate) struct Shared {
     pub(crate) processes: Vec<u8>,
     /// For each machine, the milliseconds by which all its timers and messages are delayed.
     pub(crate) slowness: Vec<Ms>,
+    /// For each machine, whether it is cut off from those that are not; empty if none is.
+    pub(crate) is_cut_off: Vec<bool>,
     pub(crate) routing: Routing,
     verdicts: Verdicts,
 }
@@ -63,6 +65,12 @@ impl Shared {
     pub(crate) fn now(&self, ms: Ms, clock_error: i64) -> Now {
         let wall = WallMs((EPOCH_MS + ms).saturating_add_signed(clock_error));
         Now { mono: Time::from_ms(ms), wall }
+    }
+
+    /// Whether exactly one of two machines is cut off.
+    pub(crate) fn separates(&self, a: usize, b: usize) -> bool {
+        let is_cut_off = |machine: usize| self.is_cut_off.get(machine) == Some(&true);
+        is_cut_off(a) != is_cut_off(b)
     }
 
     /// The index that `node` uses for the peer on `machine`.
@@ -127,6 +135,7 @@ impl Engine {
             network,
             processes: Vec::new(),
             slowness: Vec::new(),
+            is_cut_off: Vec::new(),
             routing,
             verdicts: Verdicts::default(),
         };

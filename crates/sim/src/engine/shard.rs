@@ -224,6 +224,7 @@ impl Shard {
             Checked::Refused(why) => self.call(ms, local, shared, Input::Refused(via, why)),
             Checked::Verify(job) => match &*shared.verdicts.of(bytes, *job) {
                 Ok(verified) => {
+                    self.hosts[local].verified += 1;
                     self.call(ms, local, shared, Input::Verified(via, lane, verified));
                 }
                 Err(why) => self.call(ms, local, shared, Input::Refused(via, *why)),
@@ -397,6 +398,9 @@ impl Shard {
             self.tally.messages += 1;
             self.tally.bytes += len;
             self.hosts[local].sent += len;
+            if shared.separates(from, to) {
+                continue;
+            }
             let slowness = wait + shared.slowness[from] + shared.slowness[to];
             let mut rng = self.draw(local);
             for delay in shared.network.delays(from, to, &mut rng).into_iter().flatten() {

@@ -128,7 +128,8 @@ pub(crate) fn count(n: u64, word: &str) -> String {
 }
 
 /// `text` as one word of a POSIX shell, quoted if necessary.
-pub(crate) fn shell_word(text: &str) -> String {
+#[must_use]
+pub fn shell_word(text: &str) -> String {
     // A shell cannot pass this byte, and no file name contains it.
     let text = text.replace('\0', "");
     shlex::try_quote(&text).map(Into::into).unwrap_or_default()

@@ -9,7 +9,8 @@ mod page;
 mod table;
 
 pub use compare::{Comparison, Figure, SetupDifference, compare};
-pub(crate) use format::{count, shell_word};
+pub(crate) use format::count;
+pub use format::shell_word;
 pub use page::page;
 pub use table::{csv, table};
 

@@ -54,6 +54,7 @@ impl World {
         let arrives = (1.0 - losses[0]) * (1.0 - losses[1]);
         let mut rng = Rng::new(mix(self.seed ^ mix(*order)));
         network.connects(*from, *to)
+            && !self.engine.shared.separates(*from, *to)
             && self.handshake_ms(*from, *to) <= HANDSHAKE_TIMEOUT
             && (0..TRIES).any(|_| !rng.chance(1.0 - arrives))
     }
@@ -62,6 +63,13 @@ impl World {
     pub fn split(&mut self, at: NodeIx) {
         self.network().split(at);
         self.end_cut_links();
+    }
+
+    /// Cuts `nodes` off from the others, in place of those of the last call. No link ends by that.
+    pub fn cut_off(&mut self, nodes: &[NodeIx]) {
+        let mut is_cut_off = vec![false; self.len()];
+        nodes.iter().for_each(|&i| is_cut_off[i] = true);
+        self.engine.shared.is_cut_off = is_cut_off;
     }
 
     /// Ends the links that cuts have interrupted.

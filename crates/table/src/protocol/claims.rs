@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Excluded;
 use super::merge::EventChunk;
+use super::renewals::Renewals;
 use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
 use super::{NodeKey, VoterId};
 
@@ -205,13 +206,18 @@ pub enum Command {
     },
     /// A chunk of the events of the group that a new one continues.
     Events(EventChunk),
+    /// Renews many leases of one node.
+    Renew(Renewals),
 }
 
 impl Command {
     /// An estimate of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         match self {
-            Command::Claim { name, holder, .. } => 64 + name.text.len() + holder.agent.len(),
+            Command::Claim { name, holder, .. } => {
+                56 + name.region.len() + name.text.len() + holder.agent.len()
+            }
+            Command::Renew(renewals) => renewals.weight(),
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
@@ -245,6 +251,11 @@ pub enum Outcome {
     Task(TaskOutcome),
     /// The leader did not put the request into its log. Since version 3.
     Refused(Refusal),
+    /// The outcome of a [`Command::Renew`]. Since version 4.
+    Renewed {
+        /// The fences that the node does not hold. All others are renewed.
+        missing: Vec<u64>,
+    },
 }
 
 /// Why a leader refuses a request for good.

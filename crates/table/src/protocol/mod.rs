@@ -10,6 +10,7 @@ pub mod inspection;
 pub mod merge;
 mod queries;
 pub mod quotas;
+pub mod renewals;
 pub mod signatures;
 mod stored_name;
 mod task;

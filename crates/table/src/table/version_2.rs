@@ -60,6 +60,8 @@ impl Table {
             *table.done_by_node.entry(lease.holder.node).or_default() += 1;
             table.done += 1;
         }
+        let held = table.leases.values().filter(|lease| lease.state != ClaimState::Done);
+        table.by_fence = held.map(|lease| (lease.fence, lease.name.clone())).collect();
         table.is_version_2 = !rest.is_empty();
         if table.is_version_2 {
             let (parts, rest): (Vec<Part>, _) = postcard::take_from_bytes(rest)?;

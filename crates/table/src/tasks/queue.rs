@@ -171,6 +171,13 @@ impl Queue {
         self.holders.values().filter_map(|number| self.tasks.get(number).map(Arc::as_ref))
     }
 
+    /// The tasks that the workers of `node` hold.
+    pub(crate) fn held_at(&self, node: NodeKey) -> impl Iterator<Item = &Task> {
+        let holders = self.holders.range(Holder { node, agent: String::new(), nonce: 0 }..);
+        let own = holders.take_while(move |(holder, _)| holder.node == node);
+        own.filter_map(|(_, number)| self.tasks.get(number).map(Arc::as_ref))
+    }
+
     /// Whether `holder` has a task of this queue.
     pub fn is_holder(&self, holder: &Holder) -> bool {
         self.holders.contains_key(holder)

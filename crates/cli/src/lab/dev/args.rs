@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use crate::flags::{ScopeFlag, duration};
 use crate::lab::Detection;
 use crate::lab::latency::Distance;
+use crate::lab::load_factor;
 use crate::node::telemetry::TelemetryFlags;
 
 /// Options of `dev`.
@@ -79,11 +80,6 @@ impl Dev {
     pub(crate) fn measured_updates(&self) -> Option<u32> {
         self.updates.or(self.idle.map(|_| 0)).or(self.load.map(|_| 0))
     }
-}
-
-fn load_factor(text: &str) -> Result<f64, &'static str> {
-    let factor = text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor));
-    factor.ok_or("give a number from 0.001 to 1000, such as 0.5 or 4")
 }
 
 /// What carries the links.

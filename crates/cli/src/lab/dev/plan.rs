@@ -18,7 +18,7 @@ use knhk_mesh::transport::Profile;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, TransportKind};
-use knhk_mesh_core::partition::LARGE_MESH;
+use knhk_mesh_core::partition::{LARGE_MESH, WATCH_ALL_UP_TO};
 use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::shape::Shape;
 use parking_lot::Mutex;
@@ -42,6 +42,8 @@ const LEAN_ABOVE: usize = 64;
 /// Up to this number of nodes, a swarm detects partitions fast by default. In larger ones the
 /// heartbeats cost too much.
 const DETECT_UP_TO: usize = 64;
+/// The same for the nodes of a file, with `--load`.
+const LOADED_DETECT_UP_TO: usize = 32;
 
 pub(crate) struct Plan {
     pub(crate) shape: Shape,
@@ -92,7 +94,7 @@ impl Plan {
             return Err(Failure::new(Code::NeedsQuic, &message, "remove --transport")
                 .with_exit_code(exit::WRONG_USAGE));
         }
-        file.iter_mut().for_each(|file| share_machine(file, nodes));
+        file.iter_mut().for_each(|file| share_machine(file, &shape, args.load.is_some()));
         let stays = args.measured_updates().is_none();
         // A run that only measures updates leaves out what would disturb them.
         let is_complete = stays || args.load.is_some();
@@ -244,10 +246,13 @@ fn telemetry(args: &Dev, file: Option<&NodeConfig>, shape: &Shape) -> Result<Nod
     Ok(config)
 }
 
-/// Sets defaults that let `nodes` nodes share one machine, where the file sets nothing.
-fn share_machine(file: &mut NodeConfig, nodes: usize) {
-    // Small regions would detect fast, but their heartbeats add up.
-    if nodes > DETECT_UP_TO {
+/// Sets defaults that let the nodes share one machine, where the file sets nothing.
+fn share_machine(file: &mut NodeConfig, shape: &Shape, has_load: bool) {
+    let nodes = shape.nodes();
+    // Small regions would detect fast, but their heartbeats add up. Under load, a node that waits
+    // for the CPU would also seem to be cut off.
+    let fast_up_to = if has_load { LOADED_DETECT_UP_TO } else { DETECT_UP_TO };
+    if nodes > fast_up_to && nodes / shape.regions.len() <= WATCH_ALL_UP_TO {
         file.partition.detect.get_or_insert(config_file::Detect::Thrifty);
     }
     // A node that may refuse writes needs links with most members of its region.

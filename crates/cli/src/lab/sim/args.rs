@@ -2,15 +2,18 @@
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
+use clap::builder::ArgPredicate::IsPresent;
 use clap::builder::RangedI64ValueParser;
 use clap::{Subcommand, ValueEnum};
 use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::spread::MAX_AGENTS;
 
 use crate::flags::ScopeFlag;
-use crate::lab::Detection;
+use crate::flags::duration;
 use crate::lab::latency::Distance;
+use crate::lab::{Detection, load_factor};
 
 /// Options of `sim`.
 #[derive(Clone, Debug, clap::Args)]
@@ -96,6 +99,13 @@ pub(crate) struct ByzantineDrill {
 /// Options of `sim drill partition`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct PartitionDrill {
+    /// Take regions and settings from this configuration. The nodes join one after the other, and
+    /// the drill also measures how long writes wait
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// With --config, which nodes are cut off [default: oldest]
+    #[arg(long, value_enum, requires = "config")]
+    pub(crate) cut: Option<SideArg>,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = drilled())]
     pub(crate) agents: u32,
@@ -117,17 +127,31 @@ pub(crate) struct PartitionDrill {
     /// Length of the partition in milliseconds
     #[arg(long, value_name = "T", default_value_t = 5_000)]
     pub(crate) split_ms: u64,
-    /// How fast partitions are detected, and at what cost: see docs/reference/partitions.md
-    #[arg(long, value_enum, default_value_t = Detection::Fast)]
-    pub(crate) detect: Detection,
-    /// What a partitioned node may do: see docs/reference/partitions.md
-    #[arg(long, value_enum, default_value_t = ModeArg::ReadOnly)]
-    pub(crate) mode: ModeArg,
+    /// How fast partitions are detected, and at what cost: see docs/reference/partitions.md. With
+    /// --config, the default is that of the file
+    #[arg(long, value_enum, default_value = "fast", default_value_if("config", IsPresent, None))]
+    pub(crate) detect: Option<Detection>,
+    /// What a partitioned node may do: see docs/reference/partitions.md. With --config, the default
+    /// is that of the file
+    #[arg(long, value_enum, default_value = "read_only")]
+    #[arg(default_value_if("config", IsPresent, None))]
+    pub(crate) mode: Option<ModeArg>,
     #[command(flatten)]
     pub(crate) distance: Distance,
     /// Number of runs at a time, which does not change the results
     #[arg(long, value_name = "T", default_value_t = 1, value_parser = threads())]
     pub(crate) threads: u8,
+}
+
+/// Which nodes are cut off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum SideArg {
+    /// Those that joined first
+    Oldest,
+    /// Those that joined last
+    Newest,
+    /// Random ones
+    Random,
 }
 
 /// What a partitioned node may do.
@@ -178,17 +202,28 @@ pub(crate) struct Run {
     pub(crate) updates: u32,
     #[command(flatten)]
     pub(crate) distance: Distance,
-    /// Number of leaders in each region, 0 to 5
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    #[arg(value_parser = clap::value_parser!(u8).range(0..=5))]
-    pub(crate) leaders: u8,
+    /// Number of leaders in each region, 0 to 5. With --config, the default is that of the file
+    #[arg(default_value = "0", default_value_if("topology", IsPresent, None))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=5))]
+    pub(crate) leaders: Option<u8>,
+    /// Let the agents write instead of one update. With 1, each writes once a minute
+    #[arg(long, value_name = "FACTOR", value_parser = load_factor)]
+    #[arg(conflicts_with_all = ["silent", "adversary", "updates", "scope", "report", "csv"])]
+    pub(crate) load: Option<f64>,
+    /// With --load, for how much virtual time [default: 5s]
+    #[arg(long = "for", value_name = "D", value_parser = duration, requires = "load")]
+    pub(crate) time: Option<Duration>,
+    /// With --load, the agents on each node [default: 1, or those of the file]
+    #[arg(long, value_name = "K", requires = "load")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    pub(crate) per_node: Option<u16>,
     /// Which nodes get the updates: all, or those in the writer's region
     #[arg(long, value_enum, default_value_t = ScopeFlag::Mesh)]
     pub(crate) scope: ScopeFlag,
     /// Run this scenario instead of an update: docs/internals/simulation.md describes the file
     #[arg(long, value_name = "FILE", conflicts_with_all = ALL_OF_SPREAD)]
     pub(crate) scenario: Option<PathBuf>,
-    /// Take agents, fanout and interval from this configuration; flags override it
+    /// Take agents, regions, leaders and settings from this configuration; flags override it
     #[arg(short = 'c', long = "config", value_name = "TOPOLOGY.yaml")]
     pub(crate) topology: Option<PathBuf>,
     /// Write a report as an HTML page
@@ -207,7 +242,8 @@ pub(crate) struct Run {
 }
 
 /// The options that conflict with `--scenario`.
-const ALL_OF_SPREAD: [&str; 13] = [
+const ALL_OF_SPREAD: [&str; 14] = [
+    "load",
     "agents",
     "lanes",
     "fanout",

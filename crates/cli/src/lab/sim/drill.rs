@@ -6,11 +6,14 @@ use std::time::Duration;
 use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::config_file::Topology;
 use knhk_mesh_sim::drill::hierarchy::{Hierarchy, Minute};
-use knhk_mesh_sim::drill::{Byzantine, Figures, Measure, Partition, byzantine};
+use knhk_mesh_sim::drill::{
+    Availability, Byzantine, Deployment, Figures, Measure, Partition, Side, byzantine,
+};
+use serde::Serialize;
 
-use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill};
+use super::args::{ByzantineDrill, Drill, HierarchyDrill, ModeArg, PartitionDrill, SideArg};
 use super::progress::Count;
-use super::{json, usage_failure};
+use super::{json, topology, usage_failure};
 use crate::failure::{Failure, Local};
 use crate::flags::Output;
 use crate::lab::latency;
@@ -36,7 +39,7 @@ fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
     }
     let shape = config::hierarchy(&file).scaled(args.agents.map(|agents| agents as usize), None);
     let mut config = Config { region: shape.region(0).into(), ..file.core_config() };
-    config.max_links = config.max_links.max(shape.nodes().min(4_096));
+
     if config.detect == Detect::Auto {
         config.detect = Detect::Thrifty;
     }
@@ -61,13 +64,43 @@ fn run_hierarchy(args: &HierarchyDrill, output: Output) -> Result<(), Failure> {
 }
 
 fn run_partition(args: &PartitionDrill, output: Output) -> Result<(), Failure> {
-    let figures = partition(args)?.run(&|_| ()).map_err(|e| {
+    let file = topology::Topology::read(args.config.as_deref())?;
+    let drill = partition(args, &file)?;
+    let bar = Count::new();
+    let done = |over| bar.show(over, args.runs.into());
+    let results = match &file.0 {
+        None => drill.run(&done).map(|figures| Results { figures, availability: None }),
+        Some(_) => (drill.run_on(&deployment(args, &file), &done))
+            .map(|(figures, availability)| Results { figures, availability: Some(availability) }),
+    };
+    bar.done();
+    let results = results.map_err(|e| {
         usage_failure(Local::Drill, &e, "see `knhk-mesh sim drill partition --help`")
     })?;
     match output {
-        Output::Json => print_line(&json(&figures)?),
-        Output::Text => print_line(&text(&figures).trim_end()),
+        Output::Json => print_line(&json(&results)?),
+        Output::Text => print_line(&text(&results).trim_end()),
     }
+}
+
+/// The results of `sim drill partition`.
+#[derive(Serialize)]
+struct Results {
+    #[serde(flatten)]
+    figures: Figures,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    availability: Option<Availability>,
+}
+
+fn deployment(args: &PartitionDrill, file: &topology::Topology) -> Deployment {
+    let mut deployment = Deployment::new(file.config());
+    deployment.leaders = file.leaders();
+    deployment.side = match args.cut {
+        None | Some(SideArg::Oldest) => Side::Oldest,
+        Some(SideArg::Newest) => Side::Newest,
+        Some(SideArg::Random) => Side::Random,
+    };
+    deployment
 }
 
 fn run_byzantine(args: &ByzantineDrill, output: Output) -> Result<(), Failure> {
@@ -141,7 +174,9 @@ fn table(figures: &byzantine::Figures) -> String {
     out
 }
 
-fn partition(args: &PartitionDrill) -> Result<Partition, Failure> {
+fn partition(args: &PartitionDrill, file: &topology::Topology) -> Result<Partition, Failure> {
+    let usual = Partition::default();
+    let config = file.0.is_some().then(|| file.config());
     Ok(Partition {
         agents: args.agents,
         minority: args.minority,
@@ -150,17 +185,21 @@ fn partition(args: &PartitionDrill) -> Result<Partition, Failure> {
         loss: args.loss,
         silent: args.silent,
         split: Duration::from_millis(args.split_ms),
-        detect: args.detect.of_core(),
-        mode: match args.mode {
-            ModeArg::Available => Mode::Available,
-            ModeArg::ReadOnly => Mode::ReadOnly,
+        detect: match args.detect {
+            Some(detect) => detect.of_core(),
+            None => config.as_ref().map_or(usual.detect, |config| config.detect),
         },
-        latency: args.distance.latency()?.unwrap_or_default(),
+        mode: match args.mode {
+            Some(ModeArg::Available) => Mode::Available,
+            Some(ModeArg::ReadOnly) => Mode::ReadOnly,
+            None => config.map_or(usual.mode, |config| config.mode),
+        },
+        latency: file.latency(&args.distance)?,
         threads: args.threads.into(),
     })
 }
 
-fn text(figures: &Figures) -> String {
+fn text(Results { figures, availability }: &Results) -> String {
     let mut out = String::new();
     let mut line = |name: &str, value: String| {
         let _ = writeln!(out, "{name:<24} {value}");
@@ -180,5 +219,12 @@ fn text(figures: &Figures) -> String {
     line("majority_writes_refused", figures.majority_writes_refused.to_string());
     line("undetected", figures.undetected.to_string());
     line("unrecovered", figures.unrecovered.to_string());
+    if let Some(writers) = availability {
+        line("late", format!("{} of {} wrote after 1 s", writers.late, writers.cut_off));
+        line("refusing", format!("{} of {}", writers.refusing, writers.nodes - writers.cut_off));
+        line("wrong_side", format!("{} of {}", writers.wrong_side, writers.nodes));
+        line("wait_ms", measure(writers.wait_ms));
+        line("bytes_per_s", measure(writers.bytes_per_s));
+    }
     out
 }

@@ -4,22 +4,25 @@
 //!   args ─> plan ─> simulator ─> report ─> table or JSON, page, CSV
 //!                      └─> progress, if standard error is a terminal
 //!   matrix   many runs, compared with their bounds           compare   two reports
-//!   drill    one fault with many seeds
+//!   drill    one fault with many seeds                       load      agents that write
 //! ```
 
 mod args;
 mod compare;
 mod drill;
 mod files;
+mod load;
 mod matrix;
 mod plan;
 mod progress;
 mod topology;
 
+use std::path::Path;
 use std::time::Duration;
 
 use knhk_mesh_sim::report::{self, Report, Target};
-use knhk_mesh_sim::{scenario, spread};
+use knhk_mesh_sim::scenario;
+use knhk_mesh_sim::spread::{self, Spread};
 
 use crate::failure::{Failure, Local, exit};
 use crate::flags::Output;
@@ -29,6 +32,7 @@ pub(crate) use args::Sim;
 use args::{Command, Run};
 use files::OutputFile;
 use progress::Bar;
+use topology::Topology;
 
 /// From this number of nodes on, nearly all memory of the process belongs to the nodes.
 const MEMORY_COUNTS_FROM: u32 = 10_000;
@@ -40,7 +44,10 @@ pub(crate) fn run(sim: &Sim, output: Output) -> Result<(), Failure> {
         Some(Command::Compare(args)) => compare::run(args, output),
         Some(Command::Drill(args)) => drill::run(args, output),
         Some(Command::Matrix(args)) => matrix::run(args, output),
-        None => one(&sim.run, output),
+        None => match sim.run.load {
+            Some(factor) => load::run(&sim.run, factor, output),
+            None => one(&sim.run, output),
+        },
     }
 }
 
@@ -89,13 +96,33 @@ fn simulated(args: &Run) -> Result<Report, Failure> {
         report.reproduce = scenario::reproduce(&path.to_string_lossy(), report.setup.seed);
         report
     } else {
-        let spread = plan::spread(args)?;
-        spread::run(&spread, &mut |at| bar.show(at))
-            .map_err(|e| usage_failure(Local::Simulation, &e, "see `knhk-mesh sim --help`"))?
+        let file = Topology::read(args.topology.as_deref())?;
+        let spread = plan::spread(args, &file)?;
+        let mut report = spread::run_with(&spread, file.config(), &mut |at| bar.show(at))
+            .map_err(|e| usage_failure(Local::Simulation, &e, "see `knhk-mesh sim --help`"))?;
+        if let Some(path) = &args.topology {
+            report.reproduce = with_file(&report.reproduce, args, &spread, path);
+        }
+        report
     };
     bar.done();
     cost(&mut report, before);
     Ok(report)
+}
+
+/// The `command` that repeats a run, for one whose regions and settings came from `file`.
+fn with_file(command: &str, args: &Run, spread: &Spread, file: &Path) -> String {
+    let mut command = command.to_owned();
+    if args.distance.regions.is_none() {
+        command = command.replace(&format!(" --regions {}", spread.latency.regions().len()), "");
+    }
+    if args.distance.latency.is_none() {
+        command = command.replace(&format!(" --latency {}", spread.latency.name()), "");
+    }
+    if args.leaders == Some(0) {
+        command.push_str(" --leaders 0");
+    }
+    format!("{command} -c {}", report::shell_word(&file.to_string_lossy()))
 }
 
 /// Adds CPU time and memory, which the simulator does not read.

@@ -34,10 +34,12 @@ pub(crate) struct Config {
 pub(crate) enum Action {
     /// Check a file: print all errors with their lines, or the keys that have no effect
     ///
-    /// KNHK_MESH_* variables override the file, as with `run`. Exit code 78 means errors.
+    /// Flags and KNHK_MESH_* variables override the file, as with `run`. Exit code 78 means errors.
     Check {
         /// The file
         file: PathBuf,
+        #[command(flatten)]
+        node: Box<NodeFlags>,
     },
     /// Print all values that a node would use, as a configuration file
     ///
@@ -59,9 +61,9 @@ pub(crate) enum Action {
 /// Runs `config`.
 pub(crate) fn run(config: &Config, json: bool) -> Result<(), Failure> {
     match &config.action {
-        Action::Check { file } => {
-            let config = load(Some(file), &NodeFlags::default())?;
-            report::checked(file, &config, json)
+        Action::Check { file, node } => {
+            let config = load(Some(file), node)?;
+            report::checked(file, &config, super::run::check(file, node).err(), json)
         }
         Action::Show { config, origin, node } => {
             let config = load(config.as_deref(), node)?;

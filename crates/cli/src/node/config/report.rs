@@ -10,9 +10,13 @@ use crate::node::telemetry;
 use crate::output::stdout::print;
 use crate::output::terminal::escaped;
 
-/// Prints the result of `config check`.
-pub(super) fn checked(file: &Path, config: &NodeConfig, json: bool) -> Result<(), Failure> {
-    let waits_for = config.check_runnable().err();
+/// Prints the result of `config check`. `waits_for` is why `run` would not start on this machine.
+pub(super) fn checked(
+    file: &Path,
+    config: &NodeConfig,
+    waits_for: Option<Failure>,
+    json: bool,
+) -> Result<(), Failure> {
     let name = file.display().to_string();
     let mut notes = config.notes();
     notes.extend(telemetry::warnings(config).into_iter().map(|(name, why)| Note {
@@ -26,7 +30,7 @@ pub(super) fn checked(file: &Path, config: &NodeConfig, json: bool) -> Result<()
             "file": name,
             "topology": config.topology,
             "runnable": waits_for.is_none(),
-            "not_runnable_because": waits_for.map(|why| why.message),
+            "not_runnable_because": waits_for.map(|why| why.to_string()),
             "notes": notes,
         });
         return print(&format!("{object}\n"));
@@ -35,6 +39,10 @@ pub(super) fn checked(file: &Path, config: &NodeConfig, json: bool) -> Result<()
     for Note { path, origin, message } in notes {
         let path = path.map_or(String::new(), |path| format!("{path} ({origin}): "));
         out.push_str(&format!("  note: {path}{}\n", escaped(&message)));
+    }
+    if let Some(why) = waits_for {
+        out.push_str(&format!("  `run` would not start here: {}\n", escaped(&why.to_string())));
+        out.push_str(&format!("  help: {}\n", escaped(&why.help)));
     }
     print(&out)
 }

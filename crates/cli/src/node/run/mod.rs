@@ -14,7 +14,7 @@ mod problems;
 pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ use crate::node::service::marking;
 use crate::node::serving::Serving;
 use crate::node::telemetry::{Export, TelemetryFlags};
 use crate::node::up::Greeter;
-use crate::node::up::invitation;
+use crate::node::up::invitation::{self, Given};
 use crate::node::up::warnings::about_reach;
 use crate::output;
 use crate::process::{StopSignals, block_on_node_runtime, listen, spawn_blocking};
@@ -95,16 +95,7 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         node_yaml::refuse_if_damaged(run.config.as_deref())?;
         let config = load(&run)?;
         let log = Log::new(run.log_format(&config), json)?;
-        let entry = match line {
-            Some(given) if config.secret_file.is_none() => Entry::by(given, &mut run, &config),
-            _ => Entry::of_files(&mut run, &config)?.unwrap_or(Entry::Member),
-        };
-        let needs_folder = start::needs_pass(&config) || matches!(entry, Entry::Secret(_));
-        if config.node.data_dir.is_none() && needs_folder {
-            // `join` without a flag has put the membership there.
-            let folder = socket::default_data_dir();
-            run.node.data_dir = folder.map(|folder| folder.display().to_string());
-        }
+        let entry = choose_entry(line, &mut run, &config)?;
         let folder = config.node.data_dir.or_else(|| run.node.data_dir.clone().map(Into::into));
         block_on_node_runtime(serve(&run, log, &entry, None)).map_err(|why| match &folder {
             Some(folder) => super::disk::explain(why, folder),
@@ -112,6 +103,30 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         })
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
+}
+
+/// How the node is admitted. If it needs a data folder for that and has none, `run` gets one.
+fn choose_entry(line: Option<Given>, run: &mut Run, config: &NodeConfig) -> Result<Entry, Failure> {
+    let entry = match line {
+        Some(given) if config.secret_file.is_none() => Entry::by(given, run, config),
+        _ => Entry::of_files(run, config)?.unwrap_or(Entry::Member),
+    };
+    let needs_folder = start::needs_pass(config) || matches!(entry, Entry::Secret(_));
+    if config.node.data_dir.is_none() && needs_folder {
+        // `join` without a flag has put the membership there.
+        let folder = socket::default_data_dir();
+        run.node.data_dir = folder.map(|folder| folder.display().to_string());
+    }
+    Ok(entry)
+}
+
+/// Makes the checks of `run -c file` that come before the start of the node, and changes nothing.
+pub(crate) fn check(file: &Path, flags: &NodeFlags) -> Result<(), Failure> {
+    let mut run = Run { config: Some(file.into()), node: flags.clone(), ..Run::default() };
+    let config = load(&run)?;
+    config.check_runnable().map_err(|why| start::not_runnable(&why))?;
+    let entry = choose_entry(invitation::from_environment()?, &mut run, &config)?;
+    start::check_entry(&load(&run)?, &entry)
 }
 
 /// The port that the image exposes does not lead to the open mesh that the defaults start.

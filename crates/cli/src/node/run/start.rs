@@ -34,6 +34,11 @@ pub(super) fn needs_pass(config: &NodeConfig) -> bool {
         && !config.is_from_5034089()
 }
 
+/// Fails if the node cannot be admitted in the way of `entry`.
+pub(super) fn check_entry(config: &NodeConfig, entry: &Entry) -> Result<(), Failure> {
+    addresses(config, entry, false).map(drop)
+}
+
 /// The addresses of which the node takes the first free one. A member listens on all interfaces,
 /// any other node on loopback. `any_port` adds the ports from 9000.
 ///

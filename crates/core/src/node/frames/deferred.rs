@@ -1,5 +1,6 @@
-//! Deferred writes: without a token of the send budget, a small write is signed and stored at once,
-//! but its frame is not sent. The next frame that is sent repeats its record (ADR 0111).
+//! Deferred writes: without a token of the send budget, or before its batch is due, a write is
+//! signed and stored at once, but its frame is not sent. The next frame that is sent repeats its
+//! record (ADR 0111).
 //!
 //! The copy replaces the original in its slot, so peers never need the first frame. After a crash
 //! in between, repair brings them the original.
@@ -53,29 +54,45 @@ impl Node {
         }
         for scope in Scope::ALL {
             let next = &self.replicas[scope as usize].writer.next;
-            let deferred = &mut self.outgoing.deferred;
-            let size: usize = deferred.iter().map(|it| it.record.bytes.len()).sum();
+            let size: usize = self.deferred_in(scope).map(|it| it.bytes.len()).sum();
             let fits = size + next.size <= MAX_BYTES
-                && deferred.len() + next.records.len() < self.settings.batch_size;
+                && self.deferred_in(scope).count() + next.records.len() < self.settings.batch_size;
             // Other records, such as a member record, may be referred to by their position.
             let are_writes = next.records.iter().all(|record| record.write.is_some());
-            if next.records.is_empty() || !fits || !are_writes {
-                continue;
+            if fits && are_writes {
+                self.defer_next_frame(now, scope, sink);
             }
-            deferred.extend((next.chain.next.0..).zip(&next.records).map(|(seq, it)| Deferred {
-                scope,
-                position: (next.chain.incarnation, Seq(seq)),
-                record: Unsigned { bytes: it.bytes.clone(), write: None, ..*it },
-            }));
-            self.sign_records(now, scope, Sending::Deferred, sink);
         }
     }
 
-    /// Sends the writes that are acknowledged and not sent yet. Call it before a request, an answer
-    /// or a direct message, whose receiver may read them next.
+    /// Signs and stores the next records of `scope`, which have to fit into one frame.
+    pub(super) fn defer_next_frame(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        let next = &self.replicas[scope as usize].writer.next;
+        if next.records.is_empty() {
+            return;
+        }
+        let deferred = (next.chain.next.0..).zip(&next.records).map(|(seq, it)| Deferred {
+            scope,
+            position: (next.chain.incarnation, Seq(seq)),
+            record: Unsigned { bytes: it.bytes.clone(), write: None, ..*it },
+        });
+        self.outgoing.deferred.extend(deferred);
+        self.sign_records(now, scope, Sending::Deferred, sink);
+    }
+
+    pub(super) fn deferred_in(&self, scope: Scope) -> impl Iterator<Item = &Unsigned> {
+        self.outgoing.deferred.iter().filter(move |it| it.scope == scope).map(|it| &it.record)
+    }
+
+    /// Sends the writes that are acknowledged and not sent yet, unless they wait for their batch in
+    /// a busy mesh. Call it before a request, an answer or a direct message, whose receiver may
+    /// read them next.
     pub fn send_deferred(&mut self, now: Now, sink: &mut dyn Sink) {
-        if !self.outgoing.deferred.is_empty() {
-            self.sign_pending(now, sink);
+        if self.outgoing.deferred.iter().any(|it| !self.batch_waits(it.scope)) {
+            self.paced(now, sink, |node, sink| {
+                node.schedule_batches(now, sink);
+                node.sign_frames(now, sink);
+            });
         }
     }
 
@@ -83,6 +100,7 @@ impl Node {
     pub(super) fn repeat_deferred(&mut self, scope: Scope) -> Repeated {
         let me = self.id();
         let replica = &mut self.replicas[scope as usize];
+        replica.gossip.note_sent();
         let (store, next) = (&replica.store, &mut replica.writer.next);
         let is_newest = |slot: SlotId, position: (Incarnation, Seq)| {
             let stored = store.record_in(&me, slot).map(|live| (live.incarnation, live.seq));

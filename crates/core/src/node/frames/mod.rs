@@ -11,11 +11,13 @@
 //! A write that waits for the disk is urgent unless a commit is in flight; whatever arrives during
 //! a commit shares the next frame and commit. Records that are acknowledged before they are signed
 //! have no such signal of load. They are urgent if nothing came just before them, or if a reader
-//! waits for them. Without a token of the send budget, a small write is [`deferred`].
+//! waits for them. Without a token of the send budget, a small write is [`deferred`]. So
+//! are all writes in a busy mesh ([`batching`]).
 //!
 //! Backpressure: while the next frame is full, writers get no receipts. So they are as fast as the
 //! links, but the wait is bounded, so that a slow peer cannot stop them.
 
+mod batching;
 mod deferred;
 
 use core::time::Duration;
@@ -36,6 +38,7 @@ use crate::messages::{Receipt, Sink};
 use crate::security::{BURST, tokens_for};
 use crate::time::{Hlc, Time};
 use crate::token_bucket::TokenBucket;
+use batching::Batch;
 use deferred::Deferred;
 pub(super) use deferred::Sending;
 
@@ -72,6 +75,8 @@ pub(super) struct Outgoing {
     /// This also holds what arrived before the node was ready.
     waiting: VecDeque<(Origin, Request)>,
     deferred: Vec<Deferred>,
+    /// By scope.
+    batches: [Batch; 2],
     last_signed: Option<Time>,
     /// The time from which a new record counts as lone.
     quiet_at: Time,
@@ -111,6 +116,7 @@ impl Outgoing {
         Outgoing {
             waiting,
             deferred: Vec::new(),
+            batches: [Batch::NEW; 2],
             last_signed: None,
             quiet_at: Time::ZERO,
             is_urgent: false,
@@ -233,6 +239,7 @@ impl Node {
                     sink.done(id, Err(why));
                 }
             }
+            self.schedule_batches(now, sink);
             // A write may have been refused, or have changed nothing.
             self.outgoing.is_urgent &= self.has_unsigned();
             if !self.has_unsigned() {
@@ -241,7 +248,7 @@ impl Node {
             if !self.may_sign(now, sink) {
                 return self.defer_writes(now, sink);
             }
-            self.sign_pending(now, sink);
+            self.sign_frames(now, sink);
         }
     }
 
@@ -249,7 +256,7 @@ impl Node {
     /// `has_reader` says that somebody waits for [`Node::shows`].
     pub fn sign_due(&mut self, now: Now, has_reader: bool, sink: &mut impl Sink) {
         self.outgoing.is_urgent |= has_reader;
-        self.fill_frames(now, sink);
+        self.paced(now, sink, |node, sink| node.fill_frames(now, sink));
     }
 
     /// Signs the writes that arrived during a commit. A node that is stopping has signed
@@ -285,10 +292,13 @@ impl Node {
         self.replicas.iter().flat_map(|replica| [&replica.writer.next, &replica.publisher])
     }
 
-    /// Whether records wait for a signature. Deferred ones wait for their second one.
+    /// Whether records wait for a signature. Deferred ones wait for their second one, once their
+    /// batch is due.
     fn has_unsigned(&self) -> bool {
-        !self.outgoing.deferred.is_empty()
-            || self.next_frames().any(|frame| !frame.records.is_empty())
+        Scope::ALL.into_iter().any(|scope| match self.batch_waits(scope) {
+            true => !self.replicas[scope as usize].writer.next.records.is_empty(),
+            false => self.has_unsent(scope),
+        })
     }
 
     /// Whether to sign the frames now. If not, sets the time of the next check.
@@ -307,7 +317,13 @@ impl Node {
         }
         // Peers refuse what exceeds their rate limit.
         let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
-        let size: usize = self.next_frames().map(|frame| frame.size).sum();
+        let size_of = |scope: Scope| {
+            let replica = &self.replicas[scope as usize];
+            let deferred: usize = self.deferred_in(scope).map(|record| record.bytes.len()).sum();
+            deferred + replica.writer.next.size + replica.publisher.size
+        };
+        let due = Scope::ALL.into_iter().filter(|scope| !self.batch_waits(*scope));
+        let size: usize = due.map(size_of).sum();
         let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * size as u32);
         if now < last + max_wait && (is_too_fast || sink.is_busy()) {
             self.outgoing.check_at = now + BUSY_POLL_INTERVAL;
@@ -317,7 +333,16 @@ impl Node {
     }
 
     /// Counts a frame of this node as its peers will, and a tenth more for its other messages.
-    pub(super) fn charge_own(&mut self, now: Now, frame: &Verified) {
+    pub(super) fn charge_own(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        frame: &Verified,
+        sink: &mut dyn Sink,
+    ) {
+        self.outgoing.batches[scope as usize].last_sent = now.mono;
+        let (gossip, context) = self.gossip_context(scope, now, sink);
+        gossip.count_frame(&context, frame);
         let len = self.work_of(frame.header(), frame.bytes());
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
         self.outgoing.rate.charge(now.mono, price + price / 10);
@@ -327,17 +352,29 @@ impl Node {
 
     /// When to call [`Node::fill_frames`] next.
     pub(super) fn next_signing(&self) -> Time {
-        let waits = self.phase == Phase::Ready && self.has_unsigned();
-        if waits { self.outgoing.check_at } else { Time::NEVER }
+        if self.phase != Phase::Ready {
+            return Time::NEVER;
+        }
+        let batches = self.outgoing.batches.iter().filter_map(|batch| batch.due);
+        let signing = self.has_unsigned().then_some(self.outgoing.check_at);
+        batches.chain(signing).min().unwrap_or(Time::NEVER)
     }
 
     /// Signs and sends all records in the next frames. Call it before the node stops, because some
     /// of them are already acknowledged.
     pub fn sign_all(&mut self, now: Now, sink: &mut impl Sink) {
         self.sign_pending(now, sink);
+        self.flush_pacer(sink);
     }
 
+    /// Signs and sends everything, also batches that are not due.
     pub(in crate::node) fn sign_pending(&mut self, now: Now, sink: &mut dyn Sink) {
+        self.outgoing.batches.iter_mut().for_each(|batch| batch.due = None);
+        self.sign_frames(now, sink);
+    }
+
+    /// Signs the next frames, and sends those whose batch is due.
+    fn sign_frames(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.phase != Phase::Ready {
             return;
         }
@@ -345,6 +382,10 @@ impl Node {
         self.outgoing.is_urgent = false;
         self.outgoing.signings += 1;
         for scope in Scope::ALL {
+            if self.batch_waits(scope) {
+                self.defer_next_frame(now, scope, sink);
+                continue;
+            }
             let mut repeated = self.repeat_deferred(scope);
             while !self.replicas[scope as usize].writer.next.records.is_empty() {
                 let repeated = core::mem::take(&mut repeated);
@@ -389,6 +430,7 @@ impl Node {
     /// Refuses everything that waits for a frame.
     pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut dyn Sink) {
         self.outgoing.deferred.clear();
+        self.outgoing.batches = [Batch::NEW; 2];
         let mut refused: Vec<WriteId> = Vec::new();
         for replica in &mut self.replicas {
             let frames = [&mut replica.writer.next, &mut replica.publisher];

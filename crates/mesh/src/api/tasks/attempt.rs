@@ -435,7 +435,8 @@ impl Attempt {
         let renewing = async {
             let mut backoff = BACKOFF;
             loop {
-                sleep_until(self.renew_at).await;
+                sleep_until(queue.mesh.inner.leaders.client.renewer.schedule(self.renew_at, TTL))
+                    .await;
                 let asked_at = Instant::now();
                 match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
                     Ok(()) => (self.renew_at, backoff) = (asked_at + TTL / 3, BACKOFF),

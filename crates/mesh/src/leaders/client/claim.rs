@@ -83,7 +83,8 @@ impl Claim {
         if self.may_be_held { self.check_in_time() } else { Err(ClaimError::Lost) }
     }
 
-    /// Renews the claim whenever a third of its time is over, and returns when it is lost. Cancel
+    /// Renews the claim at the latest when a third of its time is over, and returns when it is
+    /// lost. Cancel
     /// safe.
     pub async fn keep(&mut self) {
         let Claim { client, name, holder, fence, deadline, may_be_held: true } = self else {
@@ -100,7 +101,9 @@ impl Claim {
                 _ => Renewal::Refused,
             }
         };
-        let loss = lease::keep(deadline, Duration::ZERO, renew).await;
+        let ttl = deadline.ttl();
+        let schedule = |due| client.renewer.schedule(due, ttl);
+        let loss = lease::keep_on_schedule(deadline, Duration::ZERO, schedule, renew).await;
         self.may_be_held = loss != Loss::Refused;
     }
 

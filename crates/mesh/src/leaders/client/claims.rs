@@ -1,11 +1,12 @@
 //! Requests and queries about claims.
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::identity::{NodeId, Scope, Signer};
 use tokio::time::Instant;
 
 use super::Client;
+use super::renewer::{Grant, LeaseKey};
 use crate::error::Stopped;
 use crate::leaders::rights::revocation;
 use crate::leaders::validation::check_claim;
@@ -24,11 +25,14 @@ impl Client {
     ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
         Box::pin(async move {
             let begun = Instant::now();
-            let result = self.ask_to_act(name, holder, action).await;
+            let key = LeaseKey::of_claim(name, holder);
+            let result = self.ask_to_act(&key, name, holder, action).await;
             self.note_result(&name.region, &result);
             if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
                 let ttl = action.ttl().filter(|_| result.is_ok());
                 self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
+                let fence = result.clone().ok().flatten();
+                self.renewer.note(key, fence.zip(ttl).map(|(fence, ttl)| Grant { fence, ttl }));
             }
             self.context.handle.observe_claim(result.clone(), begun.elapsed());
             result
@@ -37,11 +41,17 @@ impl Client {
 
     async fn ask_to_act(
         &self,
+        key: &LeaseKey,
         name: &Name,
         holder: &Holder,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
         check_claim(name, holder, action)?;
+        if let Action::Renew(ttl) = action
+            && let Some(fence) = boxed(self.renewer.renew(key, ttl)).await
+        {
+            return Ok(Some(fence));
+        }
         match self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await? {
             Outcome::Refused(_) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
             outcome => fence_in(outcome),

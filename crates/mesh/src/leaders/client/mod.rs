@@ -7,6 +7,7 @@ mod claims;
 mod holds;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
+mod renewer;
 mod tasks;
 pub(crate) mod vanished;
 pub(crate) mod voter_status;
@@ -27,6 +28,7 @@ use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Reque
 use batcher::{Batcher, Op};
 use holds::Holds;
 use probe::Probes;
+use renewer::Renewer;
 use tasks::TaskRequests;
 use vanished::SeenQueues;
 
@@ -37,6 +39,7 @@ const RETRY: Duration = Duration::from_millis(50);
 pub(crate) struct Client {
     pub(crate) context: Arc<Context>,
     batcher: Batcher,
+    pub(crate) renewer: Renewer,
     tasks: TaskRequests,
     probes: Probes,
     pub(crate) holds: Holds,
@@ -49,6 +52,7 @@ impl Client {
     pub(crate) fn new(context: Arc<Context>) -> Self {
         Client {
             batcher: Batcher::start(&context),
+            renewer: Renewer::start(&context),
             context,
             tasks: TaskRequests::default(),
             probes: Probes::default(),

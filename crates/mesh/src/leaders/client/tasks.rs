@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Client;
+use super::renewer::{Grant, LeaseKey};
 use crate::dropped::Dropped;
 use crate::error::{Stopped, VersionError};
 use crate::leaders::members::label;
@@ -175,61 +176,80 @@ impl Client {
     ) -> BoxFuture<'_, Result<Outcome, ClaimError>> {
         Box::pin(async move {
             check_request(&request)?;
-            let TaskRequest { name, holder, op } = &request;
+            let TaskRequest { name, op, .. } = &request;
             let Typed { body: query, read_reply } = typed::task_request(request.clone());
-            let answer =
-                self.ask_in_version(&name.region, op.version(), query, request.weight()).await;
+            let answer = match self.renew_with_others(&request).await {
+                true => Ok(Answer::Outcome(Outcome::Applied)),
+                false => {
+                    self.ask_in_version(&name.region, op.version(), query, request.weight()).await
+                }
+            };
             self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
             let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
             if let Outcome::Refused(refusal) = outcome {
                 return Err(error_of(&request, refusal));
             }
-            let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
-            match (op, &outcome) {
-                (
-                    TaskOp::Take { ttl } | TaskOp::TakeAs(TakeRequest { ttl, .. }),
-                    Outcome::Task(TaskOutcome::Taken(task)),
-                ) => {
-                    note(&name.text, task.fence, Some(*ttl));
-                }
-                (TaskOp::FinishAndTake(both), _) => {
-                    note(&name.text, both.fence, None);
-                    if let Outcome::Task(TaskOutcome::Taken(task)) = &outcome
-                        && !both.is_prefetch
-                    {
-                        note(&name.text, task.fence, Some(both.take.ttl));
-                    }
-                }
-                (
-                    TaskOp::Act { action: TaskAction::Renew(fence, ttl), .. }
-                    | TaskOp::Confirm { fence, ttl, .. },
-                    _,
-                ) => {
-                    note(&name.text, *fence, (outcome == Outcome::Applied).then_some(*ttl));
-                }
-                (
-                    TaskOp::Act {
-                        action: TaskAction::Finish(fence, _) | TaskAction::Fail(fence, _),
-                        ..
-                    },
-                    _,
-                )
-                | (TaskOp::Act { action: TaskAction::Release(fence), .. }, _)
-                | (TaskOp::Finish { fence, .. }, _)
-                | (TaskOp::GiveBack, Outcome::Granted { fence }) => note(&name.text, *fence, None),
-                (TaskOp::Paths { paths, action }, _) => {
-                    let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted { .. }));
-                    let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
-                    paths
-                        .iter()
-                        .filter(|_| is_known)
-                        .for_each(|path| note(path, holder.nonce, ttl));
-                }
-                (TaskOp::DoneFor(_), _) => note(&name.text, holder.nonce, None),
-                _ => {}
-            }
+            self.note_leases(&request, &outcome);
             Ok(outcome)
         })
+    }
+
+    /// Returns true if `request` renews an attempt, and a shared command has done that.
+    async fn renew_with_others(&self, TaskRequest { name, holder, op }: &TaskRequest) -> bool {
+        let TaskOp::Act { id, action: TaskAction::Renew(fence, ttl) } = op else { return false };
+        let key = LeaseKey::of_attempt(name, holder, id, *fence);
+        boxed(self.renewer.renew(&key, *ttl)).await.is_some()
+    }
+
+    /// Records which leases begin, go on or end with `outcome`.
+    fn note_leases(&self, TaskRequest { name, holder, op }: &TaskRequest, outcome: &Outcome) {
+        let note = |name: &str, number, ttl| self.holds.note(&holder.agent, name, number, ttl);
+        let note_attempt = |id: &str, fence, ttl: Option<Duration>| {
+            note(&name.text, fence, ttl);
+            let key = LeaseKey::of_attempt(name, holder, id, fence);
+            self.renewer.note(key, ttl.map(|ttl| Grant { fence, ttl }));
+        };
+        match (op, outcome) {
+            (
+                TaskOp::Take { ttl } | TaskOp::TakeAs(TakeRequest { ttl, .. }),
+                Outcome::Task(TaskOutcome::Taken(task)),
+            ) => note_attempt(&task.spec.id, task.fence, Some(*ttl)),
+            (TaskOp::FinishAndTake(both), _) => {
+                note_attempt(&both.id, both.fence, None);
+                if let Outcome::Task(TaskOutcome::Taken(task)) = outcome
+                    && !both.is_prefetch
+                {
+                    note_attempt(&task.spec.id, task.fence, Some(both.take.ttl));
+                }
+            }
+            (
+                TaskOp::Act { id, action: TaskAction::Renew(fence, ttl) }
+                | TaskOp::Confirm { id, fence, ttl },
+                _,
+            ) => note_attempt(id, *fence, (*outcome == Outcome::Applied).then_some(*ttl)),
+            (
+                TaskOp::Act {
+                    id,
+                    action:
+                        TaskAction::Finish(fence, _)
+                        | TaskAction::Fail(fence, _)
+                        | TaskAction::Release(fence),
+                }
+                | TaskOp::Finish { id, fence, .. },
+                _,
+            ) => note_attempt(id, *fence, None),
+            (TaskOp::GiveBack, Outcome::Granted { fence }) => note(&name.text, *fence, None),
+            (TaskOp::Paths { paths, action }, _) => {
+                let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted { .. }));
+                let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
+                paths.iter().filter(|_| is_known).for_each(|path| note(path, holder.nonce, ttl));
+            }
+            (TaskOp::DoneFor(_), _) => {
+                note(&name.text, holder.nonce, None);
+                self.renewer.note(LeaseKey::of_claim(name, holder), None);
+            }
+            _ => {}
+        }
     }
 
     /// Reads from the queue `name` at the leader.

@@ -43,10 +43,11 @@ pub(super) const OWNER: u64 = u64::MAX - 4;
 const INHERITED: u64 = u64::MAX - 3;
 const VOTE: u64 = u64::MAX - 2;
 pub(super) const SNAPSHOT: u64 = u64::MAX - 1;
-/// An entry takes no further command beyond this many bytes. Also the size of a snapshot's chunks.
+/// The size of a snapshot's chunks.
 pub(super) const BYTES_PER_REQUEST: usize = 64 << 10;
-/// The most bytes of several entries in one append request.
-const BYTES_PER_APPEND: usize = 192 << 10;
+/// The most bytes of several commands in one entry, and of several entries in one append request.
+/// One commit is in flight at a time, so this is also the most that is committed in a round trip.
+pub(super) const BYTES_PER_APPEND: usize = 224 << 10;
 
 type Stored<T> = Result<T, StorageError<VoterId>>;
 pub(crate) type Meta = SnapshotMeta<VoterId, NodeKey>;

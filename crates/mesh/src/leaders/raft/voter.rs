@@ -30,8 +30,8 @@ use crate::protocol::copies::Origin;
 use crate::protocol::{NodeKey, Types, VoterId};
 use proposals::Proposal;
 
-/// The most commands that wait for the log.
-const MAX_PROPOSALS: usize = 4_096;
+/// The most commands that wait for the log: about seven full commits of claims.
+const MAX_PROPOSALS: usize = 16_384;
 /// A time without a working leader stops the table's clock if it exceeds a failover by this much.
 const MIN_OUTAGE: Duration = Duration::from_secs(2);
 

@@ -65,6 +65,7 @@ pub(crate) fn describe_query(query: &Query) -> String {
         Query::Claim { name, action, .. } => describe_claim(name, *action),
         Query::Claims(all) => format!("{} actions on claims", all.len()),
         Query::TaskRequests(all) => format!("{} requests about tasks", all.len()),
+        Query::Renew(all) => format!("renew {} leases", all.count()),
         Query::List { prefix, .. } => describe("list claims", prefix),
         Query::Changes { prefix, .. } => describe("watch claims", prefix),
         Query::Silent => "list silent voters".into(),

@@ -8,6 +8,7 @@ mod merge_check;
 mod prefetches;
 mod queues;
 mod regions;
+mod renewals;
 mod workers;
 
 pub(crate) use batch_log::describe_query;
@@ -72,6 +73,7 @@ impl Service {
             Query::TaskRequests(all) => {
                 self.on_task_requests(from, all).await.map(Answer::Outcomes)
             }
+            Query::Renew(all) => self.on_renewals(from, all).await.map(Answer::Outcome),
             Query::ReadQueue { name, query } => {
                 check_name(voter, from, &name)?;
                 self.queues.on_query(&name, &query).await.map(Answer::TaskReply)

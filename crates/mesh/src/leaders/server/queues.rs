@@ -251,6 +251,11 @@ impl QueueService {
         }
     }
 
+    /// The worker of this attempt asks for a renewal.
+    pub(super) fn on_renew(&self, table: &Table, name: &Name, id: &str, fence: u64) {
+        self.workers.lock().on_renew(&table.tasks, name, id, fence);
+    }
+
     /// The connection between a worker and its node has ended.
     pub(super) fn on_disconnect(&self, name: &Name, holder: &Holder, worker: u64) {
         let state = self.voter.log.state();

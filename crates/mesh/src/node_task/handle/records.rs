@@ -43,6 +43,20 @@ impl NodeHandle {
         .await
     }
 
+    /// Does the same as [`NodeHandle::change`] for many keys.
+    pub(crate) async fn changes(
+        &self,
+        scope: Scope,
+        keys: Vec<(Key, ValueKind)>,
+    ) -> Option<Vec<Change>> {
+        self.run(move |task| {
+            let now = task.node.mesh_time(task.now);
+            let read = |(key, kind)| Change::read(task.node.store(scope), key, kind, now);
+            keys.into_iter().map(read).collect()
+        })
+        .await
+    }
+
     /// Watches the keys of `scope` that begin with `prefix`.
     pub(crate) async fn watch(&self, scope: Scope, prefix: Bytes, start: Start) -> Option<Watch> {
         let feed = self.run(move |task| {

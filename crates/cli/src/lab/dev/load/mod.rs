@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use knhk_mesh_core::rng::Rng;
+use knhk_mesh_sim::load::{DRAIN, WRITE_EVERY};
 use knhk_mesh_sim::shape::Shape;
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -28,11 +29,11 @@ use work::{Host, Recorders, Schedule};
 
 /// How long the load lasts without `--for`.
 pub(super) const DEFAULT_TIME: Duration = Duration::from_secs(60);
-/// With `--load 1`, each agent writes and sends once in this time.
-const WRITE_EVERY: Duration = Duration::from_secs(60);
+/// With `--load 1`, each agent does a task once in this time.
 const TASK_EVERY: Duration = Duration::from_secs(600);
-/// The time that operations get after the load has stopped. A task is held for most of it.
-const DRAIN: Duration = Duration::from_secs(70);
+/// Nodes open the links for heartbeats only when their region has not grown for 5 s.
+const LINK_TIME: Duration = Duration::from_secs(7);
+const WARM_UP_WRITES: u8 = 3;
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// The result of `--load`; the field names are part of the command's interface.
@@ -63,6 +64,8 @@ pub(super) async fn run(
     for number in 0..hosts.len() {
         observe(&hosts, number, &recorders, &mut tasks).await?;
     }
+    until_linked(&hosts).await?;
+    warm_up(&hosts[..shape.regions.len().min(hosts.len())]).await;
     let cpu_before = process::cpu_time();
     let start = Instant::now();
     let end = start + time;
@@ -115,6 +118,42 @@ fn hosts(shape: &Shape, swarm: &Swarm) -> Arc<[Host]> {
             .count(),
     };
     swarm.nodes.running().into_iter().map(host).collect()
+}
+
+/// Waits until the nodes have opened their links, which is a part of the start.
+async fn until_linked(hosts: &[Host]) -> Result<(), Failure> {
+    let began = Instant::now();
+    let mut before = 0;
+    loop {
+        let mut links = 0;
+        for host in hosts {
+            links += host.node.links().await.map_err(|error| stopped(&error))?.len();
+        }
+        progress(&format!("{} links are open", links / 2));
+        let grows = links > before + before / 100;
+        if links == hosts.len() * (hosts.len() - 1) || (!grows && began.elapsed() > LINK_TIME) {
+            return Ok(());
+        }
+        before = links;
+        sleep(2 * PROGRESS_EVERY).await;
+    }
+}
+
+/// Writes at one node of each region. The first frames of a scope take every link of its tree, and
+/// prune those that are not needed.
+async fn warm_up(hosts: &[Host]) {
+    for round in 0..WARM_UP_WRITES {
+        for node in hosts
+            .iter()
+            .take(1)
+            .map(|host| host.node.clone())
+            .chain(hosts.iter().map(|host| host.node.region()))
+        {
+            // If writes are refused, the load will show it.
+            let _ = node.set("load-warm-up", vec![round]).await;
+        }
+        sleep(PROGRESS_EVERY).await;
+    }
 }
 
 /// Starts the watchers and the readers of messages at one node.
@@ -287,7 +326,7 @@ mod tests {
         let mut rng = Rng::new(2);
         let load = run(&plan.shape, &swarm, 2.0, Duration::from_secs(30), &mut rng);
         let kill = async {
-            sleep(Duration::from_secs(15)).await;
+            sleep(PROGRESS_EVERY * WARM_UP_WRITES.into() + Duration::from_secs(15)).await;
             swarm.nodes.get(4).unwrap().vanish().await;
         };
         let report = tokio::join!(load, kill).0.unwrap();

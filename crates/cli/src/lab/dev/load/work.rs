@@ -8,17 +8,16 @@ use futures_util::stream::FuturesUnordered;
 use knhk_mesh::Mesh;
 use knhk_mesh::tasks::{NewTask, Payload};
 use knhk_mesh_core::rng::Rng;
+use knhk_mesh_sim::load::{MESH_WRITER_EVERY, VALUE_BYTES};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::payload::{id_in, with_id};
 use super::recorder::Recorder;
 use super::writes::{PREFIX, Writes};
 
-const VALUE_BYTES: usize = 100;
 const MESSAGE_BYTES: usize = 256;
 const TASK_BYTES: usize = 100;
-/// One agent in so many writes for the whole mesh, and the others for their regions.
-const MESH_WRITERS: usize = 100;
+
 const QUEUE: &str = "load";
 /// For how long an agent holds a task.
 const HOLD: Duration = Duration::from_secs(60);
@@ -89,7 +88,7 @@ impl Host {
         agent: usize,
         due: Instant,
     ) -> impl Future<Output = ()> {
-        let (author, receivers) = match agent.is_multiple_of(MESH_WRITERS) {
+        let (author, receivers) = match agent.is_multiple_of(MESH_WRITER_EVERY) {
             true => (self.agent(agent), self.nodes_in_mesh),
             false => (self.agent(agent).region(), self.nodes_in_region),
         };

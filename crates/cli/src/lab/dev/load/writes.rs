@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use knhk_mesh::{Change, Mesh, Value, Watch};
+use knhk_mesh::{Change, Mesh, Value, Watch, WatchError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -37,10 +37,18 @@ impl Writes {
 
     /// Notes what the node with this number sees, until it stops.
     pub(super) async fn follow(&self, node: Mesh, number: usize, mut watch: Watch) {
-        while let Some(item) = watch.next().await {
-            let changes = match item {
-                Ok(change) => vec![change],
-                Err(_) => node.list(PREFIX).await.unwrap_or_default(),
+        loop {
+            let position = watch.position();
+            let changes = match watch.next_many().await {
+                Some(Ok(changes)) => changes,
+                Some(Err(WatchError::Lagged(0))) => node.list(PREFIX).await.unwrap_or_default(),
+                // Resuming costs far less than listing all keys.
+                Some(Err(WatchError::Lagged(_))) => {
+                    let Ok(resumed) = node.resume_watch(PREFIX, position).await else { return };
+                    watch = resumed;
+                    continue;
+                }
+                Some(Err(WatchError::Stopped)) | None => return,
             };
             for (agent, id) in changes.iter().filter_map(agent_and_id) {
                 self.see(number, agent, id);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Vote;
+use postcard::experimental::serialized_size;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
@@ -14,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::members::reads_version;
-use crate::leaders::raft::log::BYTES_PER_REQUEST;
+use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
-use crate::protocol::{Action, Batch, Command, Outcome, PAGE, VoterId};
+use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
 
 /// For how long it is cached that the log may not use version 4.
 const RECHECK: Duration = Duration::from_millis(500);
@@ -25,6 +26,12 @@ const RECHECK: Duration = Duration::from_millis(500);
 pub(crate) struct Proposal {
     command: Command,
     reply: oneshot::Sender<Result<Outcome, CommitError>>,
+}
+
+impl Proposal {
+    fn bytes(&self) -> usize {
+        serialized_size(&self.command).unwrap_or(BYTES_PER_APPEND)
+    }
 }
 
 impl Voter {
@@ -70,17 +77,21 @@ impl Voter {
     /// Writes one batch at a time, with all commands that arrived during the last one.
     pub(crate) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
         let mut waiting = Vec::new();
-        while let Some(first) = proposed.recv().await {
+        let mut left_over = None;
+        loop {
+            let first = if left_over.is_some() { left_over.take() } else { proposed.recv().await };
+            let Some(first) = first else { return };
             // Other requests of the same packets have not run yet, and can share this commit.
             yield_now().await;
-            let mut bytes = first.command.weight();
+            let mut bytes = first.bytes();
             waiting.push(first);
-            // An entry has to fit into a message.
-            while waiting.len() < PAGE
-                && bytes < BYTES_PER_REQUEST
-                && let Ok(next) = proposed.try_recv()
-            {
-                bytes += next.command.weight();
+            while let Ok(next) = proposed.try_recv() {
+                bytes += next.bytes();
+                // An entry has to fit into a message.
+                if bytes > BYTES_PER_APPEND {
+                    left_over = Some(next);
+                    break;
+                }
                 waiting.push(next);
             }
             let wanted = waiting.drain(..).filter(|proposal| !proposal.reply.is_closed());
@@ -165,14 +176,19 @@ impl Voter {
     }
 
     /// Whether a batch with `commands` has to begin new sequences of event ids: each term does, and
-    /// the first tasks or done claims of a mesh that has moved to version 4.
+    /// the first tasks, renewals or done claims of a mesh that has moved to version 4.
     async fn begins_events(&self, vote: Vote<VoterId>, commands: &[Command]) -> bool {
         let (version, is_open) = {
             let table = &self.log.state().table;
             (table.version(), table.is_open)
         };
         let is_event = |it: &Command| {
-            matches!(it, Command::TaskRequest(_) | Command::Claim { action: Action::Done, .. })
+            matches!(
+                it,
+                Command::TaskRequest(_)
+                    | Command::Renew(_)
+                    | Command::Claim { action: Action::Done, .. }
+            )
         };
         match version {
             4.. => self.timers.lock().begun != Some(vote),

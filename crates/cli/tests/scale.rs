@@ -1,0 +1,73 @@
+//! The measurements of `docs/SCALE.md`, at small sizes.
+
+#[path = "../examples/scale/claims.rs"]
+mod claims;
+#[path = "../examples/scale/fleet.rs"]
+mod fleet;
+
+use std::time::Duration;
+
+use knhk_mesh_testkit::{Folder, json, text};
+
+use crate::common::{repository, run};
+
+#[tokio::test(start_paused = true)]
+async fn more_nodes_than_a_seed_admits_at_once_join_claim_work_and_reach_one_node() {
+    let figures = fleet::run(110, &|_| ()).await;
+    assert!(figures.joined <= Duration::from_secs(30) && figures.links > 96, "{figures:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_in_five_regions_grant_thousands_of_claims_in_a_round_trip() {
+    let load = claims::Load { nodes: 10, per_second: 4_000, seconds: 1 };
+    let figures = claims::run(&load, 0, &|_| ()).await;
+    assert!(figures.failed == 0 && figures.granted_per_second >= 3_500, "{figures:?}");
+}
+
+fn deployed(name: &str) -> String {
+    repository().join(format!("deploy/{name}.yaml")).display().to_string()
+}
+
+#[test]
+fn a_simulation_has_the_regions_of_its_file() {
+    let file = deployed("multi_region_leaders");
+    let report = json(&run(&format!("sim -c {file} --agents 30 -o json")).stdout);
+    assert_eq!(report["agents"], 30);
+    assert_eq!(report["regions"].as_array().unwrap().len(), 3);
+    assert_eq!(report["regions"][0]["name"], "us-east-1");
+}
+
+#[test]
+fn a_simulated_load_is_reported_and_one_that_is_too_large_is_refused() {
+    let report = json(&run("sim --agents 10 --per-node 600 --load 2 --for 2s -o json").stdout);
+    let writes = &report["load"]["writes"];
+    assert_eq!([&writes["offered"], &writes["done"], &writes["lost"]], [400, 400, 0]);
+    let refused = run("sim --agents 100000 --load 1");
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(text(&refused.stderr).contains("--per-node"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn a_partition_drill_takes_the_mode_of_its_file() {
+    let folder = Folder::new();
+    for (mode, late) in [("read_only", 0), ("available", 3)] {
+        let file = folder.write("mesh.yaml", &format!("partition: {{mode: {mode}, detect: fast}}"));
+        let output = run(&format!("sim drill partition -c {file} --agents 10 --runs 1 -o json"));
+        let writers = &json(&output.stdout)["availability"];
+        assert_eq!([&writers["cut_off"], &writers["late"]], [3, late], "{mode}");
+    }
+}
+
+#[test]
+fn config_check_gives_the_reason_for_which_run_refuses_a_file() {
+    let folder = Folder::new();
+    for name in ["single_region_mesh", "multi_region_leaders", "hierarchical"] {
+        let file = deployed(name);
+        let report = json(&run(&format!("config check {file} -o json")).stdout);
+        let data = folder.at(name);
+        let refused = run(&format!("run -c {file} --data-dir {data} --log json"));
+        assert_eq!(report["runnable"], false, "{name}");
+        let error = &json(&refused.stderr)["error"];
+        assert_eq!(report["not_runnable_because"], error["message"], "{name}");
+    }
+}

@@ -1,0 +1,205 @@
+//! Measures how many frames a scope carries, and from how many authors. From that follows the
+//! interval at which this node sends its own frames (ADR 0117).
+//!
+//! A frame counts as the frames that its records would have taken without batching. Otherwise
+//! batching would lower the rate that turns it on.
+
+use core::time::Duration;
+use std::collections::BTreeSet;
+
+use crate::frame::Verified;
+use crate::identity::NodeId;
+use crate::time::Time;
+
+/// From this many frames a second on, the roots of two nodes are rarely equal.
+const ACTIVE_RATE: u32 = 50;
+/// Authors batch from this many frames a second on, if there are [`MANY_AUTHORS`].
+const BUSY_RATE: u32 = 300;
+const MANY_AUTHORS: u32 = 8;
+/// The batch interval for each author, so that all together send 100 frames a second.
+const INTERVAL_PER_AUTHOR: Duration = Duration::from_millis(10);
+/// The longest batch interval, unless the rate limit needs more.
+pub(crate) const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// The part of a link's rate limit that the frames of one scope may take, in percent.
+const LINK_SHARE: u32 = 40;
+/// The longest batch interval for the rate limit, which is enough for 4,000 authors at the default
+/// limit. With more, forwarding nodes drop frames, and repair brings their records.
+const MAX_LIMITED_INTERVAL: Duration = Duration::from_secs(10);
+/// An author that does not batch sends at most one small frame in so many milliseconds.
+const UNBATCHED_MS: u64 = 2;
+/// Frames are counted in windows of this length, or of two batch intervals.
+const WINDOW: Duration = Duration::from_secs(1);
+/// A younger window counts as this old, so that a few frames at once are no load.
+const MIN_AGE: Duration = Duration::from_millis(250);
+/// The authors of so many frames of a window are not recorded, so a quiet scope allocates nothing.
+const UNRECORDED_FRAMES: u32 = 8;
+const MAX_AUTHORS: usize = 16_384;
+
+/// The recent frames of one scope, with those on topics.
+#[derive(Debug, Default)]
+pub(crate) struct ScopeLoad {
+    start: Time,
+    end: Time,
+    frames: u32,
+    /// The frames a second in the previous window.
+    previous_rate: u32,
+    authors: Option<Box<Authors>>,
+}
+
+/// The authors whose frames came without repair, by the first bytes of their ids.
+#[derive(Debug, Default)]
+struct Authors {
+    current: BTreeSet<u64>,
+    previous: BTreeSet<u64>,
+}
+
+/// What limits the frames of a scope.
+#[derive(Clone, Copy)]
+pub(crate) struct Forwarding {
+    /// The messages a second of one link; `None` if each link carries only the frames of its ends.
+    pub(crate) rate_limit: Option<u32>,
+    /// Whether the timers of this node are late, because it lacks CPU.
+    pub(crate) is_overloaded: bool,
+}
+
+fn short(author: &NodeId) -> u64 {
+    author.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+/// The number of frames in which the records of `frame` would have left without batching.
+pub(crate) fn unbatched_frames(frame: &Verified) -> u32 {
+    let leaves = frame.leaves();
+    let Some(first) = leaves.first().and_then(|leaf| frame.record(leaf)) else { return 1 };
+    let span_ms = frame.header().fields.hlc_max.wall().0.saturating_sub(first.head.hlc.wall().0);
+    (1 + span_ms / UNBATCHED_MS).min(leaves.len() as u64) as u32
+}
+
+impl ScopeLoad {
+    /// Counts `frames`. Those that repair has brought have no `author`.
+    pub(crate) fn count(
+        &mut self,
+        frames: u32,
+        author: Option<&NodeId>,
+        forwarding: Forwarding,
+        now: Time,
+    ) {
+        if now >= self.end {
+            self.begin_window(forwarding, now);
+        }
+        self.frames = self.frames.saturating_add(frames);
+        let is_recorded = self.frames > UNRECORDED_FRAMES || self.authors.is_some();
+        if let Some(author) = author.filter(|_| is_recorded) {
+            let current = &mut self.authors.get_or_insert_default().current;
+            if current.len() < MAX_AUTHORS {
+                current.insert(short(author));
+            }
+        }
+    }
+
+    fn begin_window(&mut self, forwarding: Forwarding, now: Time) {
+        let length = WINDOW.max(2 * self.batch_interval(forwarding, now));
+        self.previous_rate = self.rate(now);
+        self.authors.take_if(|_| self.previous_rate <= UNRECORDED_FRAMES);
+        if let Some(authors) = &mut self.authors {
+            authors.previous = core::mem::take(&mut authors.current);
+        }
+        self.start = now;
+        self.end = now + length;
+        self.frames = 0;
+    }
+
+    /// The frames a second.
+    fn rate(&self, now: Time) -> u32 {
+        let length = self.end.since(self.start);
+        let age = now.since(self.start).min(length).max(MIN_AGE);
+        let current = (u128::from(self.frames) * 1_000 / age.as_millis()) as u32;
+        match now {
+            _ if now < self.end => current.max(self.previous_rate),
+            _ if now < self.end + length => current,
+            _ => 0,
+        }
+    }
+
+    /// Whether updates come so often that different roots say nothing.
+    pub(crate) fn is_active(&self, now: Time) -> bool {
+        self.rate(now) >= ACTIVE_RATE
+    }
+
+    /// Whether a frame of `author` has lately come without repair.
+    pub(crate) fn has_heard(&self, author: &NodeId) -> bool {
+        let author = short(author);
+        let has = |it: &Authors| it.current.contains(&author) || it.previous.contains(&author);
+        self.authors.as_deref().is_some_and(has)
+    }
+
+    /// The shortest time between two frames of one author that are not full.
+    pub(crate) fn batch_interval(&self, forwarding: Forwarding, now: Time) -> Duration {
+        let Some(authors) = &self.authors else { return Duration::ZERO };
+        let authors = authors.current.len().max(authors.previous.len()) as u32;
+        let rate = self.rate(now);
+        let mut interval = Duration::ZERO;
+        if rate >= BUSY_RATE && authors >= MANY_AUTHORS {
+            interval = MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors);
+        }
+        // An overloaded node counts fewer frames than are sent.
+        if forwarding.is_overloaded && rate >= ACTIVE_RATE && authors >= MANY_AUTHORS {
+            interval = 2 * MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors);
+        }
+        let share = forwarding.rate_limit.map(|limit| (limit * LINK_SHARE).div_ceil(100));
+        if let Some(share) = share.filter(|share| rate >= *share) {
+            let needed = Duration::from_secs(authors.into()) / share;
+            interval = interval.max(needed.min(MAX_LIMITED_INTERVAL));
+        }
+        interval
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The batch interval in milliseconds after `authors` have sent `rate` frames a second in turn,
+    /// and after a pause.
+    fn interval_ms(authors: u64, rate: u64, rate_limit: Option<u32>, pause_ms: u64) -> u128 {
+        let mut load = ScopeLoad::default();
+        let forwarding = Forwarding { rate_limit, is_overloaded: false };
+        for frame in 0..20 * rate {
+            let mut author = NodeId([0; 32]);
+            author.0[..8].copy_from_slice(&(frame % authors).to_le_bytes());
+            load.count(1, Some(&author), forwarding, Time::from_ms(frame * 1_000 / rate));
+        }
+        load.batch_interval(forwarding, Time::from_ms(20_000 + pause_ms)).as_millis()
+    }
+
+    #[test]
+    fn authors_batch_only_if_they_are_many_and_send_many_frames() {
+        assert_eq!(interval_ms(3, 1_500, None, 0), 0);
+        assert_eq!(interval_ms(500, 200, Some(1_000), 0), 0);
+        assert_eq!(interval_ms(12, 400, None, 0), 120);
+        assert_eq!(interval_ms(500, 2_000, Some(10_000), 0), 500);
+        assert_eq!(interval_ms(500, 2_000, Some(10_000), 2_000), 0);
+    }
+
+    #[test]
+    fn an_overloaded_node_batches_sooner_and_for_longer() {
+        let mut load = ScopeLoad::default();
+        let forwarding = |is_overloaded| Forwarding { rate_limit: None, is_overloaded };
+        for frame in 0..100 {
+            load.count(
+                1,
+                Some(&NodeId([frame; 32])),
+                forwarding(false),
+                Time::from_ms(u64::from(frame) * 10),
+            );
+        }
+        let interval = |it| load.batch_interval(forwarding(it), Time::from_ms(999)).as_millis();
+        assert_eq!([false, true].map(interval), [0, 1_000]);
+    }
+
+    #[test]
+    fn forwarded_frames_wait_for_as_long_as_the_rate_limit_needs() {
+        assert_eq!(interval_ms(4, 1_500, Some(1_000), 0), 10);
+        assert_eq!(interval_ms(1_000, 2_000, Some(1_000), 0), 2_500);
+        assert_eq!(interval_ms(20, 100, Some(100), 0), 500);
+    }
+}

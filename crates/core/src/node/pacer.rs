@@ -1,0 +1,334 @@
+//! The pacer keeps what this node sends within the rate limit of each peer (ADR 0117). It charges
+//! each message as the peer will ([`crate::security`]), and queues it while the link has no tokens.
+//!
+//! ```text
+//!   used of the peer's burst of 8 s
+//!   4 s    digests are dropped, unless other messages wait
+//!   6 s    frames, repair and direct messages wait, and leave in turns
+//!   7 s    control messages, requests and answers wait
+//!   7.5 s  digests and heartbeats are dropped
+//! ```
+//!
+//! The rest of the burst covers messages that the network delays, and then delivers together.
+
+use core::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
+
+use super::intake::approximate_len;
+use super::mail::MAIL_DISCOUNT;
+use super::requests::{CALL_DISCOUNT, price_of_call};
+use crate::codec::Reader;
+use crate::config::Settings;
+use crate::frame::SignedHeader;
+use crate::identity::{PeerIx, Scope, ScopeId};
+use crate::messages::{Lane, Message, Sink};
+use crate::security::tokens_for;
+use crate::time::Time;
+use crate::token_bucket::TokenBucket;
+
+const IDLE_DIGEST_BURST: Duration = Duration::from_secs(4);
+const DATA_BURST: Duration = Duration::from_secs(6);
+const CONTROL_BURST: Duration = Duration::from_secs(7);
+const DIGEST_BURST: Duration = Duration::from_millis(7_500);
+/// A queue takes no further message beyond this cost, or these bytes. Repair brings the rest.
+const MAX_QUEUED: Duration = Duration::from_secs(8);
+const MAX_QUEUED_BYTES: usize = 3 << 20;
+/// A link is congested if its queued records and direct messages take longer than this.
+const CONGESTED_AFTER: Duration = Duration::from_millis(250);
+/// While messages are queued, digests and heartbeats may take this much more than those get.
+const DIGEST_LEAD: Duration = Duration::from_millis(500);
+/// Writers do not wait for a peer whose limit is lower than that of this node by more than this
+/// factor. Otherwise one member could slow down all others.
+const MAX_SLOWDOWN: u32 = 10;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Each message is charged one part in so many more, in case the peer's clock is slower.
+const CLOCK_MARGIN: u32 = 100;
+
+/// How a peer charges the messages of this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct RateLimit {
+    pub(super) per_second: u32,
+    /// Whether requests, answers and direct messages cost less (ADR 0101).
+    pub(super) has_discounts: bool,
+}
+
+/// The queues of a link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    Control,
+    Frames,
+    Bulk,
+}
+
+impl Class {
+    /// `None` for a message that may be lost.
+    const fn of(lane: Lane, message: &Message) -> Option<Self> {
+        match (lane, message) {
+            (Lane::Digest, _) => None,
+            (Lane::Control, _) | (_, Message::Call(_)) => Some(Class::Control),
+            (Lane::Broadcast | Lane::Delta, _) => Some(Class::Frames),
+            (Lane::Bulk, _) => Some(Class::Bulk),
+        }
+    }
+
+    const fn burst(self) -> Duration {
+        if matches!(self, Class::Control) { CONTROL_BURST } else { DATA_BURST }
+    }
+}
+
+struct Queued {
+    lane: Lane,
+    message: Message,
+    cost: Duration,
+}
+
+#[derive(Default)]
+struct Queue {
+    messages: VecDeque<Queued>,
+    cost: Duration,
+    bytes: usize,
+}
+
+impl Queue {
+    fn push(&mut self, queued: Queued) -> bool {
+        let fits = self.cost < MAX_QUEUED && self.bytes < MAX_QUEUED_BYTES;
+        if fits {
+            self.cost += queued.cost;
+            self.bytes += size_in_queue(&queued.message);
+            self.messages.push_back(queued);
+        }
+        fits
+    }
+
+    fn pop(&mut self) -> Option<Queued> {
+        let queued = self.messages.pop_front()?;
+        self.cost -= queued.cost;
+        self.bytes -= size_in_queue(&queued.message);
+        Some(queued)
+    }
+}
+
+fn size_in_queue(message: &Message) -> usize {
+    size_of::<Queued>()
+        + match message {
+            Message::Signed(bytes) => bytes.len(),
+            Message::Call(call) => call.body.len(),
+            Message::Mail(_) => approximate_len(message) * MAIL_DISCOUNT as usize,
+            _ => approximate_len(message),
+        }
+}
+
+/// What waits for the tokens of one link.
+#[derive(Default)]
+struct Backlog {
+    /// By [`Class`].
+    queues: [Queue; 3],
+    is_turn_of_bulk: bool,
+    /// The cost of the digests that have overtaken the queues, minus that of what has left them.
+    digest_lead: Duration,
+}
+
+impl Backlog {
+    fn has(&self, class: Class) -> bool {
+        !self.queues[class as usize].messages.is_empty()
+    }
+
+    /// The queue from which the next message comes.
+    fn next(&self) -> Option<Class> {
+        let order = match self.is_turn_of_bulk {
+            true => [Class::Control, Class::Bulk, Class::Frames],
+            false => [Class::Control, Class::Frames, Class::Bulk],
+        };
+        order.into_iter().find(|class| self.has(*class))
+    }
+}
+
+/// The token buckets of all links, by peer. Full ones are dropped.
+#[derive(Default)]
+struct Buckets(Vec<(PeerIx, TokenBucket)>);
+
+impl Buckets {
+    fn position(&self, peer: PeerIx) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&peer, |(peer, _)| *peer)
+    }
+
+    fn of(&mut self, peer: PeerIx, now: Time) -> &mut TokenBucket {
+        let at = self.position(peer).unwrap_or_else(|_| {
+            if self.0.len() == self.0.capacity() {
+                self.0.retain(|(_, bucket)| !bucket.is_full(now));
+            }
+            let at = self.0.partition_point(|(other, _)| *other < peer);
+            self.0.insert(at, (peer, TokenBucket::new(now)));
+            at
+        });
+        &mut self.0[at].1
+    }
+}
+
+pub(super) struct Pacer {
+    /// What is assumed of a peer that is not in `limits`.
+    usual: RateLimit,
+    limits: BTreeMap<PeerIx, RateLimit>,
+    topic_scopes: [ScopeId; 2],
+    buckets: Buckets,
+    /// When the full buckets are dropped next.
+    next_sweep: Time,
+
+    backlogs: BTreeMap<PeerIx, Backlog>,
+    /// The messages that a full queue has dropped since [`Pacer::take_dropped`].
+    dropped: u32,
+}
+
+impl Pacer {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Pacer {
+            usual: RateLimit { per_second: settings.rate_limit_per_peer, has_discounts: true },
+            limits: BTreeMap::new(),
+            topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
+            buckets: Buckets::default(),
+            next_sweep: Time::ZERO,
+            backlogs: BTreeMap::new(),
+            dropped: 0,
+        }
+    }
+
+    /// Sets the limit that a peer has announced, if it has.
+    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: Option<RateLimit>) {
+        match limit.filter(|limit| *limit != self.usual) {
+            Some(limit) => self.limits.insert(peer, limit),
+            None => self.limits.remove(&peer),
+        };
+    }
+
+    /// Drops what waits for a link that has ended. Its bucket stays, as the peer's account does.
+    pub(super) fn forget(&mut self, peer: PeerIx) {
+        self.limits.remove(&peer);
+        self.backlogs.remove(&peer);
+    }
+
+    fn cost(&self, peer: PeerIx, message: &Message) -> Duration {
+        let RateLimit { per_second, has_discounts } =
+            *self.limits.get(&peer).unwrap_or(&self.usual);
+        let cost = match message {
+            Message::Call(call) => {
+                let discount = if has_discounts { CALL_DISCOUNT } else { 1 };
+                price_of_call(call.body.len(), per_second) / discount
+            }
+            Message::Signed(bytes) => tokens_for(self.work_of(bytes), per_second),
+            Message::Mail(_) if !has_discounts => {
+                tokens_for(approximate_len(message) * MAIL_DISCOUNT as usize, per_second)
+            }
+            _ => tokens_for(approximate_len(message), per_second),
+        };
+        cost + cost / CLOCK_MARGIN
+    }
+
+    /// Like [`Node::work_of`](super::Node::work_of), for a message that is not decoded.
+    fn work_of(&self, signed: &[u8]) -> usize {
+        // Below 4 KiB, all messages cost the same.
+        let header = signed.get(1..).filter(|_| signed.len() > 4_096);
+        let header = header.and_then(|bytes| SignedHeader::read(&mut Reader::new(bytes)).ok());
+        let is_topics = header.is_some_and(|it| self.topic_scopes.contains(&it.fields.scope));
+        if is_topics { signed.len() / 4 } else { signed.len() }
+    }
+
+    /// Charges a message of `peer` that the peer charges to this node.
+    pub(super) fn charge(&mut self, peer: PeerIx, message: &Message, now: Time) {
+        let cost = self.cost(peer, message);
+        let bucket = self.buckets.of(peer, now);
+        if bucket.has_tokens(now, CONTROL_BURST) {
+            bucket.charge(now, cost);
+        }
+    }
+
+    /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
+    pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
+        let cost = self.cost(peer, message);
+        let class = Class::of(lane, message);
+        let overtakes = |backlog: &Backlog| match class {
+            None => backlog.digest_lead >= DIGEST_LEAD,
+            Some(Class::Control) => backlog.has(Class::Control),
+            Some(_) => true,
+        };
+        let bucket = self.buckets.of(peer, now);
+        // Digests alone must not use up the tokens, or each frame would have to wait for them.
+        let is_early_digest =
+            matches!(message, Message::Digest(_)) && !self.backlogs.contains_key(&peer);
+        let of_unqueued = if is_early_digest { IDLE_DIGEST_BURST } else { DIGEST_BURST };
+        let has_tokens = bucket.has_tokens(now, class.map_or(of_unqueued, Class::burst));
+        if has_tokens && !self.backlogs.get(&peer).is_some_and(overtakes) {
+            bucket.charge(now, cost);
+            if let Some(backlog) = self.backlogs.get_mut(&peer).filter(|_| class.is_none()) {
+                backlog.digest_lead += cost;
+            }
+            return true;
+        }
+        if let Some(class) = class {
+            let queue = &mut self.backlogs.entry(peer).or_default().queues[class as usize];
+            let is_queued = queue.push(Queued { lane, message: message.clone(), cost });
+            self.dropped += u32::from(!is_queued);
+        }
+        false
+    }
+
+    /// Sends the queued messages for which there are tokens.
+    pub(super) fn release(&mut self, now: Time, sink: &mut dyn Sink) {
+        if now >= self.next_sweep {
+            self.next_sweep = now + SWEEP_INTERVAL;
+            self.buckets.0.retain(|(_, bucket)| !bucket.is_full(now));
+            self.buckets.0.shrink_to_fit();
+        }
+        self.backlogs.retain(|peer, backlog| {
+            let bucket = self.buckets.of(*peer, now);
+            while let Some(class) = backlog.next()
+                && bucket.has_tokens(now, class.burst())
+                && let Some(queued) = backlog.queues[class as usize].pop()
+            {
+                backlog.is_turn_of_bulk ^= class != Class::Control;
+                bucket.charge(now, queued.cost);
+                backlog.digest_lead = backlog.digest_lead.saturating_sub(queued.cost);
+                sink.send(&[*peer], queued.lane, &queued.message);
+            }
+            backlog.next().is_some()
+        });
+    }
+
+    /// Sends all queued frames, because the node stops.
+    pub(super) fn flush(&mut self, sink: &mut dyn Sink) {
+        for (peer, backlog) in &mut self.backlogs {
+            while let Some(queued) = backlog.queues[Class::Frames as usize].pop() {
+                sink.send(&[*peer], queued.lane, &queued.message);
+            }
+        }
+        self.backlogs.retain(|_, backlog| backlog.next().is_some());
+    }
+
+    /// When to call [`Pacer::release`] next.
+    pub(super) fn next_timeout(&self) -> Option<Time> {
+        let due = |(peer, backlog): (&PeerIx, &Backlog)| {
+            let full_at = self.buckets.position(*peer).map(|at| self.buckets.0[at].1.full_at());
+            let ready = full_at.unwrap_or(Time::ZERO) - backlog.next()?.burst();
+            Some(ready + Duration::from_nanos(1))
+        };
+        self.backlogs.iter().filter_map(due).min()
+    }
+
+    /// The time that the queued frames of the slowest link take; `None` if no frames wait.
+    pub(super) fn frame_delay(&self) -> Option<Duration> {
+        let is_too_slow =
+            |limit: &RateLimit| limit.per_second < self.usual.per_second / MAX_SLOWDOWN;
+        let waiting = self.backlogs.iter().filter(|(peer, backlog)| {
+            backlog.has(Class::Frames) && !self.limits.get(peer).is_some_and(is_too_slow)
+        });
+        waiting.map(|(_, backlog)| backlog.queues[Class::Frames as usize].cost).max()
+    }
+
+    pub(super) fn is_congested(&self, peer: PeerIx) -> bool {
+        let cost = |backlog: &Backlog| backlog.queues.iter().map(|it| it.cost).sum::<Duration>();
+        self.backlogs.get(&peer).is_some_and(|backlog| cost(backlog) > CONGESTED_AFTER)
+    }
+
+    pub(super) fn take_dropped(&mut self) -> u32 {
+        core::mem::take(&mut self.dropped)
+    }
+}

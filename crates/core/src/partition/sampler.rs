@@ -1,0 +1,256 @@
+//! Partition detection in two stages, for a large region in which writes depend on it (ADR 0116).
+//!
+//! ```text
+//!   16 neighbours, asked every 500 ms   a quarter falls silent   writes wait, and a sample decides
+//!                                       one stays silent         a sample decides; writes go on
+//!   while this node is cut off          two answer again         a sample decides
+//! ```
+//!
+//! Only a change counts. A neighbour that was already silent when the last sample began is covered
+//! by that verdict, so members that stay silent cost nothing.
+
+use core::time::Duration;
+
+use super::sample::{Contacts, Population, Sample};
+use super::{PAUSE_THRESHOLD, Verdict};
+use crate::identity::PeerIx;
+use crate::rng::Rng;
+use crate::time::Time;
+
+/// The number of neighbours. If 55 % of the region are out of reach, one node in 300 loses fewer
+/// than a quarter of them, and goes on writing until its sample has decided.
+pub(crate) const NEIGHBOURS: usize = 16;
+const INTERVAL: Duration = Duration::from_millis(500);
+/// A neighbour that has not answered for this long is asked again at each tick.
+const LATE: Duration = Duration::from_millis(550);
+/// A neighbour that has not answered for this long is silent.
+const SILENCE: Duration = Duration::from_millis(800);
+/// The time in which a new neighbour has to be linked.
+const LINK_TIME: Duration = Duration::from_secs(2);
+const TICK: Duration = Duration::from_millis(50);
+/// Fewer silent neighbours never make writes wait, because lost packets can cause that.
+const MIN_SILENT: usize = 3;
+/// A single neighbour causes a sample after this much silence.
+const LONG_SILENCE: Duration = Duration::from_secs(3);
+/// So many more neighbours have to answer before a node that is cut off takes a sample.
+const MIN_RETURNED: usize = 2;
+/// It also takes one after this time, which doubles up to the maximum.
+const FIRST_RETRY: Duration = Duration::from_secs(4);
+const MAX_RETRY: Duration = Duration::from_secs(32);
+/// It dials so many silent neighbours in each interval, because their links may be backing off.
+const REDIALS: usize = 4;
+
+#[derive(Debug)]
+pub(crate) struct Sampler {
+    neighbours: Vec<Neighbour>,
+    next_round: Time,
+    next_tick: Time,
+    sample: Option<Sample>,
+    verdict: Verdict,
+    /// When the sample of the verdict began.
+    covered: Time,
+    /// The number of neighbours that answered when the last sample began.
+    answered_before: usize,
+    holds_writes: bool,
+    /// The members and the failed ones when the last sample began.
+    sampled_census: [usize; 2],
+    retry_at: Time,
+    retry_delay: Duration,
+}
+
+#[derive(Debug)]
+struct Neighbour {
+    peer: PeerIx,
+    /// Its last answer. For a new neighbour this is in the future, so it has time to be linked.
+    answered: Time,
+    has_answered: bool,
+}
+
+/// What the sampler needs to know about the region.
+pub(crate) struct Region<'a> {
+    pub(crate) is_linked: &'a dyn Fn(PeerIx) -> bool,
+    pub(crate) population: &'a dyn Fn() -> Population,
+    /// The number of members, and of those among them that have failed.
+    pub(crate) members: usize,
+    pub(crate) failed: usize,
+}
+
+impl Sampler {
+    pub(crate) const fn new(is_cut_off: bool, now: Time) -> Self {
+        Sampler {
+            neighbours: Vec::new(),
+            next_round: now,
+            next_tick: now,
+            sample: None,
+            verdict: Verdict { is_cut_off, counts: None },
+            covered: Time::ZERO,
+            answered_before: 0,
+            holds_writes: false,
+            sampled_census: [0; 2],
+            retry_at: now,
+            retry_delay: FIRST_RETRY,
+        }
+    }
+
+    /// Replaces the neighbours, which have to be a uniform sample of the members.
+    pub(crate) fn set_neighbours(&mut self, peers: &[PeerIx], now: Time) {
+        self.neighbours.retain(|neighbour| peers.contains(&neighbour.peer));
+        for &peer in peers {
+            if self.neighbours.iter().all(|neighbour| neighbour.peer != peer) {
+                let answered = now + LINK_TIME;
+                self.neighbours.push(Neighbour { peer, answered, has_answered: false });
+                self.next_round = self.next_round.min(now);
+                self.next_tick = self.next_tick.min(now);
+            }
+        }
+    }
+
+    /// A heartbeat of `peer` says that it hears this node.
+    pub(crate) fn on_answer(&mut self, peer: PeerIx, now: Time) {
+        if let Some(neighbour) = self.neighbours.iter_mut().find(|it| it.peer == peer) {
+            neighbour.answered = now;
+            neighbour.has_answered = true;
+        }
+        if let Some(sample) = &mut self.sample {
+            sample.on_answer(peer);
+        }
+    }
+
+    /// A link with `peer` came up. Returns whether it has to be asked for an answer.
+    pub(crate) fn on_link_up(&mut self, peer: PeerIx, now: Time) -> bool {
+        self.sample.as_mut().is_some_and(|sample| sample.on_link_up(peer, now))
+            || self.neighbours.iter().any(|neighbour| neighbour.peer == peer)
+    }
+
+    pub(crate) const fn verdict(&self) -> Verdict {
+        self.verdict
+    }
+
+    /// Whether writes have to wait for the verdict of the running sample.
+    pub(crate) const fn holds_writes(&self) -> bool {
+        self.holds_writes
+    }
+
+    pub(crate) const fn next_timeout(&self) -> Time {
+        self.next_tick
+    }
+
+    /// Asks the neighbours, and starts, continues or ends a sample.
+    pub(crate) fn tick(&mut self, now: Time, region: &Region<'_>, rng: &mut Rng) -> Contacts {
+        let mut contacts = Contacts::default();
+        self.discount_pause(now);
+        if self.needs_sample(now, region) {
+            self.sampled_census = [region.members, region.failed];
+            self.sample = Some(Sample::new((region.population)(), self.verdict.is_cut_off, now));
+            self.answered_before = self.answering(now);
+            // Their answers show that the verdict does not cover them.
+            self.next_round = now;
+        }
+        self.ask_neighbours(now, region, rng, &mut contacts);
+        if let Some(sample) = &mut self.sample
+            && let Some(verdict) = sample.advance(now, region.is_linked, rng, &mut contacts)
+        {
+            self.covered = sample.started;
+            self.sample = None;
+            self.holds_writes = false;
+            let is_repeated = verdict.is_cut_off && self.verdict.is_cut_off;
+            self.retry_delay =
+                if is_repeated { MAX_RETRY.min(2 * self.retry_delay) } else { FIRST_RETRY };
+            self.retry_at = now + self.retry_delay;
+            self.verdict = verdict;
+        }
+        let heard = self.neighbours.iter().filter(|it| now.since(it.answered) < SILENCE);
+        let late_at = heard.map(|it| it.answered + LATE).chain(self.sample.as_ref().map(|_| now));
+        self.next_tick = late_at.min().unwrap_or(Time::NEVER).max(now + TICK).min(self.next_round);
+        contacts
+    }
+
+    fn discount_pause(&mut self, now: Time) {
+        let pause = now.since(self.next_tick);
+        if pause > PAUSE_THRESHOLD {
+            let covered = self.covered;
+            let uncovered = self.neighbours.iter_mut().filter(|it| it.answered >= covered);
+            uncovered.for_each(|it| it.answered = it.answered.max(now.min(it.answered + pause)));
+            self.sample.iter_mut().for_each(|sample| sample.postpone(pause));
+        }
+    }
+
+    fn answering(&self, now: Time) -> usize {
+        let answers = |it: &&Neighbour| it.has_answered && now.since(it.answered) < SILENCE;
+        self.neighbours.iter().filter(answers).count()
+    }
+
+    /// Whether to start a sample now. It replaces a running one, whose answers may be outdated.
+    fn needs_sample(&mut self, now: Time, region: &Region<'_>) -> bool {
+        let is_retry = self.sample.is_none() && now >= self.retry_at;
+        if self.verdict.is_cut_off {
+            let returned = self.answering(now).saturating_sub(self.answered_before);
+            // The neighbours return one by one, which must not restart a sample again and again.
+            let is_stale = self.sample.as_ref().is_none_or(|it| now.since(it.started) > SILENCE);
+            return is_retry || (returned >= MIN_RETURNED && is_stale);
+        }
+        let watched = || self.neighbours.iter().filter(|it| it.answered >= self.covered);
+        let silent_for = |time| watched().filter(|it| now.since(it.answered) >= time).count();
+        let count = watched().count();
+        if !self.holds_writes && silent_for(SILENCE) >= MIN_SILENT.max(count.div_ceil(4)) {
+            self.holds_writes = true;
+            return true;
+        }
+        // With many failed members, the majority can be lost while all neighbours answer.
+        let is_narrow = 3 * region.failed > region.members
+            && self.sampled_census != [region.members, region.failed];
+        (is_retry && (count < MIN_SILENT || is_narrow))
+            || (self.sample.is_none() && silent_for(LONG_SILENCE) > 0)
+    }
+
+    fn ask_neighbours(
+        &mut self,
+        now: Time,
+        region: &Region<'_>,
+        rng: &mut Rng,
+        contacts: &mut Contacts,
+    ) {
+        let is_round = now >= self.next_round;
+        // A new neighbour that has a link needs no more time than the others.
+        let linked = self.neighbours.iter_mut().filter(|it| (region.is_linked)(it.peer));
+        linked.for_each(|it| it.answered = it.answered.min(now));
+        let is_asked = |it: &&Neighbour| {
+            (is_round || (LATE..SILENCE).contains(&now.since(it.answered)))
+                && (region.is_linked)(it.peer)
+        };
+        contacts.pings.extend(self.neighbours.iter().filter(is_asked).map(|it| it.peer));
+        if !is_round {
+            return;
+        }
+        self.next_round = now + INTERVAL - rng.part_of(INTERVAL / 10);
+        if self.verdict.is_cut_off {
+            let silent = self.neighbours.iter().filter(|it| now.since(it.answered) >= SILENCE);
+            let silent: Vec<PeerIx> = silent.map(|it| it.peer).collect();
+            rng.sample(&silent, REDIALS, &mut contacts.dials);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_that_has_failed_is_noticed_although_all_neighbours_answer() {
+        let peers = Vec::from_iter((0..60).map(|index| PeerIx::new(index, 0)));
+        let mut sampler = Sampler::new(false, Time::ZERO);
+        sampler.set_neighbours(&peers[..NEIGHBOURS], Time::ZERO);
+        let mut rng = Rng::new(1);
+        let mut ticks = (0..).step_by(50).map(Time::from_ms);
+        for (failed, is_cut_off) in [(0, false), (50, false), (80, true)] {
+            let population = || Population { listed: peers.clone(), failed, has_self: true };
+            let members = 61 + failed;
+            let region = Region { is_linked: &|_| true, population: &population, members, failed };
+            for now in ticks.by_ref().take(200) {
+                let contacts = sampler.tick(now, &region, &mut rng);
+                contacts.pings.into_iter().for_each(|peer| sampler.on_answer(peer, now));
+            }
+            assert_eq!(sampler.verdict().is_cut_off, is_cut_off, "{failed}");
+        }
+    }
+}
