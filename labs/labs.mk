@@ -96,6 +96,10 @@ bench-queues: release-binary clients-python ## Measures only the queues of bench
 bench-typescript: release-binary clients-python typescript-build ## Compares a TypeScript worker with a Python worker; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).typescript $(BENCH_BINARY) $(BENCH_ARGS)
 
+.PHONY: convergence-plot
+convergence-plot: release-binary ## Draws docs/convergence.svg, in six minutes and with 10 GiB; BINARY, BENCH_ARGS="--max 10000".
+	@$(PYTHON) -B -m labs.bench.convergence $(BENCH_BINARY) docs/convergence.svg $(BENCH_ARGS)
+
 bench-work: release-binary ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
 	@$(PYTHON) -B -m labs.bench.clients.work $(BENCH_BINARY) $(BENCH_ARGS)
 
