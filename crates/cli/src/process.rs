@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use knhk_mesh::config::is_name;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -60,33 +60,41 @@ pub(crate) fn block_on_node_runtime<T>(
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         if cores <= 4 {
-            return block_on_beside_one_worker(Box::pin(work));
+            // `work` stays on this thread, where it may block.
+            let worker = WorkerThread::start()?;
+            let work: LocalBoxFuture<'_, _> = Box::pin(work);
+            return worker.runtime.block_on(work);
         }
         builder.worker_threads(cores.div_ceil(4));
     }
     run(builder, Box::pin(work), "raise the limit of threads (ulimit -u)")
 }
 
-/// Runs `work` on this thread, where it may block, and its tasks on another one. A single worker
-/// needs no work stealing, and tokio's scheduler without it costs less for each wake-up.
-fn block_on_beside_one_worker<T>(
-    work: LocalBoxFuture<'_, Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let help = "raise the limits of threads and open files (ulimit -u -n)";
-    let failed = |error: std::io::Error| Failure::new(Local::Runtime, &error, help);
-    let runtime = Builder::new_current_thread()
-        .thread_keep_alive(THREAD_KEEP_ALIVE)
-        .enable_all()
-        .build()
-        .map_err(failed)?;
-    let handle = runtime.handle().clone();
-    let (_running, ended) = oneshot::channel::<()>();
-    let worker = move || {
-        let _ = runtime.block_on(ended);
-        runtime.shutdown_background();
-    };
-    std::thread::Builder::new().name("knhk-mesh-node".into()).spawn(worker).map_err(failed)?;
-    handle.block_on(work)
+/// A runtime with one worker thread, which ends when this is dropped. A single worker needs no work
+/// stealing, and tokio's scheduler without it costs less for each wake-up.
+pub(crate) struct WorkerThread {
+    pub(crate) runtime: Handle,
+    _running: oneshot::Sender<()>,
+}
+
+impl WorkerThread {
+    pub(crate) fn start() -> Result<Self, Failure> {
+        let help = "raise the limits of threads and open files (ulimit -u -n)";
+        let failed = |error: std::io::Error| Failure::new(Local::Runtime, &error, help);
+        let runtime = Builder::new_current_thread()
+            .thread_keep_alive(THREAD_KEEP_ALIVE)
+            .enable_all()
+            .build()
+            .map_err(failed)?;
+        let handle = runtime.handle().clone();
+        let (running, ended) = oneshot::channel::<()>();
+        let worker = move || {
+            let _ = runtime.block_on(ended);
+            runtime.shutdown_background();
+        };
+        std::thread::Builder::new().name("knhk-mesh-node".into()).spawn(worker).map_err(failed)?;
+        Ok(WorkerThread { runtime: handle, _running: running })
+    }
 }
 
 /// Runs `work` on this thread, which starts faster.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh::Identity;
 use knhk_mesh::config::{Config, Detect};
+use knhk_mesh::health::QuotaKind;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::{EVENT_CAPACITY, Profile, Settings, Transport};
@@ -22,6 +23,9 @@ async fn peers_that_fill_all_links_of_a_node_do_not_cut_it_off_from_its_own_choi
     let _one = node(2, 1, &[full.local_addr()]).await.unwrap();
     let _two = node(3, 1, &[full.local_addr()]).await.unwrap();
     eventually(|| async { full.links().await.unwrap().len() == 2 }).await;
+    let quotas = full.health().await.unwrap().quotas;
+    let links = quotas.iter().find(|quota| quota.kind == QuotaKind::Links).unwrap();
+    assert_eq!((links.used, links.limit), (2, 2));
     let wanted = node(4, 64, &[]).await.unwrap();
     full.set_seeds([wanted.local_addr()]).unwrap();
     eventually(|| async {
@@ -95,4 +99,5 @@ async fn a_member_with_a_tiny_rate_limit_catches_up_and_delays_nobody() {
     // The 300 frames alone take a minute of its limit.
     tokio::time::sleep(Duration::from_secs(240)).await;
     assert_eq!(slow.list("key-").await.unwrap().len(), 300);
+    assert_eq!(slow.status().await.unwrap().counters.refused_total(), 0);
 }

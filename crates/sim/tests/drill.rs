@@ -69,3 +69,18 @@ fn above_64_members_a_silent_third_delays_no_write() {
     assert_eq!((writers.nodes, writers.refusing, writers.wait_ms.max), (60, 0, 0), "{writers:?}");
     assert!(writers.bytes_per_s.max <= 10_000, "{writers:?}");
 }
+
+#[test]
+fn above_64_members_round_trips_of_a_second_raise_no_alarm_and_a_cut_is_noticed() {
+    let slow = Partition {
+        agents: 70,
+        minority: 17,
+        latency: "450-550ms".parse().unwrap(),
+        split: Duration::from_secs(30),
+        ..Partition::default()
+    };
+    let (figures, writers) = deployed(&slow, Side::Random);
+    let all = format!("{figures:?} {writers:?}");
+    assert_eq!((figures.false_alarms, writers.refusing, writers.wrong_side), (0, 0, 0), "{all}");
+    assert_eq!((figures.undetected, figures.unrecovered), (0, 0), "{all}");
+}

@@ -1,6 +1,6 @@
-//! Busy meshes: batches, and the pacing of links.
+//! Busy meshes: batches, and the pacing and the limit of links.
 
-use knhk_mesh_core::config::Config;
+use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::load::{Figures, Load};
@@ -10,10 +10,14 @@ use crate::common::{agree_within, ms, seconds, set, settled, shown};
 
 /// `nodes` in one region write `per_second` times in all.
 fn run(nodes: usize, per_second: usize) -> Figures {
-    let regions = vec!["local".into()];
+    run_over(Latency::default(), nodes, per_second)
+}
+
+fn run_over(latency: Latency, nodes: usize, per_second: usize) -> Figures {
+    let regions = latency.regions().to_vec();
     let shape =
         Shape { regions, coordinators: 0, aggregators: 0, edges: nodes, agents: 60 * per_second };
-    let mut load = Load::new(shape, Config::default(), Latency::default());
+    let mut load = Load::new(shape, Config::default(), latency);
     load.time = seconds(5);
     let figures = load.run(&mut |_| ()).unwrap();
     assert_eq!(figures.writes.done, 5 * per_second as u64, "{figures:?}");
@@ -51,4 +55,48 @@ fn honest_nodes_refuse_nothing_of_each_other_although_they_forward_frames() {
         assert_eq!(world.node(node).counters().refused_for(Refused::Rate), 0, "node {node}");
         assert_eq!(shown(&world, node, "key-2999").as_deref(), Some("value"));
     }
+}
+
+#[test]
+fn on_slow_links_repair_leaves_frames_in_transit_to_the_tree() {
+    let near = run(30, 600);
+    let far = run_over("20-100ms".parse().unwrap(), 30, 600);
+    assert!(far.signatures_per_s <= near.signatures_per_s * 5 / 4, "{near:?} {far:?}");
+}
+
+#[test]
+fn in_an_active_scope_a_lost_link_of_the_tree_is_replaced_at_once() {
+    const NODES: usize = 24;
+    let mut world = settled(NODES, Config::default(), 1);
+    for number in 0..1_000 {
+        world.write(number % NODES, &set(&format!("key-{number}"), "value"));
+        world.run_for(ms(10));
+    }
+    let leaf = (1..NODES).find(|&node| world.node(node).links().eager() == 1).unwrap();
+    let parent = world.node(leaf).links().iter().find(|link| link.eager()).unwrap().peer;
+    let parent = (0..NODES).find(|&it| world.node(leaf).peer(&world.id(it)) == Some(parent));
+    world.unlink(leaf, parent.unwrap());
+    world.run_for(ms(10));
+    world.write(0, &set("after", "value"));
+    world.run_for(ms(40));
+    assert_eq!(shown(&world, leaf, "after").as_deref(), Some("value"));
+}
+
+#[test]
+fn a_node_at_its_limit_closes_an_idle_link_for_a_new_one() {
+    const NODES: usize = 30;
+    const MAX_LINKS: usize = 16;
+    let config =
+        Config { max_links: MAX_LINKS, chosen_links: 3, detect: Detect::Off, ..Config::default() };
+    let mut world = settled(NODES, config, 1);
+    for node in 1..NODES {
+        // Links of the tree are not idle, and a write prunes those that it does not need.
+        world.write(node, &set("key", "value"));
+        world.run_for(seconds(1));
+        world.dial(node, 0);
+        world.run_for(ms(20));
+        assert!(world.links().any(|link| link == (0, node)), "node {node}");
+        assert!(world.node(0).links().len() <= MAX_LINKS);
+    }
+    assert_eq!(world.node(0).links().len(), MAX_LINKS);
 }

@@ -1,23 +1,26 @@
 //! Repair in an active scope, where roots differ all the time because updates are in transit or
 //! wait for their batch (ADR 0117).
 //!
-//! Sessions that find nothing back off, as rounds do in an idle scope, and the first repair ends
-//! that. No peer knows the root of another one, so repair also has to mend the tree.
+//! Sessions back off, as rounds do in an idle scope, until one brings records that the tree would
+//! not have brought. No peer knows the root of another one, so repair also has to mend the tree.
+
+use core::time::Duration;
 
 use super::backlog::Backlog;
-use core::time::Duration;
 
 use super::load::{Forwarding, unbatched_frames};
 use super::tree::MAX_BROADCAST;
 use super::{Context, Gossip, MAX_QUIET_DOUBLINGS};
 use crate::crdt::store::EntryIx;
-use crate::frame::Verified;
+use crate::frame::{Tag, Verified};
 use crate::identity::PeerIx;
-use crate::messages::Sink;
+use crate::links::{Link, LinkScope};
+use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
-/// In an active scope, sessions leave a change to the tree for this long.
-pub(super) const ACTIVE_GRACE: Duration = Duration::from_millis(250);
+/// In an active scope, sessions leave a change to the tree for this long. That covers ten hops
+/// between busy or distant nodes.
+pub(super) const ACTIVE_GRACE: Duration = Duration::from_secs(1);
 /// The time between two sessions of a node that lacks CPU. What it seems to lack is usually queued.
 const OVERLOADED_INTERVAL: Duration = Duration::from_secs(4);
 /// A repaired record counts for the load if it is at most this many milliseconds old.
@@ -66,9 +69,9 @@ impl Gossip {
         );
     }
 
-    /// Counts new records that repair has brought. If the tree brings nothing of their author, the
+    /// Handles new records that repair has brought. If the tree brings nothing of their author, the
     /// link joins it.
-    pub(crate) fn count_repair<S: Sink + ?Sized>(
+    pub(crate) fn on_repaired_records<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -77,11 +80,64 @@ impl Gossip {
         let fields = &message.header().fields;
         let now = context.now;
         if fields.hlc_max.wall().0.saturating_add(FRESH_MS) < now.wall.0 {
-            return;
+            return self.end_backoff();
         }
         self.load.count(unbatched_frames(message), None, self.forwarding(context), now.mono);
-        if self.is_active(now.mono) && !self.load.has_heard(&fields.author) {
+        if !self.is_active(now.mono) {
+            return self.end_backoff();
+        }
+        if !self.load.has_heard(&fields.author) {
+            self.end_backoff();
             self.on_repair(context, from);
+        }
+        if self.sessions.backlog.is_none() && message.tag() != Tag::Conviction {
+            self.forward_repair(context, from, message);
+        }
+    }
+
+    /// Sends repaired records along the tree. If repair has overtaken their frame, that arrives as a
+    /// duplicate and goes no further, so each node behind this one would need a session for them.
+    /// On the lane of repair, duplicates prune nothing.
+    fn forward_repair<S: Sink + ?Sized>(
+        &self,
+        context: &mut Context<'_, S>,
+        from: PeerIx,
+        message: &Verified,
+    ) {
+        let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
+            in_scope.eager && !link.distrusted() && link.peer != from
+        };
+        let links = context.links.carrying(self.scope).filter(is_recipient);
+        let to = Vec::from_iter(links.map(|(link, _)| link.peer));
+        if !to.is_empty() && self.peers(context) > MAX_BROADCAST {
+            context.sink.send(&to, Lane::Bulk, &Message::Signed(message.bytes().clone()));
+            context.counters.forwarded += to.len() as u64;
+        }
+    }
+
+    /// Marks the links of the tree as used, so that they are not closed as idle or surplus.
+    pub(super) fn keep_branches<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
+        if !self.is_active(context.now.mono) {
+            return;
+        }
+        let eager = context.links.carrying(self.scope).filter(|(_, in_scope)| in_scope.eager);
+        for peer in Vec::from_iter(eager.map(|(link, _)| link.peer)) {
+            if let Some(link) = context.links.get_mut(peer) {
+                link.note_use(context.now.mono);
+            }
+        }
+    }
+
+    /// Notes that a link of the tree has ended. [`Gossip::replace_branch`] is due at once.
+    pub(crate) const fn lose_branch(&mut self) {
+        self.has_lost_branch = true;
+    }
+
+    /// Adds another link to the tree. Sessions would notice the gap only after seconds.
+    pub(super) fn replace_branch<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+        if core::mem::take(&mut self.has_lost_branch) && self.is_active(context.now.mono) {
+            self.end_backoff();
+            self.rejoin_tree(context);
         }
     }
 

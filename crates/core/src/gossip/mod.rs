@@ -114,6 +114,7 @@ pub struct Gossip {
     empty_sessions: u8,
     /// While sessions back off, the earliest time of the next one.
     next_session: Time,
+    has_lost_branch: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -222,6 +223,7 @@ impl Gossip {
             unsent: None,
             empty_sessions: 0,
             next_session: Time::ZERO,
+            has_lost_branch: false,
         }
     }
 
@@ -250,7 +252,6 @@ impl Gossip {
 
     /// Records that repair has brought something new.
     pub const fn repaired(&mut self) {
-        self.end_backoff();
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
         }
@@ -259,11 +260,15 @@ impl Gossip {
     /// The time of the next timer.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
+        if self.has_lost_branch {
+            return Time::ZERO;
+        }
         self.sessions.next_timeout().map_or(self.next_round, |at| at.min(self.next_round))
     }
 
     /// Runs the timers that are due. Returns the peers to which the root was sent.
     pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+        self.replace_branch(context);
         let has_expired = self.sessions.next_timeout().is_some_and(|at| at <= context.now.mono);
         self.sessions.expire(context.now.mono, context.sink);
         if has_expired {
@@ -278,6 +283,7 @@ impl Gossip {
         if !self.backs_off(context.now.mono) {
             self.end_backoff();
         }
+        self.keep_branches(context);
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)
@@ -420,7 +426,10 @@ impl Gossip {
             self.recent.iter().rev().take_while(young).map(|r| r.entry).collect();
         hot.sort_unstable();
         entries.retain(|entry| hot.binary_search(entry).is_err() && !self.is_unsent(entry));
-        if self.backs_off(now) { self.without_newer(ACTIVE_GRACE, now, entries) } else { entries }
+        match self.backs_off(now) || self.is_overloaded(now) {
+            true => self.without_newer(ACTIVE_GRACE, now, entries),
+            false => entries,
+        }
     }
 
     /// The time in which only the tree spreads a change.
@@ -465,7 +474,9 @@ impl Gossip {
             return;
         }
         if let Some(lacking) = self.changes_since(&theirs.root, grace, now) {
-            if context.debts.allows(from, Request::Frames, now) {
+            // Offers overtake records, so they could keep a congested link from ever sending those.
+            if context.debts.allows(from, Request::Frames, now) && !context.sink.is_congested(from)
+            {
                 Self::offer(context, self.scope, from, &lacking);
             }
             return;

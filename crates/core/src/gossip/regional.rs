@@ -120,11 +120,12 @@ impl Gossip {
     ) -> Vec<EntryIx> {
         let older = |age| self.recent.partition_point(|recent| now.since(recent.at) >= age);
         let first = older(2 * grace);
-        if first == 0 && self.dropped > 0 {
-            // There are too many changes to know which entries change all the time.
-            return entries;
-        }
-        let (before, crossing) = self.recent.split_at(older(grace));
+        let split = match first == 0 && self.dropped > 0 {
+            // The remembered changes cover less time, so a shorter part of it has to do.
+            true => older(grace).max(self.recent.len() / 4),
+            false => older(grace),
+        };
+        let (before, crossing) = self.recent.split_at(split);
         let [before, crossing] = [&before[first..], crossing]
             .map(|changes| changes.iter().map(|recent| recent.entry).collect::<BTreeSet<_>>());
         entries.retain(|entry| !crossing.contains(entry) || before.contains(entry));

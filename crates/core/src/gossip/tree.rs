@@ -109,9 +109,13 @@ impl Gossip {
         }
     }
 
-    /// Replaces a link with another region, which has left the tree, by one inside the region.
+    /// Replaces a link that has left the tree by a random one inside the region.
     pub fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
-        let near = context.links.carrying(Scope::Region).filter(|(link, _)| !link.eager());
+        let near =
+            context.links.carrying(Scope::Region).filter(|(link, in_region)| match self.scope {
+                Scope::Mesh => !link.eager(),
+                Scope::Region => !in_region.eager,
+            });
         let near: Vec<PeerIx> = near.map(|(link, _)| link.peer).collect();
         if !near.is_empty() {
             let peer = near[context.rng.below(near.len() as u32) as usize];

@@ -14,8 +14,6 @@ use crate::time::Time;
 /// How often all members are ranked. A new node learns them in many steps, and would otherwise dial
 /// new witnesses after each.
 const RANKING_INTERVAL: Duration = Duration::from_secs(1);
-/// A link that came up for a probe is not replaced before the answer has had this much time.
-const PROBE_LINK_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Sampling {
@@ -103,7 +101,14 @@ impl Membership {
             has_self: detector.own_vote != OwnVote::Never,
         };
         let is_linked = |peer| context.links.get(peer).is_some();
-        let region = Region { is_linked: &is_linked, population: &population, members, failed };
+        let round_trip_to = |peer| context.registry.get(peer)?.latency;
+        let region = Region {
+            is_linked: &is_linked,
+            round_trip_to: &round_trip_to,
+            population: &population,
+            members,
+            failed,
+        };
         let contacts = sampler.tick(now, &region, &mut rng);
         detector.set_verdict(Some(sampler.verdict()), now);
         contacts.pings.iter().for_each(|&peer| self.ping(context, peer));
@@ -122,9 +127,12 @@ impl Membership {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) {
-        if self.sampler_mut().is_some_and(|sampler| sampler.on_link_up(peer, context.now)) {
+        if let Some(sampler) = self.sampler_mut()
+            && sampler.on_link_up(peer, context.now)
+        {
+            // The link is not replaced before the answer has had its time.
             if let Some(link) = context.links.get_mut(peer) {
-                link.used_until = link.used_until.max(context.now + PROBE_LINK_TIME);
+                link.used_until = link.used_until.max(context.now + sampler.link_time());
             }
             self.ping(context, peer);
         }

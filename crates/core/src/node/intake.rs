@@ -241,7 +241,7 @@ impl Node {
         self.after_merge(now, scope, &author, &changed, fields.hlc_max, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         match lane {
-            Lane::Bulk => gossip.count_repair(&mut context, via, message),
+            Lane::Bulk => gossip.on_repaired_records(&mut context, via, message),
             _ => gossip.count_frame(&context, message),
         }
         let signed = Message::Signed(message.bytes().clone());

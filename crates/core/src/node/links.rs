@@ -161,6 +161,11 @@ impl Node {
     }
 
     fn forget_link(&mut self, peer: PeerIx) {
+        for scope in Scope::ALL {
+            if self.links.in_scope_mut(peer, scope).is_some_and(|it| it.eager) {
+                self.replicas[scope as usize].gossip.lose_branch();
+            }
+        }
         self.links.remove(peer);
         self.changed_peers.push(peer);
         self.registry.link_down(peer);

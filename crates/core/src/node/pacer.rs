@@ -22,7 +22,7 @@ use crate::config::Settings;
 use crate::frame::SignedHeader;
 use crate::identity::{PeerIx, Scope, ScopeId};
 use crate::messages::{Lane, Message, Sink};
-use crate::security::tokens_for;
+use crate::security::{BURST, tokens_for};
 use crate::time::Time;
 use crate::token_bucket::TokenBucket;
 
@@ -43,6 +43,8 @@ const MAX_SLOWDOWN: u32 = 10;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Each message is charged one part in so many more, in case the peer's clock is slower.
 const CLOCK_MARGIN: u32 = 100;
+/// The messages that a link may have carried before the limit of its peer was known.
+const EARLY_MESSAGES: u32 = 64;
 
 /// How a peer charges the messages of this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -193,11 +195,17 @@ impl Pacer {
     }
 
     /// Sets the limit that a peer has announced, if it has.
-    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: Option<RateLimit>) {
-        match limit.filter(|limit| *limit != self.usual) {
-            Some(limit) => self.limits.insert(peer, limit),
-            None => self.limits.remove(&peer),
+    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: Option<RateLimit>, now: Time) {
+        let Some(limit) = limit.filter(|limit| *limit != self.usual) else {
+            self.limits.remove(&peer);
+            return;
         };
+        let assumed = self.limits.insert(peer, limit).unwrap_or(self.usual);
+        if limit.per_second < assumed.per_second {
+            let bucket = self.buckets.of(peer, now);
+            bucket.charge(now, EARLY_MESSAGES * tokens_for(0, limit.per_second));
+            bucket.limit_debt(now, BURST + tokens_for(0, limit.per_second));
+        }
     }
 
     /// Drops what waits for a link that has ended. Its bucket stays, as the peer's account does.

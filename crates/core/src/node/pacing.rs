@@ -32,7 +32,7 @@ impl Node {
         act(self, &mut PacedSink { inner: sink, pacer: &mut pacer, now: now.mono });
         while let Some(peer) = self.changed_peers.pop() {
             match self.has_link(peer) {
-                true => pacer.set_limit(peer, self.rate_limit_of(peer)),
+                true => pacer.set_limit(peer, self.rate_limit_of(peer), now.mono),
                 false => pacer.forget(peer),
             }
         }

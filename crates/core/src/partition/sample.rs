@@ -23,9 +23,8 @@ const WAVE: usize = 32;
 const WAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a member is dialled, and how often it is asked over one link.
 const TRIES: u8 = 3;
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A member that has not answered after this time counts as unreachable.
-const TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A member that has not answered after so many round trips counts as unreachable.
+const TIMEOUT_TRIPS: u32 = 6;
 
 /// The members of the region that count for the quorum.
 pub(crate) struct Population {
@@ -49,6 +48,8 @@ pub(crate) struct Contacts {
 pub(super) struct Sample {
     pub(super) started: Time,
     is_recovery: bool,
+    retry_interval: Duration,
+    timeout: Duration,
     /// The number of members, and whether this node is one.
     members: usize,
     has_self: bool,
@@ -70,13 +71,20 @@ struct Probe {
 }
 
 impl Sample {
-    pub(super) fn new(population: Population, is_recovery: bool, now: Time) -> Self {
+    pub(super) fn new(
+        population: Population,
+        is_recovery: bool,
+        round_trip: Duration,
+        now: Time,
+    ) -> Self {
         let Population { listed, failed, has_self } = population;
         let undrawn: Vec<_> =
             listed.into_iter().map(Some).chain(core::iter::repeat_n(None, failed)).collect();
         Sample {
             started: now,
             is_recovery,
+            retry_interval: round_trip * 4 / 5,
+            timeout: round_trip * TIMEOUT_TRIPS,
             members: undrawn.len() + usize::from(has_self),
             has_self,
             undrawn,
@@ -98,7 +106,7 @@ impl Sample {
             return false;
         };
         probe.tries = 1;
-        probe.next_try = now + RETRY_INTERVAL;
+        probe.next_try = now + self.retry_interval;
         true
     }
 
@@ -132,7 +140,7 @@ impl Sample {
         let is_due = |probe: &&mut Probe| probe.tries < TRIES && probe.next_try <= now;
         for probe in self.pending.iter_mut().filter(is_due) {
             probe.tries += 1;
-            probe.next_try = now + RETRY_INTERVAL;
+            probe.next_try = now + self.retry_interval;
             let is_linked = is_linked(probe.peer);
             if is_linked {
                 contacts.pings.push(probe.peer);
@@ -157,7 +165,7 @@ impl Sample {
             let at = rng.below(self.undrawn.len() as u32) as usize;
             match self.undrawn.swap_remove(at) {
                 Some(peer) => {
-                    let deadline = now + TIMEOUT;
+                    let deadline = now + self.timeout;
                     self.pending.push(Probe { peer, tries: 0, next_try: now, deadline });
                 }
                 None => self.unreachable += 1,
@@ -200,7 +208,8 @@ mod tests {
         let is_cut_off = |seed: &u64| {
             let listed = (0..listed).map(|index| PeerIx::new(index, 0)).collect();
             let population = Population { listed, failed, has_self: true };
-            let mut sample = Sample::new(population, is_recovery, Time::ZERO);
+            let mut sample =
+                Sample::new(population, is_recovery, Duration::from_millis(250), Time::ZERO);
             let mut rng = Rng::new(*seed);
             let verdict = (0..).step_by(50).find_map(|ms| {
                 let mut contacts = Contacts::default();

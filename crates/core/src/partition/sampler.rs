@@ -23,15 +23,16 @@ pub(crate) const NEIGHBOURS: usize = 16;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A neighbour that has not answered for this long is asked again at each tick.
 const LATE: Duration = Duration::from_millis(550);
-/// A neighbour that has not answered for this long is silent.
-const SILENCE: Duration = Duration::from_millis(800);
-/// The time in which a new neighbour has to be linked.
-const LINK_TIME: Duration = Duration::from_secs(2);
+/// The timeouts follow the median round trip to the neighbours, within these bounds.
+const MIN_ROUND_TRIP: Duration = Duration::from_millis(250);
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(5);
+/// A new neighbour has to be linked within so many round trips.
+const LINK_TRIPS: u32 = 8;
 const TICK: Duration = Duration::from_millis(50);
 /// Fewer silent neighbours never make writes wait, because lost packets can cause that.
 const MIN_SILENT: usize = 3;
-/// A single neighbour causes a sample after this much silence.
-const LONG_SILENCE: Duration = Duration::from_secs(3);
+/// A single neighbour causes a sample after so many round trips of silence.
+const LONG_SILENCE_TRIPS: u32 = 12;
 /// So many more neighbours have to answer before a node that is cut off takes a sample.
 const MIN_RETURNED: usize = 2;
 /// It also takes one after this time, which doubles up to the maximum.
@@ -43,6 +44,7 @@ const REDIALS: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Sampler {
     neighbours: Vec<Neighbour>,
+    round_trip: Duration,
     next_round: Time,
     next_tick: Time,
     sample: Option<Sample>,
@@ -69,6 +71,7 @@ struct Neighbour {
 /// What the sampler needs to know about the region.
 pub(crate) struct Region<'a> {
     pub(crate) is_linked: &'a dyn Fn(PeerIx) -> bool,
+    pub(crate) round_trip_to: &'a dyn Fn(PeerIx) -> Option<Duration>,
     pub(crate) population: &'a dyn Fn() -> Population,
     /// The number of members, and of those among them that have failed.
     pub(crate) members: usize,
@@ -79,6 +82,7 @@ impl Sampler {
     pub(crate) const fn new(is_cut_off: bool, now: Time) -> Self {
         Sampler {
             neighbours: Vec::new(),
+            round_trip: MIN_ROUND_TRIP,
             next_round: now,
             next_tick: now,
             sample: None,
@@ -97,7 +101,7 @@ impl Sampler {
         self.neighbours.retain(|neighbour| peers.contains(&neighbour.peer));
         for &peer in peers {
             if self.neighbours.iter().all(|neighbour| neighbour.peer != peer) {
-                let answered = now + LINK_TIME;
+                let answered = now + self.link_time();
                 self.neighbours.push(Neighbour { peer, answered, has_answered: false });
                 self.next_round = self.next_round.min(now);
                 self.next_tick = self.next_tick.min(now);
@@ -122,6 +126,26 @@ impl Sampler {
             || self.neighbours.iter().any(|neighbour| neighbour.peer == peer)
     }
 
+    /// The time for a handshake and a first answer.
+    pub(crate) fn link_time(&self) -> Duration {
+        LINK_TRIPS * self.round_trip
+    }
+
+    /// A neighbour that has not answered for this long is silent.
+    fn silence(&self) -> Duration {
+        LATE + self.round_trip
+    }
+
+    /// Takes the median, which the malicious third cannot raise by answering late.
+    fn update_round_trip(&mut self, region: &Region<'_>) {
+        let measured = self.neighbours.iter().filter_map(|it| (region.round_trip_to)(it.peer));
+        let mut measured = Vec::from_iter(measured);
+        measured.sort_unstable();
+        if let Some(median) = measured.get(measured.len() / 2) {
+            self.round_trip = (*median).clamp(MIN_ROUND_TRIP, MAX_ROUND_TRIP);
+        }
+    }
+
     pub(crate) const fn verdict(&self) -> Verdict {
         self.verdict
     }
@@ -139,9 +163,14 @@ impl Sampler {
     pub(crate) fn tick(&mut self, now: Time, region: &Region<'_>, rng: &mut Rng) -> Contacts {
         let mut contacts = Contacts::default();
         self.discount_pause(now);
+        if now >= self.next_round {
+            self.update_round_trip(region);
+        }
         if self.needs_sample(now, region) {
             self.sampled_census = [region.members, region.failed];
-            self.sample = Some(Sample::new((region.population)(), self.verdict.is_cut_off, now));
+            let population = (region.population)();
+            let is_recovery = self.verdict.is_cut_off;
+            self.sample = Some(Sample::new(population, is_recovery, self.round_trip, now));
             self.answered_before = self.answering(now);
             // Their answers show that the verdict does not cover them.
             self.next_round = now;
@@ -159,7 +188,7 @@ impl Sampler {
             self.retry_at = now + self.retry_delay;
             self.verdict = verdict;
         }
-        let heard = self.neighbours.iter().filter(|it| now.since(it.answered) < SILENCE);
+        let heard = self.neighbours.iter().filter(|it| now.since(it.answered) < self.silence());
         let late_at = heard.map(|it| it.answered + LATE).chain(self.sample.as_ref().map(|_| now));
         self.next_tick = late_at.min().unwrap_or(Time::NEVER).max(now + TICK).min(self.next_round);
         contacts
@@ -176,7 +205,7 @@ impl Sampler {
     }
 
     fn answering(&self, now: Time) -> usize {
-        let answers = |it: &&Neighbour| it.has_answered && now.since(it.answered) < SILENCE;
+        let answers = |it: &&Neighbour| it.has_answered && now.since(it.answered) < self.silence();
         self.neighbours.iter().filter(answers).count()
     }
 
@@ -186,13 +215,14 @@ impl Sampler {
         if self.verdict.is_cut_off {
             let returned = self.answering(now).saturating_sub(self.answered_before);
             // The neighbours return one by one, which must not restart a sample again and again.
-            let is_stale = self.sample.as_ref().is_none_or(|it| now.since(it.started) > SILENCE);
+            let is_stale =
+                self.sample.as_ref().is_none_or(|it| now.since(it.started) > self.silence());
             return is_retry || (returned >= MIN_RETURNED && is_stale);
         }
         let watched = || self.neighbours.iter().filter(|it| it.answered >= self.covered);
         let silent_for = |time| watched().filter(|it| now.since(it.answered) >= time).count();
         let count = watched().count();
-        if !self.holds_writes && silent_for(SILENCE) >= MIN_SILENT.max(count.div_ceil(4)) {
+        if !self.holds_writes && silent_for(self.silence()) >= MIN_SILENT.max(count.div_ceil(4)) {
             self.holds_writes = true;
             return true;
         }
@@ -200,7 +230,7 @@ impl Sampler {
         let is_narrow = 3 * region.failed > region.members
             && self.sampled_census != [region.members, region.failed];
         (is_retry && (count < MIN_SILENT || is_narrow))
-            || (self.sample.is_none() && silent_for(LONG_SILENCE) > 0)
+            || (self.sample.is_none() && silent_for(LONG_SILENCE_TRIPS * self.round_trip) > 0)
     }
 
     fn ask_neighbours(
@@ -211,11 +241,12 @@ impl Sampler {
         contacts: &mut Contacts,
     ) {
         let is_round = now >= self.next_round;
+        let silence = self.silence();
         // A new neighbour that has a link needs no more time than the others.
         let linked = self.neighbours.iter_mut().filter(|it| (region.is_linked)(it.peer));
         linked.for_each(|it| it.answered = it.answered.min(now));
         let is_asked = |it: &&Neighbour| {
-            (is_round || (LATE..SILENCE).contains(&now.since(it.answered)))
+            (is_round || (LATE..silence).contains(&now.since(it.answered)))
                 && (region.is_linked)(it.peer)
         };
         contacts.pings.extend(self.neighbours.iter().filter(is_asked).map(|it| it.peer));
@@ -224,7 +255,7 @@ impl Sampler {
         }
         self.next_round = now + INTERVAL - rng.part_of(INTERVAL / 10);
         if self.verdict.is_cut_off {
-            let silent = self.neighbours.iter().filter(|it| now.since(it.answered) >= SILENCE);
+            let silent = self.neighbours.iter().filter(|it| now.since(it.answered) >= silence);
             let silent: Vec<PeerIx> = silent.map(|it| it.peer).collect();
             rng.sample(&silent, REDIALS, &mut contacts.dials);
         }
@@ -245,7 +276,13 @@ mod tests {
         for (failed, is_cut_off) in [(0, false), (50, false), (80, true)] {
             let population = || Population { listed: peers.clone(), failed, has_self: true };
             let members = 61 + failed;
-            let region = Region { is_linked: &|_| true, population: &population, members, failed };
+            let region = Region {
+                is_linked: &|_| true,
+                round_trip_to: &|_| None,
+                population: &population,
+                members,
+                failed,
+            };
             for now in ticks.by_ref().take(200) {
                 let contacts = sampler.tick(now, &region, &mut rng);
                 contacts.pings.into_iter().for_each(|peer| sampler.on_answer(peer, now));

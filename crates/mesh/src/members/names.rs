@@ -152,7 +152,8 @@ fn matching(text: &str, mut nodes: Vec<Named>) -> Vec<Named> {
     let (name, start) = text.split_once('~').unwrap_or((text, ""));
     let is_named = |(id, own): &Named| own == name && id.to_string().starts_with(start);
     let has_name = nodes.iter().any(is_named);
-    let may_be_id = text.len() >= if has_name { LIKELY_ID_PREFIX } else { MIN_ID_PREFIX };
+    let min_len = if has_name { LIKELY_ID_PREFIX } else { MIN_ID_PREFIX };
+    let may_be_id = text.len() >= min_len && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
     nodes.retain(|node| is_named(node) || (may_be_id && node.0.to_string().starts_with(text)));
     nodes
 }

@@ -24,6 +24,7 @@ use knhk_mesh_sim::shape::Shape;
 use parking_lot::Mutex;
 
 use super::agents::Agents;
+use super::threads::Threads;
 use crate::failure::{Code, Failure, exit};
 use crate::lab::Detection;
 use crate::lab::dev::Dev;
@@ -63,6 +64,7 @@ pub(crate) struct Plan {
     pub(crate) network: Option<Network>,
     /// The keys of nodes without a data folder. A node that starts again needs its old one.
     keys: Vec<OnceLock<Keypair>>,
+    pub(super) threads: Threads,
     /// Addresses of the file that no node has taken yet.
     addresses: Mutex<Box<dyn Iterator<Item = SocketAddr> + Send>>,
 }
@@ -109,6 +111,7 @@ impl Plan {
         // Reports would disturb the measurements of other topologies.
         let report =
             shape.leaders() > 0 || (is_complete && (are_described || nodes <= DETECT_UP_TO));
+        let has_threads = args.load.is_some() && wire != Wire::Memory;
         Ok(Plan {
             export: Export::start(&telemetry(args, file.as_ref(), &shape)?, log, false).await?,
             agents: (is_complete || are_described).then(|| Agents::new(report, args.scope.into())),
@@ -124,6 +127,7 @@ impl Plan {
             hub: MemoryHub::new(),
             network: network(stays && wire == Wire::Quic, latency.clone(), seed),
             latency,
+            threads: if has_threads { Threads::start(&shape)? } else { Threads::default() },
             keys: (0..shape.nodes()).map(|_| OnceLock::new()).collect(),
             shape,
             addresses: Mutex::new(addresses),

@@ -132,6 +132,8 @@ async fn start_nodes(
     for first in numbers.clone().step_by(MAX_CONCURRENT_STARTS) {
         let starting = (first..numbers.end).take(MAX_CONCURRENT_STARTS).map(|i| {
             let plan = Arc::clone(plan);
+            let runtime = plan.threads.runtime(i);
+            let _entered = runtime.enter();
             spawn(async move { plan.start(i, mix(seed ^ i as u64)).await })
         });
         for node in starting.collect::<Vec<_>>() {

@@ -14,12 +14,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_sim::load::{DRAIN, WRITE_EVERY};
-use knhk_mesh_sim::shape::Shape;
+
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::plan::Plan;
 use super::report::{progress, progress_done, round};
 use super::swarm::{Swarm, stopped};
 use crate::failure::Failure;
@@ -51,21 +52,21 @@ pub(crate) struct LoadReport {
 
 /// Offers `factor` times the usual load for `time`, and waits for its end.
 pub(super) async fn run(
-    shape: &Shape,
+    plan: &Plan,
     swarm: &Swarm,
     factor: f64,
     time: Duration,
     rng: &mut Rng,
 ) -> Result<LoadReport, Failure> {
     let recorders = Arc::new(Recorders::default());
-    let hosts = hosts(shape, swarm);
+    let hosts = hosts(plan, swarm);
     // Dropping the set ends the watchers, the readers and all operations.
     let mut tasks = JoinSet::new();
     for number in 0..hosts.len() {
         observe(&hosts, number, &recorders, &mut tasks).await?;
     }
     until_linked(&hosts).await?;
-    warm_up(&hosts[..shape.regions.len().min(hosts.len())]).await;
+    warm_up(&hosts[..plan.shape.regions.len().min(hosts.len())]).await;
     let cpu_before = process::cpu_time();
     let start = Instant::now();
     let end = start + time;
@@ -74,7 +75,8 @@ pub(super) async fn run(
     for number in 0..hosts.len() {
         let driver =
             Driver { hosts: Arc::clone(&hosts), number, recorders: Arc::clone(&recorders) };
-        tasks.spawn(boxed(driver.run(factor, start..end, rng.next_u64(), offering.clone())));
+        let offer = driver.run(factor, start..end, rng.next_u64(), offering.clone());
+        tasks.spawn_on(boxed(offer), &hosts[number].runtime);
     }
     drop(offering);
     let measure = async {
@@ -107,10 +109,12 @@ pub(super) async fn run(
     })
 }
 
-fn hosts(shape: &Shape, swarm: &Swarm) -> Arc<[Host]> {
+fn hosts(plan: &Plan, swarm: &Swarm) -> Arc<[Host]> {
+    let shape = &plan.shape;
     let nodes_in_mesh = shape.nodes();
     let host = |(number, node)| Host {
         node,
+        runtime: plan.threads.runtime(number),
         agents: shape.agents_of(number),
         nodes_in_mesh,
         nodes_in_region: (0..nodes_in_mesh)
@@ -163,15 +167,17 @@ async fn observe(
     recorders: &Arc<Recorders>,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), Failure> {
-    let node = &hosts[number].node;
+    let Host { node, runtime, .. } = &hosts[number];
     for node in [node.clone(), node.region()] {
         let watch = node.watch(writes::PREFIX).await.map_err(|error| stopped(&error))?;
         let recorders = Arc::clone(recorders);
-        tasks.spawn(boxed(async move { recorders.writes.follow(node, number, watch).await }));
+        let follow = async move { recorders.writes.follow(node, number, watch).await };
+        tasks.spawn_on(boxed(follow), runtime);
     }
     let hosts = Arc::clone(hosts);
     let recorders = Arc::clone(recorders);
-    tasks.spawn(boxed(async move { hosts[number].read_messages(&recorders.messages).await }));
+    let read = async move { hosts[number].read_messages(&recorders.messages).await };
+    tasks.spawn_on(boxed(read), runtime);
     Ok(())
 }
 
@@ -290,7 +296,7 @@ mod tests {
 
     use super::*;
     use crate::lab::dev::Dev;
-    use crate::lab::dev::plan::Plan;
+
     use crate::node::log::Log;
 
     /// 300 agents on five nodes.
@@ -309,7 +315,7 @@ mod tests {
     async fn the_agents_do_the_load_at_its_rate_and_the_mesh_has_their_work() {
         let (plan, swarm) = swarm().await;
         let time = Duration::from_secs(30);
-        let report = run(&plan.shape, &swarm, 2.0, time, &mut Rng::new(2)).await.unwrap();
+        let report = run(&plan, &swarm, 2.0, time, &mut Rng::new(2)).await.unwrap();
         let counts = report.kinds().map(|(_, figures)| (figures.offered, figures.done));
         assert_eq!(counts, [(300, 300), (300, 300), (30, 30)], "{report:?}");
         assert_eq!(report.losses(), None);
@@ -324,7 +330,7 @@ mod tests {
     async fn what_a_dead_node_does_not_get_is_lost() {
         let (plan, swarm) = swarm().await;
         let mut rng = Rng::new(2);
-        let load = run(&plan.shape, &swarm, 2.0, Duration::from_secs(30), &mut rng);
+        let load = run(&plan, &swarm, 2.0, Duration::from_secs(30), &mut rng);
         let kill = async {
             sleep(PROGRESS_EVERY * WARM_UP_WRITES.into() + Duration::from_secs(15)).await;
             swarm.nodes.get(4).unwrap().vanish().await;

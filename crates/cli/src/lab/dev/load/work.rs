@@ -9,6 +9,7 @@ use knhk_mesh::Mesh;
 use knhk_mesh::tasks::{NewTask, Payload};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_sim::load::{MESH_WRITER_EVERY, VALUE_BYTES};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::payload::{id_in, with_id};
@@ -33,6 +34,7 @@ pub(super) struct Recorders {
 /// A node with its agents.
 pub(super) struct Host {
     pub(super) node: Mesh,
+    pub(super) runtime: Handle,
     pub(super) agents: Range<usize>,
     pub(super) nodes_in_mesh: usize,
     pub(super) nodes_in_region: usize,
