@@ -2,6 +2,7 @@
 
 use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::error::Refused;
+use knhk_mesh_sim::World;
 use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::load::{Figures, Load};
 use knhk_mesh_sim::shape::Shape;
@@ -89,14 +90,21 @@ fn a_node_at_its_limit_closes_an_idle_link_for_a_new_one() {
     let config =
         Config { max_links: MAX_LINKS, chosen_links: 3, detect: Detect::Off, ..Config::default() };
     let mut world = settled(NODES, config, 1);
-    for node in 1..NODES {
-        // Links of the tree are not idle, and a write prunes those that it does not need.
-        world.write(node, &set("key", "value"));
-        world.run_for(seconds(1));
+    let is_linked = |world: &World, node| world.links().any(|link| link == (0, node));
+    let dial_next = |world: &mut World| {
+        let node = (1..NODES).find(|&node| !is_linked(world, node)).unwrap();
         world.dial(node, 0);
         world.run_for(ms(20));
-        assert!(world.links().any(|link| link == (0, node)), "node {node}");
-        assert!(world.node(0).links().len() <= MAX_LINKS);
+        node
+    };
+    while world.node(0).links().len() < MAX_LINKS {
+        dial_next(&mut world);
     }
+    // Links of the tree are not idle, and a write prunes those that it does not need.
+    world.write(1, &set("key", "value"));
+    world.run_for(seconds(2));
+    assert_eq!(world.node(0).links().len(), MAX_LINKS);
+    let last = dial_next(&mut world);
+    assert!(is_linked(&world, last));
     assert_eq!(world.node(0).links().len(), MAX_LINKS);
 }

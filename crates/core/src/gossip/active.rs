@@ -10,17 +10,19 @@ use super::backlog::Backlog;
 
 use super::load::{Forwarding, unbatched_frames};
 use super::tree::MAX_BROADCAST;
-use super::{Context, Gossip, MAX_QUIET_DOUBLINGS};
+use super::{Context, Gossip, MAX_QUIET_DOUBLINGS, RECENT};
 use crate::crdt::store::EntryIx;
 use crate::frame::{Tag, Verified};
 use crate::identity::PeerIx;
-use crate::links::{Link, LinkScope};
+
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
 /// In an active scope, sessions leave a change to the tree for this long. That covers ten hops
 /// between busy or distant nodes.
 pub(super) const ACTIVE_GRACE: Duration = Duration::from_secs(1);
+/// For that, a node remembers up to twice so many changes. Above 3,000 a second, the grace shrinks.
+const MAX_RECENT: usize = 4_096;
 /// The time between two sessions of a node that lacks CPU. What it seems to lack is usually queued.
 const OVERLOADED_INTERVAL: Duration = Duration::from_secs(4);
 /// A repaired record counts for the load if it is at most this many milliseconds old.
@@ -86,32 +88,18 @@ impl Gossip {
         if !self.is_active(now.mono) {
             return self.end_backoff();
         }
-        if !self.load.has_heard(&fields.author) {
+        let is_eager = context.links.in_scope_mut(from, self.scope).is_some_and(|it| it.eager);
+        let is_forwarded = is_eager && self.sessions.with(from).is_none();
+        if !is_forwarded && !self.load.has_heard(&fields.author) {
             self.end_backoff();
             self.on_repair(context, from);
         }
-        if self.sessions.backlog.is_none() && message.tag() != Tag::Conviction {
-            self.forward_repair(context, from, message);
-        }
-    }
-
-    /// Sends repaired records along the tree. If repair has overtaken their frame, that arrives as a
-    /// duplicate and goes no further, so each node behind this one would need a session for them.
-    /// On the lane of repair, duplicates prune nothing.
-    fn forward_repair<S: Sink + ?Sized>(
-        &self,
-        context: &mut Context<'_, S>,
-        from: PeerIx,
-        message: &Verified,
-    ) {
-        let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
-            in_scope.eager && !link.distrusted() && link.peer != from
-        };
-        let links = context.links.carrying(self.scope).filter(is_recipient);
-        let to = Vec::from_iter(links.map(|(link, _)| link.peer));
-        if !to.is_empty() && self.peers(context) > MAX_BROADCAST {
-            context.sink.send(&to, Lane::Bulk, &Message::Signed(message.bytes().clone()));
-            context.counters.forwarded += to.len() as u64;
+        // If repair has overtaken a frame, that arrives as a duplicate and goes no further, so each
+        // node behind this one would need a session. On the bulk lane, duplicates prune nothing.
+        let has_tree = self.peers(context) > MAX_BROADCAST;
+        if has_tree && self.sessions.backlog.is_none() && message.tag() != Tag::Conviction {
+            let signed = Message::Signed(message.bytes().clone());
+            self.push_on(context, Lane::Bulk, &signed, Some(from));
         }
     }
 
@@ -120,12 +108,23 @@ impl Gossip {
         if !self.is_active(context.now.mono) {
             return;
         }
+        // This outlasts the next round, however far that backs off.
+        let until = context.now.mono + context.settings.interval * (2 << MAX_QUIET_DOUBLINGS);
         let eager = context.links.carrying(self.scope).filter(|(_, in_scope)| in_scope.eager);
         for peer in Vec::from_iter(eager.map(|(link, _)| link.peer)) {
             if let Some(link) = context.links.get_mut(peer) {
-                link.note_use(context.now.mono);
+                link.note_use(until);
             }
         }
+    }
+
+    /// How many of the recent changes are worth remembering.
+    pub(super) fn recent_to_keep(&self, now: Time) -> usize {
+        if !self.is_active(now) {
+            return RECENT;
+        }
+        let old = self.recent.partition_point(|recent| now.since(recent.at) >= 2 * ACTIVE_GRACE);
+        (self.recent.len() - old).clamp(RECENT, MAX_RECENT)
     }
 
     /// Notes that a link of the tree has ended. [`Gossip::replace_branch`] is due at once.
@@ -187,7 +186,7 @@ impl Gossip {
         now < self.next_session + OVERLOADED_INTERVAL
     }
 
-    /// Counts a session that this node starts as empty, until repair brings something.
+    /// Counts a session that this node starts as empty, until the backoff ends.
     pub(super) fn count_session<S: Sink + ?Sized>(&mut self, context: &Context<'_, S>) {
         let now = context.now.mono;
         if self.is_active(now) && self.sessions.backlog.is_none() {

@@ -109,8 +109,8 @@ pub struct Gossip {
     catching_up: Option<CatchingUp>,
     load: ScopeLoad,
     unsent: Option<Box<Unsent>>,
-    /// The number of sessions that this node has started in an active scope since the last repair.
-    /// Each doubles the interval.
+    /// The number of sessions that this node has started in an active scope since the backoff
+    /// ended. Each doubles the interval.
     empty_sessions: u8,
     /// While sessions back off, the earliest time of the next one.
     next_session: Time,
@@ -338,8 +338,11 @@ impl Gossip {
     ) {
         let at = context.now.mono;
         self.recent.extend(entries.iter().map(|&entry| Recent { entry, at }));
-        if self.recent.len() > 2 * RECENT {
-            let excess = self.recent.len() - RECENT;
+        if self.recent.len() > 2 * RECENT
+            && let keep = self.recent_to_keep(at)
+            && self.recent.len() > 2 * keep
+        {
+            let excess = self.recent.len() - keep;
             self.recent.drain(..excess);
             self.dropped += excess;
         }

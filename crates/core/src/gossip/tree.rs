@@ -63,11 +63,22 @@ impl Gossip {
         message: &Message,
         from: Option<PeerIx>,
     ) {
+        let to_all = from.is_none() && self.has_links_with_all(context);
+        self.push_on(context, if to_all { Lane::Broadcast } else { Lane::Delta }, message, from);
+    }
+
+    /// Sends a message along the tree, or on the broadcast lane to all links.
+    pub(super) fn push_on<S: Sink + ?Sized>(
+        &self,
+        context: &mut Context<'_, S>,
+        lane: Lane,
+        message: &Message,
+        from: Option<PeerIx>,
+    ) {
         if context.settings.delivery == Delivery::RoundsOnly {
             return;
         }
-        let to_all = from.is_none() && self.has_links_with_all(context);
-        let lane = if to_all { Lane::Broadcast } else { Lane::Delta };
+        let to_all = lane == Lane::Broadcast;
         let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
             (to_all || in_scope.eager) && !link.distrusted() && Some(link.peer) != from
         };

@@ -196,15 +196,18 @@ impl Pacer {
 
     /// Sets the limit that a peer has announced, if it has.
     pub(super) fn set_limit(&mut self, peer: PeerIx, limit: Option<RateLimit>, now: Time) {
-        let Some(limit) = limit.filter(|limit| *limit != self.usual) else {
-            self.limits.remove(&peer);
-            return;
-        };
-        let assumed = self.limits.insert(peer, limit).unwrap_or(self.usual);
-        if limit.per_second < assumed.per_second {
-            let bucket = self.buckets.of(peer, now);
-            bucket.charge(now, EARLY_MESSAGES * tokens_for(0, limit.per_second));
-            bucket.limit_debt(now, BURST + tokens_for(0, limit.per_second));
+        let limit = limit.unwrap_or(self.usual);
+        if let Some(known) = self.limits.get_mut(&peer) {
+            *known = limit;
+        } else if limit != self.usual {
+            self.limits.insert(peer, limit);
+            // Only once for a link, or a peer could block it by announcing new limits.
+            if limit.per_second < self.usual.per_second {
+                let token = tokens_for(0, limit.per_second);
+                let bucket = self.buckets.of(peer, now);
+                bucket.charge(now, EARLY_MESSAGES * token);
+                bucket.limit_debt(now, BURST + token);
+            }
         }
     }
 

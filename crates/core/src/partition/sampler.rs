@@ -23,7 +23,7 @@ pub(crate) const NEIGHBOURS: usize = 16;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A neighbour that has not answered for this long is asked again at each tick.
 const LATE: Duration = Duration::from_millis(550);
-/// The timeouts follow the median round trip to the neighbours, within these bounds.
+/// The timeouts follow the round trip to the neighbours, within these bounds.
 const MIN_ROUND_TRIP: Duration = Duration::from_millis(250);
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(5);
 /// A new neighbour has to be linked within so many round trips.
@@ -136,13 +136,14 @@ impl Sampler {
         LATE + self.round_trip
     }
 
-    /// Takes the median, which the malicious third cannot raise by answering late.
+    /// Takes the time that two thirds of the neighbours need at least. A malicious third of the
+    /// region that answers late can raise it at one node in 250.
     fn update_round_trip(&mut self, region: &Region<'_>) {
         let measured = self.neighbours.iter().filter_map(|it| (region.round_trip_to)(it.peer));
         let mut measured = Vec::from_iter(measured);
         measured.sort_unstable();
-        if let Some(median) = measured.get(measured.len() / 2) {
-            self.round_trip = (*median).clamp(MIN_ROUND_TRIP, MAX_ROUND_TRIP);
+        if let Some(typical) = measured.get(measured.len() / 3) {
+            self.round_trip = (*typical).clamp(MIN_ROUND_TRIP, MAX_ROUND_TRIP);
         }
     }
 

@@ -50,29 +50,29 @@ impl Writes {
                 }
                 Some(Err(WatchError::Stopped)) | None => return,
             };
-            for (agent, id) in changes.iter().filter_map(agent_and_id) {
-                self.see(number, agent, id);
-            }
+            self.see(number, &Vec::from_iter(changes.iter().filter_map(agent_and_id)));
         }
     }
 
-    /// A node that has a write of an agent needs its earlier ones no more.
-    fn see(&self, node: usize, agent: usize, id: u64) {
+    /// Takes agents with the ids of their writes. A node that has one needs the earlier ones no more.
+    fn see(&self, node: usize, seen: &[(usize, u64)]) {
         let mut pending = self.pending.lock();
-        let Some(writes) = pending.get_mut(&agent) else { return };
-        let bit = 1 << (node % 64);
-        for write in writes.iter_mut().filter(|write| write.id <= id) {
-            write.seen.resize(write.seen.len().max(node / 64 + 1), 0);
-            if write.seen[node / 64] & bit == 0 {
-                write.seen[node / 64] |= bit;
-                write.missing -= 1;
+        for &(agent, id) in seen {
+            let Some(writes) = pending.get_mut(&agent) else { continue };
+            let bit = 1 << (node % 64);
+            for write in writes.iter_mut().filter(|write| write.id <= id) {
+                write.seen.resize(write.seen.len().max(node / 64 + 1), 0);
+                if write.seen[node / 64] & bit == 0 {
+                    write.seen[node / 64] |= bit;
+                    write.missing -= 1;
+                }
             }
-        }
-        for write in writes.extract_if(.., |write| write.missing == 0) {
-            self.recorder.finish(write.id);
-        }
-        if writes.is_empty() {
-            pending.remove(&agent);
+            for write in writes.extract_if(.., |write| write.missing == 0) {
+                self.recorder.finish(write.id);
+            }
+            if writes.is_empty() {
+                pending.remove(&agent);
+            }
         }
     }
 }
@@ -91,13 +91,13 @@ mod tests {
     async fn a_write_is_done_when_every_node_has_it_or_a_later_one() {
         let writes = Writes::default();
         let [first, second] = [(); 2].map(|()| writes.offer(7, 2, Instant::now()));
-        writes.see(0, 7, first);
-        writes.see(0, 7, first);
-        writes.see(70, 8, second);
+        writes.see(0, &[(7, first)]);
+        writes.see(0, &[(7, first)]);
+        writes.see(70, &[(8, second)]);
         assert_eq!(writes.recorder.figures().done, 0);
-        writes.see(70, 7, second);
+        writes.see(70, &[(7, second)]);
         assert_eq!(writes.recorder.figures().done, 1);
-        writes.see(0, 7, second);
+        writes.see(0, &[(7, second)]);
         assert_eq!(writes.recorder.figures().done, 2);
     }
 }
