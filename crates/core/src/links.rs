@@ -16,8 +16,8 @@ const INDEXED_FROM: usize = 48;
 pub struct Link {
     /// The peer at the other end.
     pub peer: PeerIx,
-    /// Until this time the link is needed for requests or frames, and is not replaced. Since then it
-    /// is idle.
+    /// Until this time the link is needed for requests or frames, and is not replaced. Since then
+    /// it is idle.
     pub used_until: Time,
     /// What the link is for.
     role: Role,

@@ -258,7 +258,12 @@ impl Partition {
             world.appoint(&[], &Vec::from_iter(0..leaders.min(nodes)));
         }
         if self.silent > 0.0 {
-            // Nodes that are silent at once would keep the last ones from joining.
+            // A node that falls silent before it has joined would make the mesh smaller.
+            let has_joined = |world: &mut World| {
+                let knows_all = |i| world.node(i).registry().members() == nodes;
+                (0..nodes).all(knows_all)
+            };
+            world.run_until(world.now() + 6 * SETTLE, has_joined);
             world.run_for(SETTLE);
         }
         world

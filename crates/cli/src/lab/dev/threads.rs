@@ -9,6 +9,8 @@ use crate::process::WorkerThread;
 
 /// More nodes than this share threads, besides those that lead.
 const MAX_SHARED: usize = 256;
+/// Up to this number of other threads, an equal share of the CPU is enough for a leader.
+const EQUAL_UP_TO: usize = 16;
 
 /// Without any threads, all nodes use the current runtime.
 #[derive(Default)]
@@ -25,7 +27,7 @@ impl Threads {
         let leaders = shape.leaders().max(1);
         let shared = start(MAX_SHARED.min(shape.nodes().saturating_sub(leaders)))?;
         // A leader needs five times the CPU of another node, and would only get an equal share.
-        for thread in &shared {
+        for thread in shared.iter().filter(|_| shared.len() > EQUAL_UP_TO) {
             thread.runtime.spawn(async { lower_priority_of_thread() });
         }
         Ok(Threads { of_leaders: start(leaders)?, shared })

@@ -54,7 +54,7 @@ impl Writes {
         }
     }
 
-    /// Takes agents with the ids of their writes. A node that has one needs the earlier ones no more.
+    /// Takes agents with the ids of their writes. A node that has one needs no earlier one.
     fn see(&self, node: usize, seen: &[(usize, u64)]) {
         let mut pending = self.pending.lock();
         for &(agent, id) in seen {
