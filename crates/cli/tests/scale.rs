@@ -71,3 +71,17 @@ fn config_check_gives_the_reason_for_which_run_refuses_a_file() {
         assert_eq!(report["not_runnable_because"], error["message"], "{name}");
     }
 }
+
+#[test]
+fn a_load_that_would_measure_nothing_is_refused() {
+    let refused = run("dev --agents 2 --transport memory --load 0.001 --for 1s");
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(text(&refused.stderr).contains("raise --load"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn writes_that_a_simulated_network_loses_are_blamed_on_it_and_have_no_delay() {
+    let failed = run("sim --agents 3 --per-node 60 --load 1 --for 1s --loss 1");
+    assert!(text(&failed.stdout).contains("delay       unknown"), "{}", text(&failed.stdout));
+    assert!(text(&failed.stderr).contains("lower --loss"), "{}", text(&failed.stderr));
+}

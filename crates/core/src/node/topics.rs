@@ -204,12 +204,14 @@ impl Node {
     pub(super) fn topics_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let mut deliveries = Vec::new();
         let topics = &mut self.replicas[scope as usize].topics;
+        // A third of the links may be silent, and there is time for only ten to twenty requests.
+        let links = if topics.is_retry_due(now.mono) { 2 } else { 1 };
         let missing = topics.missing(now.mono, &mut deliveries);
         self.deliver(scope, &deliveries, sink);
         let id = self.settings.scope_id(scope).topics();
         for part in missing.chunks(MAX_REFS) {
             let request = Message::Missing(id, part.to_vec());
-            sink.send(&self.some_links(scope, 1), Lane::Control, &request);
+            sink.send(&self.some_links(scope, links), Lane::Control, &request);
         }
     }
 

@@ -189,6 +189,11 @@ impl Log {
         self.frames.values().next().map_or(self.head.fields.hlc_max, |kept| kept.hlc_max)
     }
 
+    /// Whether a request is due although the last one has brought nothing.
+    pub(super) fn is_retry_due(&self, now: Time) -> bool {
+        now >= self.ask_at && self.asked_to.is_some()
+    }
+
     /// If it is time to request what is missing, appends that to `missing`.
     pub(super) fn ask(&mut self, now: Time, missing: &mut Vec<Span>, out: &mut Vec<Delivery>) {
         if now < self.ask_at || self.turn == Turn::Waits {

@@ -268,6 +268,11 @@ impl Topics {
         self.ask_at
     }
 
+    /// Whether [`Topics::missing`] repeats a request that has brought nothing.
+    pub(crate) fn is_retry_due(&self, now: Time) -> bool {
+        now >= self.ask_at && self.logs.values().any(|log| log.is_retry_due(now))
+    }
+
     /// The messages that have to be requested now. Logs that have timed out skip their gaps.
     pub fn missing(&mut self, now: Time, out: &mut Vec<Delivery>) -> Vec<Span> {
         let mut missing = Vec::new();

@@ -209,7 +209,7 @@ impl Session<'_> {
         setup: Duration,
     ) -> Result<(), Failure> {
         let time = self.args.time.unwrap_or(load::DEFAULT_TIME);
-        let load = load::run(self.plan, swarm, factor, time, rng).await?;
+        let load = load::run(self.plan, swarm, factor, time, self.output, rng).await?;
         let losses = load.losses();
         let text = load.text();
         let deadline = Instant::now() + LOST_AFTER;

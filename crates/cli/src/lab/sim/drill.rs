@@ -208,7 +208,8 @@ fn text(Results { figures, availability }: &Results) -> String {
     line("agents", figures.agents.to_string());
     line("minority", figures.minority.to_string());
     line("runs", figures.runs.to_string());
-    line("detection_ms", measure(figures.detection_ms));
+    let is_detected = figures.minority > 0 && figures.undetected < u64::from(figures.runs);
+    line("detection_ms", if is_detected { measure(figures.detection_ms) } else { "-".into() });
     line("agreement_ms", measure(figures.agreement_ms));
     line("recovery_ms", measure(figures.recovery_ms));
     line("false_alarms", figures.false_alarms.to_string());

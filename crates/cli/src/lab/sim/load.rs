@@ -56,11 +56,14 @@ pub(super) fn run(args: &Run, factor: f64, output: Output) -> Result<(), Failure
             "load": figures,
         }))?,
     }
-    let help = format!(
-        "a link carries {} messages a second (`security.rate_limit_per_peer`); docs/SCALE.md says \
-         where each kind of work stops scaling",
-        load.config.rate_limit_per_peer
-    );
+    let help = match load.loss > 0.0 && figures.messages_refused == 0 {
+        true => "lower --loss: unlike QUIC, the simulator does not retransmit messages".into(),
+        false => format!(
+            "a link carries {} messages a second (`security.rate_limit_per_peer`); docs/SCALE.md \
+             says where each kind of work stops scaling",
+            load.config.rate_limit_per_peer
+        ),
+    };
     failure.map_or(Ok(()), |why| Err(Failure::new(Local::Verdict, &why, &help)))
 }
 
@@ -129,10 +132,13 @@ fn text(shape: &Shape, figures: &Figures) -> String {
             "  writes      {} offered, {} done, {} lost",
             writes.offered, writes.done, writes.lost
         ),
-        format!(
-            "  delay       p50 {} ms, p99 {} ms, max {} ms until the last node has a write",
-            writes.p50_ms, writes.p99_ms, writes.max_ms
-        ),
+        match writes.done {
+            0 => "  delay       unknown: no write has reached all nodes".into(),
+            _ => format!(
+                "  delay       p50 {} ms, p99 {} ms, max {} ms until the last node has a write",
+                writes.p50_ms, writes.p99_ms, writes.max_ms
+            ),
+        },
         format!("  converged   {converged}"),
         format!("  refused     {} messages", figures.messages_refused),
         format!("  traffic     {:.1} MB a second from all nodes", figures.bytes_per_s as f64 / 1e6),

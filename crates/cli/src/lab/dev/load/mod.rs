@@ -7,6 +7,7 @@ mod work;
 mod writes;
 
 use std::fmt::Write as _;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::plan::Plan;
 use super::report::{progress, progress_done, round};
 use super::swarm::{Swarm, stopped};
-use crate::failure::Failure;
+use crate::failure::{Failure, Local, exit};
+use crate::flags::Output;
 use crate::process::{self, boxed};
 use recorder::Figures;
 use work::{Host, Recorders, Schedule};
@@ -36,6 +38,8 @@ const TASK_EVERY: Duration = Duration::from_secs(600);
 const LINK_TIME: Duration = Duration::from_secs(7);
 const WARM_UP_WRITES: u8 = 3;
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+/// How often progress is printed without a terminal.
+const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// The result of `--load`; the field names are part of the command's interface.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -56,8 +60,15 @@ pub(super) async fn run(
     swarm: &Swarm,
     factor: f64,
     time: Duration,
+    output: Output,
     rng: &mut Rng,
 ) -> Result<LoadReport, Failure> {
+    let agents = plan.shape.agents;
+    if factor * time.div_duration_f64(WRITE_EVERY) * (agents as f64) < 1.0 {
+        let message = format!("{agents} agents would make less than one write in this time");
+        let failure = Failure::new(Local::Time, &message, "raise --load, --for or --agents");
+        return Err(failure.with_exit_code(exit::WRONG_USAGE));
+    }
     let recorders = Arc::new(Recorders::default());
     let hosts = hosts(plan, swarm);
     // Dropping the set ends the watchers, the readers and all operations.
@@ -94,7 +105,7 @@ pub(super) async fn run(
     };
     let cpu = tokio::select! {
         cpu = measure => cpu,
-        () = show_progress(&recorders, start..end) => None,
+        () = show_progress(&recorders, start..end, output) => None,
     };
     progress_done();
     let node_seconds = hosts.len() as f64 * time.as_secs_f64();
@@ -233,7 +244,9 @@ impl Driver {
 }
 
 /// Never returns.
-async fn show_progress(recorders: &Recorders, time: Range<Instant>) {
+async fn show_progress(recorders: &Recorders, time: Range<Instant>, output: Output) {
+    let has_log = output == Output::Text && !io::stderr().is_terminal();
+    let mut next_log = time.start + LOG_EVERY;
     loop {
         let now = Instant::now();
         let mut line = match now < time.end {
@@ -248,6 +261,10 @@ async fn show_progress(recorders: &Recorders, time: Range<Instant>) {
             let _ = write!(line, "; {name} {done} of {offered}");
         }
         progress(&line);
+        if has_log && now >= next_log {
+            next_log += LOG_EVERY;
+            let _ = writeln!(io::stderr(), "{line}");
+        }
         sleep(PROGRESS_EVERY).await;
     }
 }
@@ -315,7 +332,7 @@ mod tests {
     async fn the_agents_do_the_load_at_its_rate_and_the_mesh_has_their_work() {
         let (plan, swarm) = swarm().await;
         let time = Duration::from_secs(30);
-        let report = run(&plan, &swarm, 2.0, time, &mut Rng::new(2)).await.unwrap();
+        let report = run(&plan, &swarm, 2.0, time, Output::Json, &mut Rng::new(2)).await.unwrap();
         let counts = report.kinds().map(|(_, figures)| (figures.offered, figures.done));
         assert_eq!(counts, [(300, 300), (300, 300), (30, 30)], "{report:?}");
         assert_eq!(report.losses(), None);
@@ -330,7 +347,7 @@ mod tests {
     async fn what_a_dead_node_does_not_get_is_lost() {
         let (plan, swarm) = swarm().await;
         let mut rng = Rng::new(2);
-        let load = run(&plan, &swarm, 2.0, Duration::from_secs(30), &mut rng);
+        let load = run(&plan, &swarm, 2.0, Duration::from_secs(30), Output::Json, &mut rng);
         let kill = async {
             sleep(PROGRESS_EVERY * WARM_UP_WRITES.into() + Duration::from_secs(15)).await;
             swarm.nodes.get(4).unwrap().vanish().await;
