@@ -7,25 +7,24 @@
 use core::time::Duration;
 
 use super::backlog::Backlog;
-
 use super::load::{Forwarding, unbatched_frames};
 use super::tree::MAX_BROADCAST;
 use super::{Context, Gossip, MAX_QUIET_DOUBLINGS, RECENT};
 use crate::crdt::store::EntryIx;
 use crate::frame::{Tag, Verified};
 use crate::identity::PeerIx;
-
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
 /// In an active scope, sessions leave a change to the tree for this long. That covers ten hops
 /// between busy or distant nodes.
 pub(super) const ACTIVE_GRACE: Duration = Duration::from_secs(1);
-/// For that, a node remembers up to twice so many changes. Above 3,000 a second, the grace shrinks.
+/// The most recent changes that are kept when their list is trimmed. With more than 3,000 changes
+/// a second, they cover less than [`ACTIVE_GRACE`].
 const MAX_RECENT: usize = 4_096;
 /// The time between two sessions of a node that lacks CPU. What it seems to lack is usually queued.
 const OVERLOADED_INTERVAL: Duration = Duration::from_secs(4);
-/// A repaired record counts for the load if it is at most this many milliseconds old.
+/// A repaired record counts for the load, and is forwarded, up to this age in milliseconds.
 const FRESH_MS: u64 = 5_000;
 
 /// The entries of this node that wait for their batch. Repair leaves them out, because each would

@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use crate::failure::Failure;
 use crate::process::WorkerThread;
 
-/// More nodes than this share threads, besides those that lead.
+/// The most threads for nodes that do not lead. Further nodes share them.
 const MAX_SHARED: usize = 256;
 /// Up to this number of other threads, an equal share of the CPU is enough for a leader.
 const EQUAL_UP_TO: usize = 16;
