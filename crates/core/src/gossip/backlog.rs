@@ -3,7 +3,8 @@
 //! nothing more to send.
 //!
 //! Meanwhile the node has one session at a time, because all peers would send the same records, and
-//! it reports its progress.
+//! it reports its progress. A session that is silent for longer than all records took so far does
+//! not hold up the next one.
 
 use core::time::Duration;
 
@@ -23,6 +24,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// It is reported at once if the first peers have this many more records, or have sent a lot.
 const LARGE_GAP: usize = 32;
+/// So many links can raise the number of expected records. A large mesh makes new links all the
+/// time, and while it grows, each would move the target out of reach again.
+const COUNTED_LINKS: u8 = 8;
 /// A congested link gets sessions in one second of so many, so that repair cannot starve.
 const CONGESTED_CYCLE_S: u64 = 15;
 
@@ -41,10 +45,14 @@ pub struct Behind {
 pub(super) struct Backlog {
     /// The peer that has announced the most records, and their number.
     expected: Option<(PeerIx, usize)>,
+    /// How many links have sent their first digest since it began.
+    links: u8,
     /// Whether it began with the first peer that the node heard.
     is_initial: bool,
     bytes: u64,
-    since: Time,
+        since: Time,
+    /// When its first session began.
+    requested: Time,
     /// When `bytes` last passed a multiple of [`LARGE_REPAIR`].
     progress: Time,
 }
@@ -55,8 +63,21 @@ impl Backlog {
         self.is_initial
     }
 
-    pub(super) fn new(is_initial: bool, now: Time) -> Box<Self> {
-        Box::new(Backlog { expected: None, is_initial, bytes: 0, since: now, progress: now })
+    pub(super) fn new(is_initial: bool, requested: Time, now: Time) -> Box<Self> {
+        Box::new(Backlog {
+            expected: None,
+            links: 0,
+            is_initial,
+            bytes: 0,
+            since: now,
+            requested,
+            progress: now,
+        })
+    }
+
+    /// How long its bulk of records has taken to arrive; `None` before there is one.
+    pub(super) fn transfer_time(&self) -> Option<Duration> {
+        self.is_large().then(|| self.progress.since(self.requested))
     }
 
     pub(super) fn is_idle(&self, now: Time) -> bool {
@@ -79,9 +100,11 @@ impl Backlog {
     /// Takes the number of records from a digest. Only the first digest of a link raises the
     /// target, or a mesh that keeps growing would never let the node reach it.
     fn note_count(&mut self, from: PeerIx, count: usize, is_first: bool) {
+        self.links = self.links.saturating_add(is_first.into());
+        let may_raise = is_first && self.links <= COUNTED_LINKS;
         self.expected = match self.expected {
             Some((peer, known)) if peer == from => Some((peer, known.min(count))),
-            Some((_, known)) if !is_first || count <= known => self.expected,
+            Some((_, known)) if !may_raise || count <= known => self.expected,
             _ => Some((from, count)),
         };
     }
@@ -125,7 +148,8 @@ impl Gossip {
         let is_first = heard().all(|(link, _)| link.peer != from);
         let is_known = self.roots.iter().any(|past| past.tag == theirs.root.tag());
         if is_initial && !is_known {
-            self.sessions.backlog.get_or_insert_with(|| Backlog::new(true, context.now.mono));
+            let now = context.now.mono;
+            self.sessions.backlog.get_or_insert_with(|| Backlog::new(true, now, now));
         }
         if let Some(backlog) = &mut self.sessions.backlog {
             backlog.note_count(from, theirs.count as usize, is_first);

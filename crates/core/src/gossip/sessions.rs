@@ -115,8 +115,10 @@ impl Sessions {
 
     /// Whether the limits forbid another session that this node starts (`mine`) or answers.
     pub(super) fn full(&self, mine: bool, now: Time, interval: Duration) -> bool {
-        if self.backlog.is_some() {
-            return !self.running.is_empty();
+        if let Some(backlog) = &self.backlog {
+            let timeout = backlog.transfer_time().map_or(Duration::MAX, |it| it.max(2 * interval));
+            let is_awaited = |session: &Session| now.since(session.progress) < timeout;
+            return self.running.iter().any(is_awaited) || self.running.len() >= MAX_SESSIONS;
         }
         let counts = |session: &&Session| session.mine == mine && session.is_active(now, interval);
         let active = self.running.iter().filter(counts).count();
@@ -130,15 +132,15 @@ impl Sessions {
     /// Counts `bytes` of new records that repair has brought from `peer`.
     pub(super) fn note_received(&mut self, peer: PeerIx, bytes: usize, now: Time) {
         let session = self.running.iter_mut().find(|session| session.peer == peer);
-        let in_session = session.map_or(0, |session| {
+        let (in_session, started) = session.map_or((0, now), |session| {
             session.received += bytes;
             (session.progress, session.restarts.0) = (now, 0);
-            session.received
+            (session.received, session.started)
         });
         match &mut self.backlog {
             Some(backlog) => backlog.add(bytes, now),
             None if in_session >= LARGE_REPAIR => {
-                self.backlog.insert(Backlog::new(false, now)).add(in_session, now);
+                self.backlog.insert(Backlog::new(false, started, now)).add(in_session, now);
             }
             None => {}
         }

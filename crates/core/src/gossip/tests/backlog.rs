@@ -121,3 +121,18 @@ fn a_congested_link_gets_few_sessions_and_no_frame_twice() {
     }
     assert_eq!(sessions, 2);
 }
+
+#[test]
+fn a_silent_session_holds_up_the_next_one_for_as_long_as_the_records_took() {
+    for (took_ms, waits_ms) in [(10, 200), (700, 700), (1_900, 1_900)] {
+        let [mut a, mut b] = joiner_and_peer();
+        a.later(Duration::from_millis(took_ms));
+        a.gossip.repaired_by(peer(0), 100_000, a.now.mono);
+        let waited = (1..30).find(|_| {
+            a.later(SECOND / 10);
+            (0..2).for_each(|_| a.hear(1, b.store.root(), b.store.len()));
+            a.peers_in_session().contains(&peer(1))
+        });
+        assert_eq!(waited, Some(waits_ms / 100));
+    }
+}
