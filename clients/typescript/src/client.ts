@@ -17,6 +17,8 @@ export const MAX_BODY = 512 << 10;
  * this share, and queue here beyond it. The rest is for streams and leases, which must not wait.
  */
 const MAX_REQUESTS = 384;
+/** How long the node holds a long poll for tasks, which is its default. */
+export const LONG_POLL = 30_000;
 /** The errors of a node that has just started. The request has had no effect. */
 const STARTING = ["partitioned", "no_leaders"];
 
@@ -215,6 +217,19 @@ export class Client {
                 if (!hasCode(error, ...TRANSIENT) || now() - began > TIMEOUT) throw error;
             }
         }
+    }
+
+    /** Waits for a change at `path`. An older node is polled, with only the parameters `plain`. */
+    async longPoll<T>(path: string, plain: Query, query: Query, signal?: AbortSignal): Promise<T> {
+        const request = { query: { ...plain, ...query }, waiting: LONG_POLL, signal };
+        try {
+            return await this.untilAnswered(() => this.ask("GET", `waits/${path}`, request), signal);
+        } catch (error) {
+            if (!hasCode(error, "no_such_path")) throw error;
+        }
+        await sleep(RETRY, signal);
+        const read = (): Promise<T> => this.askRetrying("GET", path, { query: plain, signal });
+        return this.untilAnswered(read, signal);
     }
 
     /** Repeats a read for a caller that waits for tasks, for as long as the leaders are absent. */

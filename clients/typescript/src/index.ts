@@ -15,6 +15,7 @@ export type { Claim } from "./lease.js";
 export type { Log, LogChunk, LogPart } from "./logs.js";
 export type { FreezeOptions, InboxOptions, InviteOptions, Mesh, WriteOptions } from "./mesh.js";
 export type * from "./models.js";
+export type { FinishedTask, ResultOptions } from "./results.js";
 export type { Stream, StreamOptions } from "./streams.js";
 export type { Abortable, Duration } from "./time.js";
 export { trace } from "./trace.js";

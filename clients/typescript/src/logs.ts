@@ -7,7 +7,7 @@ import type { Client } from "./client.js";
 import { asBytes, decode, encode, escape, type Wire } from "./data.js";
 import type { Fence } from "./models.js";
 import { Reader } from "./streams.js";
-import { RETRY, sleep, sleepInBackground } from "./time.js";
+import { sleepInBackground } from "./time.js";
 
 /** The bytes that a node keeps of each stream, and that it accepts in one request. */
 const [MAX_KEPT, MAX_CHUNK] = [64 << 10, 32 << 10];
@@ -128,11 +128,13 @@ export class Follower extends Reader<LogChunk> {
         super(client, signal);
     }
 
-    async poll(signal: AbortSignal | undefined): Promise<void> {
-        const attempt = this.#attempt;
-        const request = { query: { fence: attempt.fence, ...attempt.offsets }, signal };
+    async start(signal: AbortSignal | undefined): Promise<void> {
         const path = taskPath("logs", this.queue, this.id);
-        const log = toLog(await this.client.askRetrying<Wire["Log"]>("GET", path, request));
+        this.#add(await this.client.askRetrying("GET", path, { signal }));
+    }
+
+    #add(found: Wire["Log"]): void {
+        const [attempt, log] = [this.#attempt, toLog(found)];
         [attempt.fence, attempt.hasEnded] = [log.fence, log.ended];
         for (const stream of STREAMS) {
             const [{ data, skipped: offset }, decoder] = [log[stream], attempt.decoders[stream]];
@@ -148,17 +150,17 @@ export class Follower extends Reader<LogChunk> {
         const [{ client }, { signal }] = [this, this.#closing];
         const path = taskPath("tasks", this.queue, this.id);
         while (this.#chunks.length === 0) {
-            const { fence, hasEnded } = this.#attempt;
+            const { fence, hasEnded, offsets } = this.#attempt;
             if (fence && !hasEnded) {
-                await sleep(RETRY, signal);
-                await client.untilAnswered(() => this.poll(signal), signal);
+                const logs = taskPath("logs", this.queue, this.id);
+                this.#add(await client.longPoll(logs, { fence, ...offsets }, {}, signal));
                 continue;
             }
             const get = (): Promise<Wire["Task"]> => client.askRetrying("GET", path, { signal });
             const task = await client.untilAnswered(get, signal);
             const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
             if (later) this.#attempt = begin(later.fence);
-            else if (task.state === "waiting" || task.state === "held") await sleep(RETRY, signal);
+            else if (task.state === "waiting" || task.state === "held") await client.longPoll(path, {}, { fence }, signal);
             else return undefined;
         }
         return this.#chunks.shift();

@@ -18,6 +18,7 @@ import type * as models from "./models.js";
 import { checkOptions } from "./options.js";
 import { inProject } from "./paths.js";
 import { QueueReader } from "./queues.js";
+import { ResultFollower, type FinishedTask, type ResultOptions } from "./results.js";
 import type { Session } from "./session.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
@@ -493,6 +494,22 @@ export class Mesh implements AsyncDisposable {
         return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
     }
 
+    /**
+     * Opens the finished tasks of a queue or a batch, until none is unfinished. It goes on through
+     * restarts and elections. At its end, it throws `Incomplete` if tasks were forgotten unread.
+     */
+    async followResults(queue: string, options: ResultOptions = {}): Promise<Stream<FinishedTask>> {
+        checkOptions(options, "batch", "asFinished", "after");
+        const follower = new ResultFollower(this.#client, queue, options);
+        try {
+            await follower.start(options.signal);
+        } catch (error) {
+            await follower.close();
+            throw error;
+        }
+        return follower;
+    }
+
     /** Returns the output of the last attempt, or of the one with a `fence` of `Task.history`. */
     async logs(
         queue: string,
@@ -513,7 +530,7 @@ export class Mesh implements AsyncDisposable {
         const { signal } = checkOptions(options);
         const follower = new Follower(this.#client, queue, id, signal);
         try {
-            await follower.poll(signal);
+            await follower.start(signal);
         } catch (error) {
             await follower.close();
             throw error;

@@ -7,6 +7,7 @@ import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
 import { toTask, type Queue, type Task, type TaskState } from "./models.js";
 import { load } from "./payloads.js";
+import { resultPage } from "./results.js";
 import { now, RETRY, sleep, TIMEOUT } from "./time.js";
 
 const PAGE = 500;
@@ -160,9 +161,8 @@ export class QueueReader {
             );
         }
         for (let open; (open = counts.waiting + counts.held);) {
-            await sleep(RETRY, this.signal);
-            const before = counts;
-            counts = await this.#untilAnswered(() => this.#counts());
+            const [before, path] = [counts, `queues/${escape(this.queue)}`];
+            counts = await this.client.longPoll(path, {}, { unfinished: open }, this.signal);
             // Without a recovery, only finished tasks can go, which matters if nothing else is left.
             let expected = counts.waiting + counts.held ? 0 : open;
             if (counts.epoch !== before.epoch) expected = total(before);
@@ -170,6 +170,23 @@ export class QueueReader {
             if (lost > 0) throw this.#vanished(lost);
         }
         return counts;
+    }
+
+    /** Waits for a batch, and removes from `ids` what has come. Returns false without a stream. */
+    async #followBatch(batch: string, ids: Set<string>): Promise<boolean> {
+        try {
+            for (let after: string | undefined; ;) {
+                const query = { batch, as_finished: true, after };
+                const page = await resultPage(this.client, this.queue, query, this.signal);
+                for (const { task } of page.results) ids.delete(task.id);
+                if (page.last) return true;
+                after = page.next;
+            }
+        } catch (error) {
+            // The node or the leaders are older, or a recovery has replaced the leaders.
+            if (hasCode(error, "no_such_path", "conflict", "usage")) return false;
+            throw error;
+        }
     }
 
     async waitForBatch(batch: string): Promise<Queue> {
@@ -182,6 +199,11 @@ export class QueueReader {
             for (const { id } of members) unseen.delete(id);
             let open = members.filter((it) => isOpen(it.state));
             if (open.length === 0) break;
+            const absent = new Set(open.map((it) => it.id));
+            if (await this.#followBatch(batch, absent)) {
+                for (const id of absent) unseen.add(id);
+                continue;
+            }
             // Only the page of the first open task is polled.
             while (open[0]) {
                 const after = open[0].number - 1;

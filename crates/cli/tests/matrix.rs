@@ -147,6 +147,14 @@ const ROWS: &[Row] = &[
         2,
         "usage",
     ),
+    row(
+        "task-budget",
+        "task budget --data-dir A",
+        "used_tasks",
+        "task budget --size-mib 0 --force --data-dir A",
+        2,
+        "usage",
+    ),
     // tests/tasks.rs and tests/setup.rs show success, because these need a command or a home.
     row("task-wait", "", "", "task wait none --data-dir A", 5, "not_found"),
     row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),

@@ -9,10 +9,14 @@ const UNUSED_MS = 30_000;
 // Requests with a version are those that scan a queue.
 const [SLOWDOWN, SCAN_SLOWDOWN] = [10, 30];
 const MAX_SLOWDOWN_MS = 5000;
+const LONG_POLL_S = 20;
+// The shortest time between the starts of two long polls.
+const LONG_POLL_GAP_MS = 1000;
 
 // `node` is the number of the node in `knhk-mesh dev`.
 export const session = { node: 0, rights: null, isReachable: true };
 const cache = new Map();
+let longPoll;
 
 export const encode = encodeURIComponent;
 export const render = () => dispatchEvent(new Event("render"));
@@ -70,6 +74,27 @@ export function use(key, load, { every = 2000, version, unchanged = 30_000, isCh
 
 export const useGet = (path, query = {}, options = {}) =>
     use(withQuery(path, query), () => get(path, query), options);
+
+// Holds a long poll for the tasks at `path`, and loads `entry` again when it is answered. There is
+// only one, because a browser opens few connections to a node.
+export function refreshWhen(entry, path, query) {
+    const key = withQuery(path, { node: session.node, scope: query.scope });
+    if (longPoll?.key === key && (longPoll.isOpen || performance.now() < longPoll.nextAt)) return;
+    longPoll?.controller.abort();
+    const controller = new AbortController();
+    const poll = { key, controller, isOpen: true, nextAt: performance.now() + LONG_POLL_GAP_MS };
+    longPoll = poll;
+    const options = { signal: controller.signal, headers: { Prefer: `wait=${LONG_POLL_S}` } };
+    request(`waits/${path}`, query, options)
+        .then((response) => response.json())
+        .then(() => {
+            entry.isInvalid = true;
+            render();
+        })
+        // The view reports errors with its own requests.
+        .catch(() => {})
+        .finally(() => (poll.isOpen = false));
+}
 
 // Whether a request is on its way whose answer has never been drawn.
 export const awaitsFirstAnswer = () => [...cache.values()].some(({ at }) => at === undefined);

@@ -1,7 +1,7 @@
 // One queue: its progress, its last hour, its failures, and its tasks.
 
 import { addButton, retryAllButton, taskButton } from "./actions.js";
-import { encode, get, use, useGet } from "./api.js";
+import { encode, get, refreshWhen, use, useGet } from "./api.js";
 import { hourChart, progressBar, timeline } from "./charts.js";
 import { html } from "./dom.js";
 import { count, number, plain } from "./format.js";
@@ -155,6 +155,8 @@ export function queueView({ parts: [, name], query: { scope, state, text, cause,
         actions(addButton({ name, scope })),
     );
     if (!counted.data || counted.error) return [head, loaded(counted)];
+    const unfinished = openOf(counted.data);
+    if (unfinished > 0) refreshWhen(counted, `queues/${encode(name)}`, { scope, unfinished });
     const [queue] = useAudited([{ ...counted.data, scope }]);
     const [activity, failures] = [useActivity(queue), useFailures(queue)];
     const workers = useWorkers();

@@ -1,7 +1,7 @@
 // One task: its body, its attempts with their output, and its result or its branch.
 
 import { taskButton } from "./actions.js";
-import { encode, get, request, use, useGet } from "./api.js";
+import { encode, get, refreshWhen, request, use, useGet } from "./api.js";
 import { html } from "./dom.js";
 import { bytesOf, count, date, decode, duration, lastLine, plain, size } from "./format.js";
 import { changedHref, href, queueHref, taskHref } from "./route.js";
@@ -247,6 +247,7 @@ export function taskView({ parts: [, name, ...rest], query: { scope, fence } }) 
     const path = `${encode(name)}/${encode(id)}`;
     const found = useGet(`tasks/${path}`, { scope }, { every: 1000 });
     const task = !found.error && found.data;
+    if (["waiting", "held"].includes(task?.state)) refreshWhen(found, `tasks/${path}`, { scope });
     return [
         heading(
             [link(href([]), "Work"), link(queueHref(queue), name)],

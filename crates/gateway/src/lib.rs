@@ -63,7 +63,9 @@ pub use operations::watch::Event;
 pub use operations::{
     agents, changes, claims, exposed, files, health, life, merge, peers, topology,
 };
-pub use operations::{inspection, logs, queues, reservations, tasks, tokens, workers};
+pub use operations::{
+    budget, inspection, logs, queues, reservations, results, tasks, tokens, workers,
+};
 pub use proxy::Forwarder;
 pub use server::{Loopback, Token, serve};
 pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};

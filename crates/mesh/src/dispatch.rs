@@ -15,6 +15,7 @@ use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::agents::Agents;
 use crate::error::Stopped;
@@ -22,6 +23,7 @@ use crate::leaders::Leaders;
 use crate::leaders::group::bootstrap::knows_no_group;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::server::describe_query;
+use crate::leaders::timeouts::LONG_POLL;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
@@ -36,6 +38,8 @@ pub(crate) const MAX_REQUESTS: usize = 1_024;
 /// The actions on claims and tasks that one peer may have open. Over a round trip of 500 ms, that
 /// is 2,000 a second.
 const MAX_ACTIONS: usize = 8 * PAGE;
+/// The queues on which one peer may wait with a long poll. It polls further ones.
+const MAX_SUBSCRIPTIONS: usize = 1_024;
 /// So many leases of a request to renew take one permit.
 const RENEWALS_PER_PERMIT: usize = 16;
 /// What it takes besides for each queue, in which all attempts of the node are scanned.
@@ -50,6 +54,10 @@ enum Class {
     Relayed,
     /// The answer comes when a task is ready.
     Waiting,
+    /// The answer comes when a task has finished. A node has one for each queue that it waits on.
+    Subscription,
+    /// The answer comes when an attempt has begun, ended or written output.
+    LogFollower,
     /// Scans of a queue run one at a time, so many of them can be open.
     Scan,
     /// They wait for a commit.
@@ -59,7 +67,11 @@ enum Class {
 
 impl Class {
     const fn permits(&self) -> usize {
-        if matches!(self, Class::Actions) { MAX_ACTIONS } else { PAGE }
+        match self {
+            Class::Actions => MAX_ACTIONS,
+            Class::Subscription => MAX_SUBSCRIPTIONS,
+            _ => PAGE,
+        }
     }
 
     fn of(request: &Request) -> Self {
@@ -70,6 +82,15 @@ impl Class {
                 query: Query::ReadQueue { query: TaskQuery::Wait { .. }, .. },
                 ..
             } => Class::Waiting,
+            Request::Leader {
+                query: Query::ReadQueue { query: TaskQuery::Finished { after: Some(_) }, .. },
+                ..
+            } => Class::Subscription,
+            Request::Leader {
+                query: Query::ReadQueue { query: TaskQuery::Attempt { .. }, .. },
+                ..
+            }
+            | Request::WaitForLog { .. } => Class::LogFollower,
             Request::Leader { query: Query::TaskRequests(all), .. }
                 if matches!(all[..], [TaskRequest { op: TaskOp::Prefetch(_), .. }]) =>
             {
@@ -213,10 +234,19 @@ impl Dispatcher {
                 Some(true) => Ok(Answer::Yes),
                 Some(false) | None => Err(RefusalCause::MayKnowGroup),
             },
+            Request::WaitForLog { queue, fence, offsets } => {
+                check_region(from, &queue.region)?;
+                // Without output, the asker repeats its request.
+                let _ = timeout(LONG_POLL, live_logs.until_written(&(queue, fence), offsets)).await;
+                Ok(Answer::Yes)
+            }
+            Request::HoldsBlobs { region, blobs } => {
+                check_region(from, &region)?;
+                let monitor = monitor.upgrade().ok_or(Stopped)?;
+                Ok(Answer::Held(monitor.blobs.holds_task_contents(&region, &blobs)))
+            }
             Request::LiveLog { queue, fence, offsets } => {
-                if !queue.region.is_empty() && queue.region != from.region {
-                    return Err(RefusalCause::CallerOutsideRegion);
-                }
+                check_region(from, &queue.region)?;
                 let logs = live_logs.read(&(queue, fence), offsets);
                 Ok(Answer::LiveLog(logs.ok_or(NotHere("that running attempt"))?.into()))
             }
@@ -244,6 +274,12 @@ impl Dispatcher {
             Request::Stop { region, for_good } => voters.on_stop(asker.0, &region, for_good).await,
         }
     }
+}
+
+/// Refuses a request about another region than that of the caller. The empty one is the mesh.
+fn check_region(from: &Caller, region: &str) -> Result<(), RefusalCause> {
+    let is_inside = region.is_empty() || region == from.region;
+    if is_inside { Ok(()) } else { Err(RefusalCause::CallerOutsideRegion) }
 }
 
 /// What a request is about, for the log. It has no body or result.
@@ -274,7 +310,8 @@ fn describe(request: &Request) -> Cow<'static, str> {
         Request::Survey { .. } => "read a report",
         Request::Holdings => "confirm records",
         Request::SeenAt => "tell the observed address",
-        Request::LiveLog { .. } => "read the output of an attempt",
+        Request::LiveLog { .. } | Request::WaitForLog { .. } => "read the output of an attempt",
+        Request::HoldsBlobs { .. } => "list copies of long bodies and results",
         Request::Usage => "read quotas",
         Request::Inbox { .. } => "ask an agent",
     })

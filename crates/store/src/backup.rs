@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 
 use super::file::{self, FILE_NAME, Records, StateFile};
-use super::packed::PackedFiles;
-use super::restored::NoteFile;
+use super::packed::{PackedFiles, check_note, unpack_note};
+use super::restored::NoteHead;
 use super::with_files::{self, Head};
 use super::{database, legacy};
 use crate::fs::StoreError;
@@ -65,7 +65,7 @@ pub struct Contents {
 
 impl Contents {
     #[doc(hidden)]
-    pub fn new(node: NodeId, mesh: MeshId, own: Summary, note: &NoteFile, keys: bool) -> Self {
+    pub fn new(node: NodeId, mesh: MeshId, own: Summary, note: NoteHead, keys: bool) -> Self {
         Contents {
             node,
             mesh,
@@ -205,7 +205,7 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
             return Err(file::damaged(from, &"it was never used"));
         };
         let own = Summary { records: found.records.len() as u64, incarnation };
-        Ok(Contents::new(node, mesh, own, &packed.note(from)?, packed.has_keys()))
+        Ok(Contents::new(node, mesh, own, check_note(copy, from)?, packed.has_keys()))
     };
     if let Some(head) = head {
         let backup = std::fs::File::open(from);
@@ -249,16 +249,17 @@ pub fn restore_for(
         let incarnation = store.read()?.incarnation;
         let incarnation = incarnation.ok_or_else(|| file::damaged(from, &"it was never used"))?;
         let packed = store.packed_files()?;
-        Ok((store, incarnation, packed.note(from)?, packed))
+        check_note(store.database(), from)?;
+        Ok((store, incarnation, packed))
     });
-    let (store, incarnation, note, packed) = read.map_err(RestoreError::Copy)?;
+    let (store, incarnation, packed) = read.map_err(RestoreError::Copy)?;
     // A new file, because the free pages of the copy would still hold the keys.
     let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     let records =
         store.copy_to(&Records::new(), file, trust).map_err(|error| failed(error.to_string()))?;
     with_files::unpack(from, folder)?;
     // The store comes last, so that the same command completes a restore that was interrupted.
-    let unpacked = packed.unpack(folder).and_then(|()| note.write(folder));
+    let unpacked = packed.unpack(folder).and_then(|()| unpack_note(store.database(), folder));
     unpacked
         .map_err(|error| RestoreError::Io { path: folder.into(), reason: error.to_string() })?;
     new.finish().map_err(|error| match error.kind() {

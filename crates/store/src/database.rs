@@ -13,6 +13,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::ops::{Bound, Range};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use redb::backends::FileBackend;
@@ -82,9 +83,8 @@ pub fn open<T: Send>(
     let lock = Lock::take(&file, name, true)?;
     let (found, header) = examine(Section::whole(&file), name, known, read)?;
     if header_of(Section::whole(&file), name)? != header {
-        let bytes = read_all(&file, name)?;
         // Rewrite the file: after a failed sync, the newer commit may only be in the page cache.
-        let written = overwrite(&file, &bytes).and_then(|()| overwrite(&file, &header));
+        let written = rewrite(&file).and_then(|()| overwrite(&file, &header));
         written.map_err(|reason| unusable(name, reason))?;
     }
     drop(lock);
@@ -227,12 +227,15 @@ fn overlaid(file: Section<'_>, header: &Header, path: &Path) -> Result<Database,
     opened.map_err(|error| damaged(path, &error))
 }
 
-fn read_all(mut file: &File, path: &Path) -> Result<Vec<u8>, StoreError> {
-    let mut bytes = Vec::new();
-    file.rewind()
-        .and_then(|()| file.read_to_end(&mut bytes))
-        .map_err(|reason| unusable(path, reason))?;
-    Ok(bytes)
+/// Writes all bytes of `file` again, and syncs it.
+fn rewrite(file: &File) -> io::Result<()> {
+    let mut piece = vec![0; 1 << 20];
+    let mut offset = 0;
+    while let len @ 1.. = file.read_at(&mut piece, offset)? {
+        file.write_all_at(&piece[..len], offset)?;
+        offset += len as u64;
+    }
+    file.sync_data()
 }
 
 fn overwrite(mut file: &File, bytes: &[u8]) -> io::Result<()> {
@@ -296,6 +299,28 @@ pub fn refused(path: &Path, error: DatabaseError) -> StoreError {
             unusable(path, reason)
         }
         other => damaged(path, &other),
+    }
+}
+
+/// Reads a long value that a database holds in several rows.
+pub struct ChunkReader {
+    next: Box<dyn FnMut() -> io::Result<Vec<u8>> + Send>,
+    chunk: io::Cursor<Vec<u8>>,
+}
+
+impl ChunkReader {
+    /// `next` returns one chunk after the other, and then empty ones.
+    pub fn new(next: impl FnMut() -> io::Result<Vec<u8>> + Send + 'static) -> Self {
+        ChunkReader { next: Box::new(next), chunk: io::Cursor::default() }
+    }
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.chunk.position() == self.chunk.get_ref().len() as u64 {
+            self.chunk = io::Cursor::new((self.next)()?);
+        }
+        self.chunk.read(into)
     }
 }
 

@@ -223,6 +223,11 @@ impl StateFile {
         Ok(records)
     }
 
+    /// The database, for what a backup holds besides the store.
+    pub(super) const fn database(&self) -> &Database {
+        &self.database
+    }
+
     /// The files that a backup holds besides the store.
     pub(super) fn packed_files(&self) -> Result<PackedFiles, StoreError> {
         PackedFiles::read(&self.database).map_err(|error| damaged(&self.path, &error))

@@ -8,24 +8,25 @@
 //! | `peers`, and on request keys and credentials | the data folder | it is kept |
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId};
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadableDatabase, TableDefinition};
 
 use super::backup::Keys;
-use super::database::{self, CACHE_BYTES};
+use super::database::{self, CACHE_BYTES, ChunkReader};
 use super::others;
-use super::restored::{self, NoteFile};
+use super::restored::{self, NoteHead};
 use crate::fs::StoreError;
 use crate::fs::key_file::{self, KEY_FILE};
 use crate::fs::new_file::{self, NewFile};
 
 /// Keyed by file name and chunk number, because redb limits the length of a value.
 const FILES: TableDefinition<'_, (&str, u32), &[u8]> = TableDefinition::new("files");
-const CHUNK_BYTES: usize = 256 << 10;
+/// With its key, this fills a page of redb whose size is a power of two.
+const CHUNK_BYTES: usize = (256 << 10) - 1_024;
 const PEERS: &str = "peers";
 /// The node's credentials and settings, besides its key. `invitations` is left out, because
 /// restoring it would make used invitations valid again.
@@ -42,7 +43,7 @@ const KEYS: [&str; 8] = [
 /// The read limit; none of these files is this long.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The packed files, by name.
+/// The packed files by name, without `restored`, which is streamed.
 #[derive(Default)]
 pub struct PackedFiles(BTreeMap<String, Vec<u8>>);
 
@@ -54,13 +55,13 @@ impl PackedFiles {
         keypair: &Keypair,
         mesh: MeshId,
         messages: &[Bytes],
-        note: &NoteFile,
+
         keys: Keys,
     ) -> io::Result<Self> {
         let log = others::encode(&others::key_of(keypair, mesh), messages);
         let mut packed = PackedFiles::default();
         packed.0.insert(others::FILE_NAME.into(), log);
-        packed.0.insert(restored::FILE.into(), note.encode());
+
         let mut names = vec![PEERS];
         if keys == Keys::Included {
             // The key may be in a file elsewhere, or in none.
@@ -81,15 +82,16 @@ impl PackedFiles {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(packed),
             files => files?,
         };
-        for row in files.iter()? {
+        let (first, last) = ((restored::FILE, 0), (restored::FILE, u32::MAX));
+        for row in files.range(..first)?.chain(files.range(last..)?) {
             let (name, part) = row?;
             packed.0.entry(name.value().0.into()).or_default().extend(part.value());
         }
         Ok(packed)
     }
 
-    /// Writes the files into the database at `backup`.
-    pub fn add_to(&self, backup: &Path) -> Result<(), redb::Error> {
+    /// Writes the files into the database at `backup`. `note` is the content of `restored`.
+    pub fn add_to(&self, backup: &Path, note: impl Read) -> Result<(), redb::Error> {
         let backup = Database::builder().set_cache_size(CACHE_BYTES).open(backup)?;
         let transaction = database::begin_write(&backup)?;
         {
@@ -99,17 +101,15 @@ impl PackedFiles {
                     files.insert((name.as_str(), number), part)?;
                 }
             }
+            let mut chunks = BufWriter::with_capacity(CHUNK_BYTES, NoteWriter { files, number: 0 });
+            restored::write(note, &mut chunks)?;
+            chunks.flush()?;
         }
         Ok(transaction.commit()?)
     }
 
     pub(super) fn has_keys(&self) -> bool {
         self.0.contains_key(KEY_FILE)
-    }
-
-    pub(super) fn note(&self, backup: &Path) -> Result<NoteFile, StoreError> {
-        let note = self.0.get(restored::FILE).map(|bytes| NoteFile::decode(bytes, backup));
-        Ok(note.transpose()?.unwrap_or_default())
     }
 
     /// Writes the files into `folder`. It can be repeated after an interruption.
@@ -129,4 +129,52 @@ impl PackedFiles {
         }
         Ok(())
     }
+}
+
+/// Stores each write as the next chunk of `restored`.
+struct NoteWriter<'a> {
+    files: redb::Table<'a, (&'static str, u32), &'static [u8]>,
+    number: u32,
+}
+
+impl Write for NoteWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.files.insert((restored::FILE, self.number), bytes).map_err(io::Error::other)?;
+        self.number += 1;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The bytes of `restored` in `backup`; those of an empty one if it lacks the file.
+fn note_in(backup: &Database) -> Result<ChunkReader, redb::Error> {
+    let files = match backup.begin_read()?.open_table(FILES) {
+        Err(redb::TableError::TableDoesNotExist(_)) => None,
+        files => Some(files?),
+    };
+    let mut number = 0;
+    Ok(ChunkReader::new(move || {
+        let row = files.as_ref().map(|files| files.get((restored::FILE, number)));
+        let row = row.transpose().map_err(io::Error::other)?.flatten();
+        let mut chunk = row.map(|row| row.value().to_vec()).unwrap_or_default();
+        if number == 0 && chunk.is_empty() {
+            restored::write(restored::EMPTY, &mut chunk)?;
+        }
+        number += 1;
+        Ok(chunk)
+    }))
+}
+
+/// Verifies the file `restored` in `backup`. Errors name `path`.
+pub(super) fn check_note(backup: &Database, path: &Path) -> Result<NoteHead, StoreError> {
+    restored::check(note_in(backup).map_err(|error| super::damaged(path, &error))?, path)
+}
+
+/// Writes that file into `folder`.
+pub(super) fn unpack_note(backup: &Database, folder: &Path) -> io::Result<()> {
+    let mut note = note_in(backup).map_err(io::Error::other)?;
+    new_file::replace_with(&folder.join(restored::FILE), |file| io::copy(&mut note, file).map(drop))
 }

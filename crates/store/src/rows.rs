@@ -8,6 +8,8 @@
 //!   close        a checkpoint, then delete the log                database: format 1
 //! ```
 //!
+//! Formats 3 and 4 stand for 1 and 2 once the rows refer to the blocks of `leaders*.tasks`.
+//!
 //! Releases that do not know the log refuse format 2. An entry is, in postcard, the start and the
 //! end of the keys to remove, and a list of the keys and values to insert after that.
 
@@ -31,8 +33,10 @@ pub const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const FORMAT_COMPLETE: u64 = 1;
 /// The format of a file that is incomplete without its log.
 const FORMAT_LOGGED: u64 = 2;
+/// What is added to both if the rows may refer to blocks of tasks.
+const WITH_BLOCKS: u64 = 2;
 /// The newest format.
-pub const FORMAT_KNOWN: u64 = FORMAT_LOGGED;
+pub const FORMAT_KNOWN: u64 = FORMAT_LOGGED + WITH_BLOCKS;
 /// Writes wait for a checkpoint, so a larger log would mean fewer but longer pauses.
 const LOG_BYTES: usize = 1 << 20;
 
@@ -65,9 +69,14 @@ pub fn read(database: &Database, path: &Path, log: &WalFile) -> Result<Rows, Sto
 
 /// What the log adds to the database; `None` if the database is complete.
 fn logged(database: &Database, path: &Path, log: &WalFile) -> Result<Option<Changes>, StoreError> {
-    let generation = wal::generation_in(database, FORMAT_LOGGED);
+    let format = database::format_of(database).map_err(|error| failure(path, error))?;
+    let generation = wal::generation_in(database, FORMAT_LOGGED + with_blocks(format));
     let generation = generation.map_err(|error| failure(path, error))?;
     generation.map(|generation| replay(&log.read(generation)?, &log.path)).transpose()
+}
+
+fn with_blocks(format: Option<u64>) -> u64 {
+    if format > Some(FORMAT_LOGGED) { WITH_BLOCKS } else { 0 }
 }
 
 /// Writes that the database lacks. The removals come first.
@@ -119,6 +128,8 @@ pub struct RowFile {
     wal: Option<Wal>,
     /// What is in the log, and not yet in the database.
     pending: Changes,
+    /// [`WITH_BLOCKS`] or 0.
+    with_blocks: u64,
     was_written: bool,
     has_failed: bool,
 }
@@ -135,10 +146,11 @@ impl RowFile {
             log,
             wal: None,
             pending,
+            with_blocks: with_blocks(format),
             was_written,
             has_failed,
         };
-        if format != Some(FORMAT_COMPLETE) {
+        if format != Some(FORMAT_COMPLETE + file.with_blocks) {
             file.checkpoint().map_err(|error| failure(path, error))?;
             file.log.remove().or_debug("there is no write-ahead log to delete");
         }
@@ -170,6 +182,14 @@ impl RowFile {
     pub fn replace(&mut self, rows: Vec<(u64, Vec<u8>)>) -> Result<(), redb::Error> {
         self.pending.add(0..u64::MAX, rows);
         self.unless_failed(Self::checkpoint)
+    }
+
+    /// Moves to the formats whose rows may refer to blocks of tasks, which older releases refuse.
+    pub fn allow_blocks(&mut self) -> Result<(), redb::Error> {
+        match std::mem::replace(&mut self.with_blocks, WITH_BLOCKS) {
+            WITH_BLOCKS => Ok(()),
+            _ => self.unless_failed(Self::checkpoint),
+        }
     }
 
     /// Commits `change` to the database itself, with two syncs. It does not see what is only in the
@@ -236,7 +256,7 @@ impl RowFile {
             }
             let mut meta = transaction.open_table(META)?;
             let format = if generation.is_some() { FORMAT_LOGGED } else { FORMAT_COMPLETE };
-            meta.insert(FORMAT, &format.to_le_bytes()[..])?;
+            meta.insert(FORMAT, &(format + self.with_blocks).to_le_bytes()[..])?;
             Generation::store(generation, &mut meta)?;
         }
         Ok(transaction.commit()?)

@@ -1,5 +1,6 @@
 //! The table of claims and tasks, which a Raft group replicates. It is a pure state machine: equal
 //! batches give equal tables, and it has no socket, clock, thread, file or randomness of its own.
+//! Where its tasks are stored is up to a [`BlockStore`].
 //!
 //! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
 #![forbid(unsafe_code)]
@@ -9,8 +10,14 @@ mod table;
 
 mod tasks;
 
+mod blocks;
+mod sorted;
+
 pub mod protocol;
 
-pub use table::{ClaimCounts, Frozen, Renewal, Table};
+pub use blocks::{BLOCK_BYTES, BlockStore};
+pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Table};
+pub use tasks::difference::Difference;
+pub use tasks::paging::CACHE_BYTES;
 pub use tasks::prefetch::Pending;
-pub use tasks::{FORGOTTEN_AT_ONCE, Queue, Shared, Tasks};
+pub use tasks::{FORGOTTEN_AT_ONCE, Parts, Queue, Tasks, batch_name};

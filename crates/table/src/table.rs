@@ -8,6 +8,7 @@ mod events;
 mod exclusion;
 mod merge;
 mod renewals;
+mod snapshot;
 mod version_2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,7 +25,8 @@ use crate::protocol::{
 };
 use crate::tasks::Tasks;
 pub use renewals::Renewal;
-pub use version_2::Frozen;
+pub use snapshot::{Decoder, Encoded, Frozen};
+pub use version_2::Commands;
 
 /// How long nobody gets a claim that is done.
 const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -80,9 +82,10 @@ pub struct ClaimCounts {
 impl Table {
     /// Advances the clock, fires the timers that are due, and returns one outcome for each command.
     pub fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
-        if batch.after == self.batches {
-            self.clock = self.clock.saturating_add(batch.elapsed);
-        }
+        let elapsed = if batch.after == self.batches { batch.elapsed } else { Duration::ZERO };
+        // From version 4 on, the clock also tells the batches apart.
+        let least = Duration::from_nanos(self.tasks.events().is_on().into());
+        self.clock = self.clock.saturating_add(elapsed.max(least));
         self.batches = self.batches.saturating_add(1);
         while self.by_end.first().is_some_and(|(end, _)| *end <= self.clock)
             && let Some((_, name)) = self.by_end.pop_first()
@@ -91,7 +94,9 @@ impl Table {
         }
         self.tasks.advance(self.clock);
         let outcomes = batch.commands.iter().map(|command| self.execute(command.clone())).collect();
+        self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
+        self.tasks.page_out();
         outcomes
     }
 
@@ -117,6 +122,7 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.set_wall_clock(unix_ms, self.clock);
             }
+            Command::Budget(budget) if self.version() >= 4 => self.tasks.set_budget(Some(budget)),
             Command::Exclude(nodes) => self.exclude(nodes),
             Command::Moved { region } => self.tasks.forget_region(&region),
             Command::Begin { random } => {
@@ -128,6 +134,7 @@ impl Table {
                 self.import_events(chunk);
             }
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
+            Command::Budget(_) => {}
         }
         Outcome::Applied
     }
@@ -318,9 +325,11 @@ impl Table {
 
     /// Initialises the table from a backup. A table that is open already is newer, and stays as it
     /// is.
-    pub fn open_with(&mut self, leases: Vec<Lease>, tasks: Vec<Part>) {
-        for part in tasks {
+    pub fn open_with(&mut self, leases: Vec<Lease>, tasks: impl Iterator<Item = Part>) {
+        let is_open = self.is_open;
+        for part in tasks.take_while(|_| !is_open) {
             self.execute(Command::Tasks(part));
+            self.tasks.page_out();
         }
         self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
     }

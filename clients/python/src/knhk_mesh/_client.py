@@ -24,6 +24,8 @@ from ._waiting import Permits, Waiting
 # The timeout of a request, and the delay before a retry or the next poll, in seconds.
 TIMEOUT = 10.0
 RETRY = 0.2
+# How many seconds the node holds a long poll for tasks, which is its default.
+LONG_POLL = 30
 # Transient errors: they end when the leaders have held an election, or the node is less busy.
 PASSING = {"no_majority", "no_leaders", "partitioned", "busy", "timeout"}
 # The time that stands for no limit, where a node has to be told one.
@@ -353,6 +355,19 @@ async def outlast(request: Callable[[], Awaitable[T]]) -> T:
                 has_warned = True
                 logger.warning("waiting: %s", error.message)
         await asyncio.sleep(RETRY)
+
+
+async def long_poll(client: Client, path: str, plain: dict[str, Json], **query: Json) -> Json:
+    """Waits for a change at `path`. An older node is polled, with only the parameters `plain`."""
+    try:
+        return await outlast(
+            lambda: client.ask("GET", f"waits/{path}", waiting=LONG_POLL, **plain, **query)
+        )
+    except MeshError as error:
+        if error.code != "no_such_path":
+            raise
+    await asyncio.sleep(RETRY)
+    return await outlast(lambda: insist(client, "GET", path, **plain))
 
 
 def _check_size(head: str, body: bytes) -> None:

@@ -13,8 +13,8 @@ import stat
 import time
 import unicodedata
 import warnings
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
@@ -320,19 +320,29 @@ def _write_all(target: BinaryIO, piece: bytes) -> None:
 
 
 async def _fetch(client: Client, file: File, target: BinaryIO) -> None:
+    async with aclosing(_pieces(client, file.name, file.hash, file.size)) as pieces:
+        async for piece in pieces:
+            await asyncio.to_thread(_write_all, target, piece)
+
+
+async def read(client: Client, name: str, hash: str, size: int) -> bytes:
+    """Returns all bytes of a file whose hash and size are known."""
+    return b"".join([piece async for piece in _pieces(client, name, hash, size)])
+
+
+async def _pieces(client: Client, name: str, hash: str, size: int) -> AsyncGenerator[bytes, None]:
     """Asks for the rest whenever an answer breaks off, also across a restart of the node."""
     offset, failed_at = 0, None
-    while offset < file.size:
-        query = {"offset": offset, "hash": file.hash}
-        head = client.head("GET", f"files/{escape(file.name)}", query)
+    while offset < size:
+        head = client.head("GET", f"files/{escape(name)}", {"offset": offset, "hash": hash})
         has_begun = False
         try:
             async with _request(client, head) as (reader, _):
                 await _answer(reader)
                 has_begun = True
-                while offset < file.size:
+                while offset < size:
                     piece = await _read_some(reader)
-                    await asyncio.to_thread(_write_all, target, piece)
+                    yield piece
                     offset, failed_at = offset + len(piece), None
         except MeshError as error:
             is_first, failed_at = failed_at is None, failed_at or time.monotonic()

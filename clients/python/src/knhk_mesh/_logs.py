@@ -1,6 +1,5 @@
 """The output of attempts: a worker writes it, and anybody reads or follows it."""
 
-import asyncio
 import codecs
 import io
 import threading
@@ -8,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ._client import RETRY, Client, escape, insist, outlast
+from ._client import Client, Json, escape, insist, long_poll, outlast
 from ._payloads import decode, encode, to_bytes
 from .models import Log, LogChunk, Stream
 
@@ -84,7 +83,7 @@ async def read(client: Client, queue: str, id: str, fence: int) -> Log:
 @asynccontextmanager
 async def follow(client: Client, queue: str, id: str) -> AsyncIterator[AsyncIterator[LogChunk]]:
     follower = Follower(client, queue, id)
-    await follower.poll()
+    await follower.start()
     yield follower
 
 
@@ -104,10 +103,10 @@ class Follower(AsyncIterator[LogChunk]):
         # A chunk may end in the middle of a character.
         self._decoders = {it: codecs.getincrementaldecoder("utf-8")("replace") for it in STREAMS}
 
-    async def poll(self) -> None:
-        found = await insist(
-            self._client, "GET", self._log_path, fence=self._fence, **self._offsets
-        )
+    async def start(self) -> None:
+        self._add(await insist(self._client, "GET", self._log_path))
+
+    def _add(self, found: Json) -> None:
         self._fence, self._has_ended = found["fence"], found["ended"]
         for stream in STREAMS:
             offset, data = found[stream]["offset"], to_bytes(decode(found[stream]["data"]))
@@ -128,15 +127,15 @@ class Follower(AsyncIterator[LogChunk]):
     async def __anext__(self) -> LogChunk:
         while not self._chunks:
             if self._fence and not self._has_ended:
-                await asyncio.sleep(RETRY)
-                await outlast(self.poll)
+                position = {"fence": self._fence, **self._offsets}
+                self._add(await long_poll(self._client, self._log_path, position))
                 continue
             task = await outlast(lambda: insist(self._client, "GET", self._task_path))
             fences = [it["fence"] for it in task.get("history") or []] + [task["fence"]]
             if later := [fence for fence in fences if fence > self._fence]:
                 self._begin(min(later))
             elif task["state"] in ("waiting", "held"):
-                await asyncio.sleep(RETRY)
+                await long_poll(self._client, self._task_path, {}, fence=self._fence)
             else:
                 raise StopAsyncIteration
         return self._chunks.popleft()

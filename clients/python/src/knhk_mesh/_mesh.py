@@ -24,7 +24,7 @@ from contextlib import (
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from . import _files, _logs, _node, _process, _queues
+from . import _files, _logs, _node, _process, _queues, _results
 from ._attempt import Attempt
 from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
@@ -45,6 +45,7 @@ from .models import (
     CreatedToken,
     Data,
     File,
+    FinishedTask,
     Found,
     Item,
     Letter,
@@ -496,6 +497,21 @@ class Mesh:
         Raises `Incomplete`, which has the other results, if a task is not done or was forgotten.
         """
         return await _queues.results(self._client, queue, batch)
+
+    def follow_results(
+        self,
+        queue: str,
+        *,
+        batch: str | None = None,
+        as_finished: bool = False,
+        after: str | None = None,
+    ) -> AbstractAsyncContextManager[AsyncIterator[FinishedTask]]:
+        """Opens the finished tasks of a queue or a batch, until none is unfinished.
+
+        They come in the order of their adding, or else `as_finished`, also through restarts and
+        elections. At its end, the stream raises `Incomplete` if tasks were forgotten unread.
+        """
+        return _results.follow(self._client, queue, batch, as_finished, after)
 
     async def logs(self, queue: str, id: str, *, fence: int = 0) -> Log:
         """Returns the output of the last attempt, or of the one with a `fence` of `Task.history`."""

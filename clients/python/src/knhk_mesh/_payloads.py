@@ -21,6 +21,8 @@ MAX_INLINE = 32 << 10
 DAYS = {"body": 30, "result": 8}
 # The names that have the BLAKE3 or SHA-256 hash of their bytes, or its first half.
 HASH_IN_NAME = re.compile("tasks/[^/]*/(?:body|result)-([0-9a-f]{32}|[0-9a-f]{64})(-.*)?")
+# The name of a payload that the node has stored, with its hash and its size.
+STORED = re.compile("tasks/[^/]*/(?:body|result)-([0-9a-f]{64})-([0-9]+)-[0-9a-f]{64}")
 # For so many seconds, a file with another hash than the signed one may still be an earlier one.
 HASH_TIMEOUT = 3
 
@@ -65,10 +67,11 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
         answer = asyncio.ensure_future(_files._answer(reader))
         try:
             with suppress(OSError):
+                view = memoryview(raw)
                 for at in range(0, len(raw), _files.PIECE):
                     if answer.done():
                         break
-                    writer.write(raw[at : at + _files.PIECE])
+                    writer.write(view[at : at + _files.PIECE])
                     await writer.drain()
             return str(from_json(await _files._read(reader, await answer))["file"])
         finally:
@@ -79,6 +82,8 @@ async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT)
     data, name = task[field], task[f"{field}_file"]
     if name is None:
         return decode(data)
+    if stored := STORED.fullmatch(name):
+        return to_data(await _files.read(client, name, stored[1], int(stored[2])))
     # The file's record travels by gossip and the task through the leaders, so it may come later.
     began, signed = time.monotonic(), task.get(f"{field}_hash")
     while (file := await _files.find(client, name)) is None or signed not in (None, file.hash):

@@ -5,7 +5,7 @@ import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -13,7 +13,20 @@ from itertools import islice
 from pydantic_core import to_json
 
 from . import _payloads
-from ._client import NEWER, RETRY, TIMEOUT, Client, Json, escape, insist, logger, ms, outlast
+from ._client import (
+    LONG_POLL,
+    NEWER,
+    RETRY,
+    TIMEOUT,
+    Client,
+    Json,
+    escape,
+    insist,
+    logger,
+    long_poll,
+    ms,
+    outlast,
+)
 from ._errors import Incomplete, MeshError
 from ._time import Duration
 from .models import Data, Queue, Task
@@ -21,8 +34,8 @@ from .models import Data, Queue, Task
 # The limits of one request, whose tasks are added atomically.
 MAX_BATCH_TASKS, MAX_BATCH_BYTES = 256, 40_000
 PAGE = 500
-# How many long results are downloaded at a time.
-PARALLEL_LOADS = 8
+# How many long bodies or results are transferred at a time.
+PARALLEL_TRANSFERS = 8
 STATES = ("waiting", "held", "done", "failed", "cancelled")
 
 Fields = dict[str, object]
@@ -57,15 +70,37 @@ async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
     return fields
 
 
-async def _parts(
-    client: Client, queue: str, tasks: Iterable[NewTask]
-) -> AsyncIterator[list[Fields]]:
+async def _all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
+    """Uploads several long bodies at a time, because each waits for the disks."""
+    found: dict[int, Fields] = {}
+    rest = enumerate(tasks)
+
+    async def fill() -> None:
+        for at, task in rest:
+            found[at] = await _fields(client, queue, task)
+
+    await _in_parallel(fill, min(len(tasks), PARALLEL_TRANSFERS))
+    return [found[at] for at in range(len(tasks))]
+
+
+async def _in_parallel(work: Callable[[], Coroutine[None, None, None]], count: int) -> None:
+    if count == 1:
+        return await work()
+    running = [asyncio.create_task(work()) for _ in range(count)]
+    try:
+        await asyncio.gather(*running)
+    finally:
+        for one in running:
+            one.cancel()
+
+
+def _parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
     """Splits tasks into requests that a node takes."""
     part: list[Fields] = []
     size = 0
     for task in tasks:
-        part.append(await _fields(client, queue, task))
-        size += len(str(part[-1]))
+        part.append(task)
+        size += len(str(task))
         if len(part) == MAX_BATCH_TASKS or size >= MAX_BATCH_BYTES:
             yield part
             part, size = [], 0
@@ -112,7 +147,7 @@ async def add_many(
     ids: list[str] = []
     try:
         for group in _groups(tasks, is_lazy):
-            parts = [part async for part in _parts(client, queue, group)]
+            parts = list(_parts(await _all_fields(client, queue, group)))
             if any(task.id is not None for task in group):
                 await _refuse_conflicts(client, queue, group, parts)
             for part in parts:
@@ -204,12 +239,7 @@ async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], 
                     raise
                 unreadable[task.id] = error.message
 
-    loads = [asyncio.create_task(load()) for _ in range(PARALLEL_LOADS)]
-    try:
-        await asyncio.gather(*loads)
-    finally:
-        for one in loads:
-            one.cancel()
+    await _in_parallel(load, PARALLEL_TRANSFERS)
     return tasks, unreadable
 
 
@@ -277,8 +307,8 @@ async def wait(client: Client, queue: str) -> Queue:
     if not _total(counts):
         logger.warning("the queue %s has no tasks, so there is nothing to wait for", queue)
     while open := counts.waiting + counts.held:
-        await asyncio.sleep(RETRY)
-        before, counts = counts, await outlast(lambda: _counts(client, queue))
+        answer = await long_poll(client, f"queues/{escape(queue)}", {}, unfinished=open)
+        before, counts = counts, Queue.model_validate(answer)
         # Without a recovery, only finished tasks can go, which matters if nothing else is left.
         expected = 0 if counts.waiting + counts.held else open
         if counts.epoch != before.epoch:
@@ -286,6 +316,29 @@ async def wait(client: Client, queue: str) -> Queue:
         if (lost := expected - _total(counts) - max(0, counts.forgotten - before.forgotten)) > 0:
             raise _vanished(queue, lost)
     return counts
+
+
+async def result_page(client: Client, queue: str, **query: Json) -> Json:
+    """Waits for the next finished tasks, also while the leaders are absent."""
+    path = f"results/{escape(queue)}"
+    return await outlast(lambda: client.ask("GET", path, waiting=LONG_POLL, **query))
+
+
+async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -> set[str] | None:
+    """Waits for a batch, and returns the `ids` that did not come; None if there is no stream."""
+    after = None
+    try:
+        while True:
+            page = await result_page(client, queue, batch=batch, as_finished=True, after=after)
+            ids -= {it["task"]["id"] for it in page["results"]}
+            if page["last"]:
+                return ids
+            after = page["next"]
+    except MeshError as error:
+        # The node or the leaders are older, or a recovery has replaced the leaders.
+        if error.code not in ("no_such_path", "conflict", "usage"):
+            raise
+        return None
 
 
 async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
@@ -297,6 +350,9 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
         unseen -= {it["id"] for it in members}
         if not (open := {it["number"]: it["id"] for it in members if it["state"] in STATES[:2]}):
             break
+        if (absent := await _follow_batch(client, queue, batch, set(open.values()))) is not None:
+            unseen |= absent
+            continue
         # Only the page of the first open task is polled.
         while open:
             page = await outlast(partial(_page, client, queue, None, min(open) - 1))

@@ -198,6 +198,13 @@ class Log(BaseModel):
         return self.stderr_bytes.decode(errors="replace")
 
 
+class FinishedTask(Task):
+    """A task of `Mesh.follow_results`: done, failed or cancelled."""
+
+    cursor: str
+    """Pass it as `after` to go on behind this task."""
+
+
 class LogChunk(BaseModel):
     """New output of an attempt, as a text and as bytes."""
 

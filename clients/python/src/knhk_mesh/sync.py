@@ -197,6 +197,7 @@ class Mesh:
     tasks = _call(_Async.tasks)
     results = _call(_Async.results)
     logs = _call(_Async.logs)
+    follow_results = _stream(_Async.follow_results)
     follow_logs = _stream(_Async.follow_logs)
     workers = _call(_Async.workers)
     queues = _call(_Async.queues)

@@ -34,11 +34,20 @@ pub fn for_damage(path: &Path) -> String {
             recover(&format!("{name}.redb"), scope)
         )
     };
+    let recover_tasks = |name, scope| {
+        format!(
+            "it holds the tasks of {name}.redb. If this folder is a copy, copy both files again \
+             while the node is stopped. Otherwise {}",
+            recover(&format!("{name}.redb"), scope)
+        )
+    };
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
         "leaders.redb" => recover("it", ""),
         "leaders-region.redb" => recover("it", " --scope region"),
         "leaders.wal" => recover_log("leaders", ""),
         "leaders-region.wal" => recover_log("leaders-region", " --scope region"),
+        "leaders.tasks" => recover_tasks("leaders", ""),
+        "leaders-region.tasks" => recover_tasks("leaders-region", " --scope region"),
         "state.wal" => "it holds the latest writes of the node. If this folder is a copy, copy \
             state.redb and state.wal again while the node is stopped. Otherwise move state.redb \
             away, which lacks only those writes, and run `knhk-mesh restore FILE` with it: the \

@@ -83,11 +83,24 @@ impl Drop for NewFile {
 
 /// Atomically and durably replaces or creates the file at `path`.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, |file| file.write_all(bytes))
+}
+
+/// Does the same with what `write` writes.
+pub fn replace_with(
+    path: &Path,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let (new, mut file) = NewFile::create(path)?;
-    file.write_all(bytes)?;
+    write(&mut file)?;
     file.sync_all()?;
     fs::rename(new.temporary(), path)?;
     sync_folder_of(path)
+}
+
+/// An empty file without a name, on the disk of `beside`. It is gone when it is closed.
+pub fn unnamed(beside: &Path) -> io::Result<File> {
+    Ok(NewFile::create(beside)?.1)
 }
 
 /// Reads at most `max` bytes of a file; `None` if there is no such file.

@@ -15,7 +15,15 @@ pub struct Space {
     pub free_inodes: u64,
 }
 
+/// New tasks leave this much of a disk free, or a tenth of a small one.
+const RESERVE_BYTES: u64 = 256 << 20;
+
 impl Space {
+    /// Whether `bytes` more would leave the reserve that results and other writes need.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.free_bytes >= bytes.saturating_add(RESERVE_BYTES.min(self.total_bytes / 10))
+    }
+
     /// The space of the file system with `path`; `None` if it reports no size. Blocks.
     #[cfg(unix)]
     pub fn of(path: &Path) -> Option<Space> {

@@ -50,7 +50,7 @@ pub(super) struct Backlog {
     /// Whether it began with the first peer that the node heard.
     is_initial: bool,
     bytes: u64,
-        since: Time,
+    since: Time,
     /// When its first session began.
     requested: Time,
     /// When `bytes` last passed a multiple of [`LARGE_REPAIR`].

@@ -55,7 +55,7 @@ const NET: Crate =
 
 const TABLE: Crate = Crate {
     root: "crates/table/src/lib.rs",
-    layers: &[&["protocol"], &["tasks"], &["table"]],
+    layers: &[&["protocol", "sorted"], &["blocks"], &["tasks"], &["table"]],
     beside: &[],
 };
 
@@ -81,7 +81,16 @@ const MESH: Crate = Crate {
 const LEADERS: Crate = Crate {
     root: "crates/mesh/src/leaders/mod.rs",
     layers: &[
-        &["settings", "members", "timeouts", "verifier", "validation", "rights", "refusal"],
+        &[
+            "settings",
+            "members",
+            "timeouts",
+            "verifier",
+            "validation",
+            "rights",
+            "refusal",
+            "folder",
+        ],
         &["announcements"],
         &["context"],
         &["client", "raft"],

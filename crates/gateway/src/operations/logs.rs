@@ -120,9 +120,12 @@ operation! {
 
 async fn get_log(GetLog { task, fence, stdout, stderr }: GetLog, call: Call) -> Result<Log, Error> {
     let (queue, id) = queue_and_id(&task)?;
-    let log =
-        with_advice(&call, call.node.queue(queue).log(id, fence, [stdout, stderr]).await).await?;
+    let log = call.node.queue(queue).log(id, fence, [stdout, stderr]).await;
+    Ok(describe_log(&with_advice(&call, log).await?))
+}
+
+pub(super) fn describe_log(log: &knhk_mesh::tasks::Log) -> Log {
     let chunk = |chunk: &LogChunk| Chunk::new(chunk.offset, &chunk.bytes);
     let (stdout, stderr) = (chunk(&log.stdout), chunk(&log.stderr));
-    Ok(Log { fence: log.fence, attempt: log.attempt, stdout, stderr, ended: log.has_ended })
+    Log { fence: log.fence, attempt: log.attempt, stdout, stderr, ended: log.has_ended }
 }

@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod agents;
 pub mod backup;
+pub mod budget;
 pub mod changes;
 pub mod claims;
 pub mod contacts;
@@ -29,6 +30,7 @@ mod picture;
 pub mod questions;
 pub mod queues;
 pub mod reservations;
+pub mod results;
 pub mod status;
 pub mod tasks;
 pub mod tokens;
@@ -36,6 +38,7 @@ pub mod topics;
 pub mod topology;
 pub mod usage;
 pub mod versions;
+mod waits;
 pub mod watch;
 pub mod workers;
 
@@ -70,6 +73,9 @@ table! {
     tasks: ListTasks, GetTask, ActOnTask, TakeTask, GiveBackTask;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;
+    results: ListResults;
+    waits: WaitForQueue, WaitForTask, WaitForLog;
+    budget: GetBudget, SetBudget;
     workers: ListWorkers;
     status: GetStatus, GetDigest;
     health: GetReady;

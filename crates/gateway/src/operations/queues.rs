@@ -47,7 +47,7 @@ pub struct Queue {
     pub epoch: u16,
 }
 
-fn queue((name, counts): (String, Counts)) -> Queue {
+pub(super) fn queue((name, counts): (String, Counts)) -> Queue {
     let Counts { waiting, ready, held, done, failed, cancelled, forgotten, epoch, .. } = counts;
     Queue { name, waiting, ready, held, done, failed, cancelled, forgotten, epoch }
 }

@@ -141,17 +141,23 @@ impl WholeStatus {
                 format!("an offline copy may lack the latest tasks and claims{of}: {names}");
             copies.warning.clone().or((!offline.is_empty()).then_some(stale))
         };
+        self.copies.iter().filter_map(warning).chain(self.budget_warnings()).collect()
+    }
+
+    /// Those of the [warnings](Self::warnings) that say that results may be forgotten early.
+    #[must_use]
+    pub fn budget_warnings(&self) -> Vec<String> {
         let quotas = self.health.iter().flat_map(|health| &health.quotas);
-        let finished = quotas.filter(|it| it.name.ends_with("finished_tasks") && it.limit > 0);
+        let finished = quotas.filter(|it| it.name.contains("finished_task") && it.limit > 0);
         let full = finished.filter(|it| it.used >= it.limit / 5 * 4).map(|it| {
             format!(
                 "the quota `{}` is {} % full, and beyond it the oldest results are forgotten. Read \
-                 them, and run `knhk-mesh task clear`",
+                 them, and run `knhk-mesh task clear`, or raise `knhk-mesh task budget`",
                 it.name,
                 100 * it.used as u64 / it.limit as u64
             )
         });
-        self.copies.iter().filter_map(warning).chain(full).collect()
+        full.collect()
     }
 }
 

@@ -226,7 +226,7 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Unknown(_) => (
             Code::NotFound,
             "`knhk-mesh task list QUEUE` shows its tasks; a finished one is forgotten after seven \
-             days, and --after can name only what was added before",
+             days, or earlier when `knhk-mesh task budget` is used up, and --after can name only what was added before",
         ),
         TaskError::Vanished(_) => {
             (Code::NotFound, "add them again; `knhk-mesh task list QUEUE` shows what is left")
@@ -234,8 +234,17 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Lost => (Code::Lost, "stop the work, and take the next task"),
         TaskError::Full => (
             Code::QuotaExceeded,
-            "no task was dropped: start workers or cancel tasks, and add the rest later",
+            "no task was dropped: start workers or cancel tasks, and add the rest later, or raise \
+             `knhk-mesh task budget`",
         ),
+        TaskError::DiskFull => (
+            Code::DiskFull,
+            "no task was dropped: free space on the leader's disk, for example with `knhk-mesh \
+             task clear QUEUE`, and add the rest then",
+        ),
+        TaskError::NotAdmin => {
+            (Code::Denied, "run it at an admin or a voter; `knhk-mesh leaders` lists the voters")
+        }
         TaskError::State(_) => (Code::Conflict, "to do the work again, add a task with a new id"),
         TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
         TaskError::OtherBody(_) => (

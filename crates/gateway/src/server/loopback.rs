@@ -25,7 +25,7 @@ use super::refusals::Peer;
 use super::{Accepted, http};
 use crate::error::{Code, Error, MAX_BODY};
 use crate::operation::Operation;
-use crate::operations::{Ask, PutFile};
+use crate::operations::{Ask, PutFile, PutPayload};
 use crate::proxy::CALL_PATH;
 use crate::state::Served;
 use crate::types::Access;
@@ -173,6 +173,7 @@ async fn guard(
         Err(refusal)
     } else if parts.uri.path().starts_with(CALL_PATH)
         || (PutFile::ROUTE.matches(parts.uri.path()) && parts.method != Method::DELETE)
+        || PutPayload::ROUTE.matches(parts.uri.path())
     {
         // Calls and file transfers have no size or time limit.
         Ok(next.run(Request::from_parts(parts, body)).await)

@@ -65,7 +65,9 @@ impl Mesh {
             let pause = self.inner.blobs.store.as_ref().map(|store| store.pause_removal());
             // The claims come first, so that the backup has every write that preceded a claim's
             // completion.
-            let claims = save_claims(&self.inner.leaders.voters, &self.inner.leaders.client).await;
+            let leaders = &self.inner.leaders;
+            let claims = save_claims(&leaders.voters, &leaders.client, &to).await;
+            let claims = claims.map_err(|error| failed(error.to_string()))?;
             let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,
@@ -78,19 +80,18 @@ impl Mesh {
             let (settings, now, time) = state.await.ok_or(BackupError::Stopped)?;
             let node = self.node_id();
             let mesh = self.mesh_id();
-            let file = note.to_file();
-            let contents = Contents::new(node, mesh, summary, &file, keys == Keys::Included);
+
+            let contents = Contents::new(node, mesh, summary, note.head(), keys == Keys::Included);
             let pack = move || {
-                let files =
-                    PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, &file, keys)?;
-                files.add_to(new.temporary()).map_err(io::Error::other)?;
+                let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
+                files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;
                 drop(files);
                 // The running node has changed since, so the list of files comes from the backup's
                 // records.
                 let own = own_records(new.temporary()).map_err(io::Error::other)?;
                 let signer = Box::new(Arc::clone(&trust.keypair));
                 let restored = Node::restoring(settings, signer, own, messages, 0, now);
-                io::Result::Ok((new, needed_contents(&restored, time, note.claims.as_ref())))
+                io::Result::Ok((new, needed_contents(&restored, time, note.claims.as_ref())?))
             };
             let finish = async {
                 let (new, needed) = blocking(pack).await?;

@@ -18,10 +18,11 @@ use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
+use crate::protocol::content_of;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::{Part, Task};
-use crate::protocol::{SavedClaims, content_of};
 use crate::storage::blob_store::RemovalPause;
+use crate::storage::restored::SavedClaims;
 use crate::storage::with_files::Head;
 
 /// After this many failed downloads, only local files are added, because each failure takes
@@ -39,24 +40,20 @@ pub(super) fn needed_contents(
     restored: &Node,
     now: WallMs,
     saved: Option<&SavedClaims>,
-) -> Vec<Needed> {
+) -> io::Result<Vec<Needed>> {
     let mut files: Vec<_> = catalogue::all(restored, now).collect();
     files.sort_by_key(|file| Reverse(file.entry.clock));
     let mut seen = BTreeSet::new();
-    let of_tasks =
-        saved.into_iter().flat_map(|saved| &saved.tasks).flat_map(|Part { queue, tasks }| {
-            let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
-            tasks
-                .iter()
-                .flat_map(Task::stored)
-                .map(move |name| (content_of(&name, scope), Some(name.node)))
-        });
-    files
-        .into_iter()
-        .map(|file| (file.content, None))
-        .chain(of_tasks)
-        .filter(|(content, _)| seen.insert(*content))
-        .collect()
+    files.retain(|file| seen.insert(file.content));
+    let mut needed = Vec::from_iter(files.into_iter().map(|file| (file.content, None)));
+    for part in saved.into_iter().flat_map(|saved| saved.tasks.parts()) {
+        let Part { queue, tasks } = part?;
+        let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
+        let stored = tasks.iter().flat_map(Task::stored);
+        let contents = stored.map(|name| (content_of(&name, scope), Some(name.node)));
+        needed.extend(contents.filter(|(content, _)| seen.insert(*content)));
+    }
+    Ok(needed)
 }
 
 impl Mesh {

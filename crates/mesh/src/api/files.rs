@@ -234,8 +234,7 @@ impl Mesh {
         after: &str,
         limit: usize,
     ) -> Result<Vec<FileInfo>, Stopped> {
-        let mut of_tasks = self.task_files(prefix).await;
-        of_tasks.retain(|file| file.name.as_str() > after);
+        let of_tasks = Box::pin(self.task_files(prefix, after, limit)).await?;
         let prefix = prefix.to_owned();
         let after = after.to_owned();
         let scope = self.scope;

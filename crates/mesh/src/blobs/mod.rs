@@ -13,6 +13,7 @@
 pub(crate) mod catalogue;
 mod copying;
 pub(crate) mod download;
+mod holders;
 mod peers;
 mod repair;
 pub(crate) mod replicate;

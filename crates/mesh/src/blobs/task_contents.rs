@@ -111,6 +111,11 @@ impl Blobs {
         }
     }
 
+    /// The member that has last confirmed a copy.
+    pub(super) fn other_holder(&self, content: &Content) -> Option<NodeId> {
+        Some(self.state.lock().tasks.contents.get(content)?.other?.0)
+    }
+
     pub(super) fn note_copy_request(&self, content: Content, asker: NodeId) {
         // Track only contents that are in the store, so that requests cannot grow the map. The
         // asker repeats its request until the copy is complete.

@@ -21,7 +21,15 @@ fn request(text: &str, op: TaskOp) -> Command {
 fn table() -> Table {
     let id = "a".into();
     let after = Vec::new();
-    let spec = TaskSpec { id, body: "b".into(), after, max_attempts: 1, limit: TTL, trace: None };
+    let spec = TaskSpec {
+        options: Default::default(),
+        id,
+        body: "b".into(),
+        after,
+        max_attempts: 1,
+        limit: TTL,
+        trace: None,
+    };
     let mut commands = vec![Command::Begin { random: 800 }, request("q", TaskOp::Add(vec![spec]))];
     for text in ["c", "d"] {
         let claim = |action| Command::Claim { name: name(text), holder: holder(), action };
@@ -37,7 +45,7 @@ fn table() -> Table {
 pub(super) fn all() -> [(&'static str, Samples); 4] {
     let table = table();
     let events = Events { created: 1, reset: 2, last: 3 };
-    let task = table.tasks_of("eu").remove(0).tasks.remove(0).into();
+    let task = table.tasks_of("eu").next().unwrap().tasks.remove(0).into();
     let items = vec![
         MergeItem::Head(4),
         MergeItem::Task { task, events, seen: 5 },
@@ -87,7 +95,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let entries = vec![
         ("merge_copy", encode(&batch(vec![merge]))),
-        ("events", encode(&batch(table.successor_commands(None, 1, 900)))),
+        ("events", encode(&batch(table.successor_commands(None, 1, 900).collect()))),
     ];
     let tables = vec![("events", table.freeze().encode())];
     [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]

@@ -113,7 +113,11 @@ fn exercise(mut table: Table) {
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
     let commands = table.successor_commands(None, 1, 7);
-    Table::default().apply(&Batch { after: 0, elapsed: Duration::ZERO, commands: commands.into() });
+    Table::default().apply(&Batch {
+        after: 0,
+        elapsed: Duration::ZERO,
+        commands: commands.collect(),
+    });
     table.apply(&Batch { after: table.batches, elapsed: Duration::MAX, commands: [].into() });
     assert_eq!(table.next_expiry(), None);
 }

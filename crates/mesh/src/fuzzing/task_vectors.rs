@@ -26,6 +26,7 @@ const TTL: Duration = Duration::from_secs(30);
 /// They leave a task in each state.
 fn requests() -> Vec<TaskRequest> {
     let spec = |id: &str, after: &[&str]| TaskSpec {
+        options: Default::default(),
         id: id.into(),
         body: Payload::Bytes(vec![1]),
         after: after.iter().map(ToString::to_string).collect(),
@@ -59,6 +60,7 @@ fn requests() -> Vec<TaskRequest> {
 /// Two new tasks, and a worker that takes one.
 fn submit_and_take() -> [TaskOp; 2] {
     let spec = |id: &str, after: &[&str]| TaskSpec {
+        options: Default::default(),
         id: id.into(),
         body: Payload::File(format!("tasks/q/body-{0}-5000-{0}", "07".repeat(32))),
         after: after.iter().map(ToString::to_string).collect(),
@@ -156,7 +158,7 @@ pub(super) fn of_version_3() -> [(&'static str, Samples); 4] {
         ("live_log", encode(&Answer::LiveLog(logs))),
         ("of_orders_3", encode(&Answer::Outcomes(outcomes.into_iter().map(Some).collect()))),
     ]);
-    let op = TaskOp::Merge(table.tasks_of("eu").remove(0).tasks);
+    let op = TaskOp::Merge(table.tasks_of("eu").next().unwrap().tasks);
     let merge = vec![Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op })];
     let entries = vec![("orders_3", encode(&batch(commands))), ("merge", encode(&batch(merge)))];
     let tables = vec![("history", table.freeze().encode())];
@@ -293,7 +295,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let commands: Vec<_> = requests().into_iter().map(Command::TaskRequest).collect();
     let mut outcomes =
         table.apply(&Batch { after: 0, elapsed: TTL, commands: commands.clone().into() });
-    let part = table.tasks_of("eu").remove(0);
+    let part = table.tasks_of("eu").next().unwrap();
     let others = [
         TaskOutcome::Empty(Default::default()),
         TaskOutcome::Unknown { id: "a".into() },

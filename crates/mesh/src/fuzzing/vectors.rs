@@ -17,7 +17,7 @@ use super::decode;
 use crate::agents::index_of;
 use crate::leaders::raft::log::{Meta, Owner};
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
-use crate::protocol::quotas::{GroupQuotas, Use};
+use crate::protocol::quotas::{GroupQuotas, Size, Use};
 use crate::protocol::renewals::{LeaseGroup, Renewals};
 use crate::protocol::streams::{Header, Kind, StreamError};
 use crate::protocol::survey::{Arrival, Report};
@@ -314,6 +314,10 @@ fn of_quotas_and_workers() -> [(&'static str, Samples); 2] {
         fullest_author: Some([2; 32]),
         queues: Use { used: 5, limit: 6 },
         finished: Use { used: 7, limit: 8 },
+        task_count: Use { used: 9, limit: 10 },
+        finished_count: Use { used: 11, limit: 12 },
+        used: Size { bytes: 13, tasks: 14 },
+        budget: Some(Size::MIN_BUDGET),
     };
     let answers = vec![("group_quotas", encode(&Answer::GroupQuotas(quotas.into())))];
     [("request", requests), ("answer", answers)]

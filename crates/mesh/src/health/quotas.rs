@@ -59,6 +59,10 @@ pub enum QuotaKind {
     Calls,
     /// The links of this node, if not every member can have one.
     Links,
+    /// Like [`QuotaKind::Tasks`], by their number.
+    TaskCount(Scope),
+    /// Like [`QuotaKind::FinishedTasks`], by their number.
+    FinishedTaskCount(Scope),
 }
 
 impl QuotaKind {
@@ -97,6 +101,10 @@ impl QuotaKind {
             QuotaKind::Retirements => "retirements",
             QuotaKind::Calls => "calls",
             QuotaKind::Links => "links",
+            QuotaKind::TaskCount(Scope::Mesh) => "task_count",
+            QuotaKind::TaskCount(Scope::Region) => "region_task_count",
+            QuotaKind::FinishedTaskCount(Scope::Mesh) => "finished_task_count",
+            QuotaKind::FinishedTaskCount(Scope::Region) => "region_finished_task_count",
         }
     }
 }
@@ -138,7 +146,8 @@ impl Quota {
 
     /// A busy queue keeps its capacity for finished tasks full, so that is only a warning.
     pub(crate) const fn is_problem(&self) -> bool {
-        self.is_short() && !matches!(self.kind, QuotaKind::FinishedTasks(_))
+        self.is_short()
+            && !matches!(self.kind, QuotaKind::FinishedTasks(_) | QuotaKind::FinishedTaskCount(_))
     }
 
     pub(super) fn warning(&self) -> String {
@@ -151,11 +160,11 @@ impl Quota {
                 "the disk of this node is nearly full: {left} {what} are left for files, and \
                  writes fail when it is full. {remedy}"
             ),
-            QuotaKind::Tasks(_) => format!(
+            QuotaKind::Tasks(_) | QuotaKind::TaskCount(_) => format!(
                 "the unfinished tasks {whose}{scope} use {percent} % of their quota ({used} of \
                  {limit} {what}), and new ones are refused when it is full. {remedy}"
             ),
-            QuotaKind::FinishedTasks(_) => format!(
+            QuotaKind::FinishedTasks(_) | QuotaKind::FinishedTaskCount(_) => format!(
                 "finished tasks{scope} use {percent} % of their capacity ({used} of {limit} \
                  {what}), and the oldest results are forgotten early when it is full. {remedy}"
             ),
@@ -173,6 +182,9 @@ impl Quota {
         let more_links = "With TCP, raise the limit of open files (`ulimit -n`); in a program, \
                           raise `Config::max_links`";
         let clear = "Read the results that you need, and run `knhk-mesh task clear QUEUE`";
+        let work = "Start workers, use `knhk-mesh task cancel`, or raise `knhk-mesh task budget`";
+        let keep = "Read the results that you need, and run `knhk-mesh task clear QUEUE`, or raise \
+                    `knhk-mesh task budget`";
         let (what, remedy) = match self.kind {
             QuotaKind::SmallValues(_) => ("values of up to 1 KiB", delete),
             QuotaKind::MediumValues(_) => ("values of 1 to 4 KiB", delete),
@@ -209,9 +221,11 @@ impl Quota {
             QuotaKind::TaskContents => ("long bodies, results and logs of tasks", clear),
             QuotaKind::Disk => ("bytes", "Free space on it, or enlarge it"),
             QuotaKind::Inodes => ("inodes", "Delete other programs' files on it, or enlarge it"),
-            QuotaKind::Tasks(_) => ("bytes", "Start workers, or use `knhk-mesh task cancel`"),
+            QuotaKind::Tasks(_) => ("bytes", work),
+            QuotaKind::TaskCount(_) => ("tasks", work),
             QuotaKind::Queues(_) => ("queues", clear),
-            QuotaKind::FinishedTasks(_) => ("bytes", clear),
+            QuotaKind::FinishedTasks(_) => ("bytes", keep),
+            QuotaKind::FinishedTaskCount(_) => ("tasks", keep),
             QuotaKind::Tokens => ("agent tokens", "End some with `knhk-mesh token revoke`"),
             QuotaKind::Retirements => {
                 ("retired members", "Retire further ones at another node that can invite")

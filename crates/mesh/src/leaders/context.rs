@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::announcements::Announcements;
+use super::folder::LogFolder;
 use super::members::label;
 use super::settings::LeaderSettings;
 use super::verifier::Verifier;
@@ -22,6 +23,7 @@ use crate::protocol::files::Content;
 use crate::protocol::{Announcement, NodeKey};
 use crate::refusals::RefusalLog;
 use crate::storage::blob_store::BlobStore;
+use crate::storage::block_file::BlockFile;
 
 /// The state that a node's voters share with its clients of claims and tasks.
 pub(crate) struct Context {
@@ -29,6 +31,8 @@ pub(crate) struct Context {
     /// The settings of the own node.
     pub(crate) node: Arc<Settings>,
     pub(crate) settings: LeaderSettings,
+    /// `None` if the node has no data folder.
+    pub(crate) folder: Option<LogFolder>,
     pub(crate) clock: WallClock,
     pub(crate) handle: NodeHandle,
     pub(crate) announcements: Announcements,
@@ -88,6 +92,7 @@ impl Context {
             me: node.id().0,
             node: Arc::clone(node.settings()),
             settings,
+            folder: None,
             clock,
             announcements: Announcements::new(node, handle.clone()),
             handle,
@@ -134,6 +139,11 @@ impl Context {
 
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
+    }
+
+    /// Where the tables of `scope` keep their tasks, if the node has a data folder.
+    pub(crate) fn blocks(&self, scope: Scope) -> Option<&Arc<BlockFile>> {
+        self.folder.as_ref().map(|folder| folder.blocks(scope))
     }
 
     pub(crate) fn store(&self) -> Option<Arc<BlobStore>> {

@@ -32,6 +32,7 @@ pub(crate) mod context;
 
 mod announcements;
 
+pub(crate) mod folder;
 mod members;
 pub(crate) mod refusal;
 mod rights;
@@ -40,19 +41,21 @@ pub(crate) mod timeouts;
 pub(crate) mod validation;
 pub(crate) mod verifier;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::Notify;
 
+use crate::dropped::Dropped;
 use crate::fs::{StoreError, blocking};
 use crate::storage::restored::Note;
 use client::Client;
 use client::prefetcher::Prefetcher;
 use client::voter_status::ask_voters;
 use context::Context;
+use folder::LogFolder;
 use group::following::follow_announcements;
 use group::repair::repair_voters;
 use group::voters::Voters;
@@ -80,7 +83,7 @@ pub use waiting::ClaimChanges;
 /// The logs in a data folder.
 #[derive(Default)]
 pub(crate) struct Logs {
-    folder: Option<PathBuf>,
+    folder: Option<LogFolder>,
     /// Each log, and whether its file is the original and not a copy.
     logs: Vec<(Log, bool)>,
     restored: Option<Note>,
@@ -89,14 +92,20 @@ pub(crate) struct Logs {
 
 impl Logs {
     pub(crate) async fn open(folder: &Path) -> Result<Logs, StoreError> {
+        let folder = LogFolder::new(folder);
         let mut logs = Vec::new();
         for scope in Scope::ALL {
-            logs.extend(Log::open(folder, scope).await?);
+            logs.extend(Log::open(&folder, scope).await?);
         }
-        let restored = Note::read(folder)?;
-        let path = folder.to_owned();
-        let superseded = blocking(move || Superseded::read(&path)).await;
-        Ok(Logs { folder: Some(folder.to_owned()), logs, restored, superseded })
+        blocking(move || {
+            let restored = Note::read(&folder.path)?;
+            let superseded = Superseded::read(&folder);
+            for scope in Scope::ALL {
+                folder.blocks(scope).trim().or_warn("the free blocks of tasks are not returned");
+            }
+            Ok(Logs { folder: Some(folder), logs, restored, superseded })
+        })
+        .await
     }
 }
 
@@ -112,11 +121,12 @@ pub(crate) struct Leaders {
 
 impl Leaders {
     /// Resumes the voters of the logs. Nothing else happens before [`Leaders::run`].
-    pub(crate) async fn start(context: Context, found: Logs) -> Arc<Leaders> {
+    pub(crate) async fn start(mut context: Context, found: Logs) -> Arc<Leaders> {
         let Logs { folder, logs, restored, superseded } = found;
+        context.folder = folder;
         let context = Arc::new(context);
         let client = Arc::new(Client::new(Arc::clone(&context)));
-        let voters = Voters::new(Arc::clone(&context), folder, superseded, restored.is_some());
+        let voters = Voters::new(Arc::clone(&context), superseded, restored.is_some());
         let voters = Arc::new(voters);
         let recoveries = Arc::new(Recoveries::new(Arc::clone(&client), Arc::clone(&voters)));
         for (log, is_original) in logs {

@@ -5,6 +5,7 @@ use std::io;
 use knhk_mesh_core::admission::Verb;
 
 use crate::error::Stopped;
+use crate::protocol::tasks::TaskOutcome;
 use crate::protocol::{Answer, ClaimError, Outcome, Refusal};
 
 /// Why a command was not committed, or why that is not known.
@@ -71,6 +72,11 @@ pub(crate) enum RefusalCause {
     NotRevocable,
     #[error("only a voter or an admin merges a backup, except for a day after a recovery")]
     NotMergeable,
+    #[error("only an admin or a voter sets the budget of tasks")]
+    NotAdmin,
+    /// A caller before protocol version 4 is told that the table is full.
+    #[error("the disk of this leader is nearly full, so it adds no tasks")]
+    DiskFull { caller_reads_it: bool },
     /// A caller before protocol version 3 cannot read this refusal.
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
     NoRegionLeaders { caller_reads_it: bool },
@@ -99,7 +105,7 @@ pub(crate) enum RefusalCause {
     CandidateBehind,
     #[error("this voter is in another term")]
     OtherTerm,
-    #[error("the snapshot is too large")]
+    #[error("the snapshot does not fit on the disk of this node")]
     SnapshotTooLarge,
     #[error("the group is of another region, was replaced, or lacks the operator's signature")]
     GroupNotAccepted,
@@ -139,6 +145,9 @@ impl RefusalCause {
             Self::NoRegionLeaders { caller_reads_it } => {
                 caller_reads_it.then_some(Outcome::Refused(Refusal::NoRegionLeaders))
             }
+            Self::NotAdmin => Some(Outcome::Refused(Refusal::NotAdmin)),
+            Self::DiskFull { caller_reads_it: true } => Some(Outcome::Task(TaskOutcome::DiskFull)),
+            Self::DiskFull { .. } => Some(Outcome::Full),
             Self::RegionMoves => Some(Outcome::Elsewhere),
             Self::Outdated { .. } => Some(Outcome::Outdated),
             _ => None,

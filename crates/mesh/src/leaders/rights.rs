@@ -44,6 +44,8 @@ pub(super) fn error_of(request: &TaskRequest, refusal: Refusal) -> ClaimError {
         }
         Refusal::NotRevocable => ClaimError::NotRevocable,
         Refusal::NoRegionLeaders => ClaimError::NoRegionLeaders,
+        // It answers no request about a queue.
+        Refusal::NotAdmin => ClaimError::Unavailable,
         Refusal::NotMergeable => ClaimError::Invalid(
             "only a voter or an admin merges a backup, except for a day after a recovery",
         ),

@@ -9,7 +9,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::NodeKey;
 
 /// How long a leader holds the long poll of an idle worker.
-pub(super) const LONG_POLL: Duration = Duration::from_secs(10);
+pub(crate) const LONG_POLL: Duration = Duration::from_secs(10);
 /// A worker that waits asks again after this time, which shows that it is still there.
 pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How often a leader checks its group and the members.

@@ -8,6 +8,7 @@ use knhk_mesh_core::config::is_name;
 
 use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest};
 use crate::protocol::merge::MergeItem;
+use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
@@ -85,7 +86,10 @@ fn check_payload(payload: &Payload) -> Checked {
 }
 
 /// Checks all of a new task except the length of its body.
-pub(crate) fn check_spec(TaskSpec { id, after, max_attempts, limit, .. }: &TaskSpec) -> Checked {
+pub(crate) fn check_spec(
+    TaskSpec { id, after, max_attempts, limit, options, .. }: &TaskSpec,
+) -> Checked {
+    require(options.is_valid(), "the options of a task have up to 4,096 bytes, and no tag twice")?;
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(
         TIME_LIMIT_RANGE.contains(limit),
@@ -96,6 +100,13 @@ pub(crate) fn check_spec(TaskSpec { id, after, max_attempts, limit, .. }: &TaskS
         "a task names up to 256 dependencies; the batch `part` stands for part-1, part-2 and so on",
     )?;
     after.iter().chain([id]).try_for_each(|id| check_id(id))
+}
+
+pub(crate) fn check_budget(budget: Size) -> Checked {
+    require(
+        Size::MIN_BUDGET.fits(budget) && budget.fits(Size::MAX_BUDGET),
+        "a budget has 1 MiB to 4 TiB, and 600 to 1,073,741,824 tasks",
+    )
 }
 
 pub(crate) fn check_delay(delay: Duration) -> Checked {

@@ -1,5 +1,5 @@
-//! Waits for a change of the table at the node that leads. Other nodes have to poll, because the
-//! protocol has a long poll only for workers.
+//! Waits for changes of claims at the node that leads. Other nodes have to poll, because the
+//! protocol has long polls only for tasks.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -47,16 +47,6 @@ async fn until_own_table(
         }
     }
     false
-}
-
-/// Waits until a task is finished or forgotten. Returns false as soon as this node does not
-/// lead the group of its queue.
-pub(crate) async fn until_finished(voters: &Voters, queue: &Name, id: &str) -> bool {
-    let is_finished = |table: &Table| {
-        let task = table.tasks.queue(queue).and_then(|queue| queue.find_shown(id));
-        task.is_none_or(|task| task.state().is_finished())
-    };
-    until_own_table(voters, &queue.region, &is_finished).await
 }
 
 /// Sends changes until nobody reads them or the node stops.

@@ -75,7 +75,7 @@ pub(crate) type Gauge = Box<dyn Fn() -> (usize, usize) + Send + Sync>;
 pub(crate) struct Monitor {
     leaders: Arc<Leaders>,
     agents: Arc<Agents>,
-    blobs: Arc<Blobs>,
+    pub(crate) blobs: Arc<Blobs>,
     spans: Arc<Spans>,
     pub(crate) counters: work::Counters,
     /// The semaphores that limit a gateway's connections and streams, and their limits.

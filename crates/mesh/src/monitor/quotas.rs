@@ -62,19 +62,25 @@ pub(super) fn all(
     all
 }
 
-fn of_tasks(scope: Scope, quotas: &GroupQuotas, names: &Names<'_>) -> [Quota; 3] {
+fn of_tasks(scope: Scope, quotas: &GroupQuotas, names: &Names<'_>) -> Vec<Quota> {
     let quota = |kind, Use { used, limit }| Quota::of_u64(kind, (used, limit));
     let mut tasks = quota(QuotaKind::Tasks(scope), quotas.tasks);
-    if tasks.is_short() {
+    let mut count = quota(QuotaKind::TaskCount(scope), quotas.task_count);
+    if tasks.is_short() || count.is_short() {
         // The name comes from the leader, which must not be able to inject free text.
         let queue = &quotas.fullest_queue;
         let queue = if is_name(queue) { &queue[..] } else { "?" };
         let author =
             quotas.fullest_author.map(|node| format!("of {} ", name_of(names, &NodeId(node))));
         tasks.whose = format!("{}in the queue {queue}", author.unwrap_or_default());
+        count.whose.clone_from(&tasks.whose);
     }
     let queues = quota(QuotaKind::Queues(scope), quotas.queues);
-    [tasks, queues, quota(QuotaKind::FinishedTasks(scope), quotas.finished)]
+    let mut all = vec![tasks, queues, quota(QuotaKind::FinishedTasks(scope), quotas.finished)];
+    if quotas.budget.is_some() {
+        all.extend([count, quota(QuotaKind::FinishedTaskCount(scope), quotas.finished_count)]);
+    }
+    all
 }
 
 /// The problem that members differ in the setting `small_room`.

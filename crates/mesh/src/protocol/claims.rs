@@ -7,8 +7,9 @@ use knhk_mesh_core::error::{MissingRight, in_words};
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::quotas::Size;
 use super::renewals::Renewals;
-use super::tasks::{Part, TaskQuery, TaskRequest};
+use super::tasks::{TaskQuery, TaskRequest};
 use super::{Action, ClaimState, GroupId, Holder, Lease, Name, NodeKey};
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -39,6 +40,8 @@ pub(crate) enum Query {
     WorkerDisconnected { name: Name, holder: Holder, worker: u64 },
     /// Renews many leases of the sender. Since version 4.
     Renew(Renewals),
+    /// Sets the budget of the table in the scope of a name. Since version 4.
+    SetBudget { name: Name, budget: Size },
 }
 
 /// One of the actions of a [`Query::Claims`].
@@ -55,23 +58,6 @@ pub(crate) struct Position {
     pub(crate) group: GroupId,
     /// The number of changes so far.
     pub(crate) changed: u64,
-}
-
-/// The claims in a backup.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SavedClaims {
-    /// When they were last known to be current, in milliseconds since 1970.
-    pub(crate) taken: u64,
-    pub(crate) leases: Vec<Lease>,
-    /// These are appended to the file separately, so that a backup without tasks keeps its format.
-    #[serde(skip)]
-    pub(crate) tasks: Vec<Part>,
-}
-
-impl SavedClaims {
-    pub(crate) fn count(&self) -> u64 {
-        self.leases.len() as u64
-    }
 }
 
 /// A claim as the leaders know it.

@@ -1,7 +1,5 @@
 //! Raft groups: their ids, their announcements to the mesh, and the calls between their voters.
 
-use std::io::Cursor;
-
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
@@ -10,13 +8,14 @@ use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::raft_runtime::RaftRuntime;
+use super::snapshot::SnapshotData;
 use super::{Batch, Import, Outcome, VoterAddress, VoterId};
 
 pub(crate) use knhk_mesh_base::protocol::group_id::{GroupId, NodeKey};
 
 openraft::declare_raft_types!(
     pub(crate) Types: D = Batch, R = Vec<Outcome>, NodeId = VoterId, Node = NodeKey,
-    SnapshotData = Cursor<Vec<u8>>, AsyncRuntime = RaftRuntime
+    SnapshotData = SnapshotData, AsyncRuntime = RaftRuntime
 );
 
 /// A Raft term, and the voter that won it.

@@ -11,6 +11,7 @@ pub(crate) mod copies;
 mod groups;
 mod inbox;
 mod raft_runtime;
+pub(crate) mod snapshot;
 pub(crate) mod streams;
 pub(crate) mod survey;
 pub(crate) mod typed;
@@ -19,7 +20,7 @@ use std::net::SocketAddr;
 
 pub use agents::{Agent, AgentState, Filter};
 pub use claims::{ClaimError, ClaimInfo};
-pub(crate) use claims::{ClaimRequest, Position, Query, SavedClaims};
+pub(crate) use claims::{ClaimRequest, Position, Query};
 pub use groups::Group;
 pub(crate) use groups::{
     Announcement, GroupId, NodeKey, Rpc, Seat, SeatState, StopOutcome, Term, Types,
@@ -31,7 +32,8 @@ use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
-    VoterId, attempts, changes, encode, inspection, merge, quotas, renewals, signatures, tasks,
+    VoterId, attempts, changes, encode, inspection, merge, options, quotas, renewals, results,
+    signatures, tasks,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
@@ -128,6 +130,11 @@ pub(crate) enum Request {
     /// From a leader to a voter or learner: whether it has the long bodies and results of the
     /// entries up to this index.
     HasContents { voter: VoterId, applied: u64 },
+    /// From any member to the node of a worker: a long poll that returns when [`Request::LiveLog`]
+    /// would have output, or after ten seconds.
+    WaitForLog { queue: Name, fence: u64, offsets: [u64; 2] },
+    /// From any member to any other: which of these blobs of tasks it has, by hash and size.
+    HoldsBlobs { region: String, blobs: Vec<([u8; 32], u64)> },
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -196,4 +203,6 @@ pub(crate) enum Answer {
     Usage(Usage),
     LogComparison(Box<copies::LogComparison>),
     GroupQuotas(Box<quotas::GroupQuotas>),
+    /// One for each blob of a [`Request::HoldsBlobs`].
+    Held(Vec<bool>),
 }

@@ -15,8 +15,9 @@ use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
-use super::quotas::{GroupQuotas, Use};
+use super::quotas::{GroupQuotas, Size, Use};
 use super::renewals::Renewals;
+use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::{
@@ -129,6 +130,14 @@ pub(crate) fn seen_at() -> Typed<SocketAddr> {
 
 pub(crate) fn live_log(queue: Name, fence: u64, offsets: [u64; 2]) -> Typed<Box<Logs>> {
     typed!(Request::LiveLog { queue, fence, offsets }, Answer::LiveLog(tails) => tails)
+}
+
+pub(crate) fn wait_for_log(queue: Name, fence: u64, offsets: [u64; 2]) -> Typed<()> {
+    typed!(Request::WaitForLog { queue, fence, offsets }, Answer::Yes => ())
+}
+
+pub(crate) fn holds_blobs(region: String, blobs: Vec<([u8; 32], u64)>) -> Typed<Vec<bool>> {
+    typed!(Request::HoldsBlobs { region, blobs }, Answer::Held(held) => held)
 }
 
 // Requests about Raft groups.
@@ -256,6 +265,10 @@ pub(crate) fn group_quotas(name: Name, node: NodeKey) -> Typed<GroupQuotas, Quer
     typed!(Query::GroupQuotas { name, node }, Answer::GroupQuotas(quotas) => *quotas)
 }
 
+pub(crate) fn set_budget(name: Name, budget: Size) -> Typed<Outcome, Query> {
+    typed!(Query::SetBudget { name, budget }, Answer::Outcome(outcome) => outcome)
+}
+
 // Queries about a queue.
 
 /// `query` is one of those that are answered with counts.
@@ -309,6 +322,15 @@ pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<ContentUse, TaskQuery> {
     let query = TaskQuery::InUse(contents);
     typed!(query, Answer::TaskReply(TaskReply::InUse(reply)) => reply)
+}
+
+pub(crate) fn finished(after: Option<LogTime>) -> Typed<FinishedIds, TaskQuery> {
+    typed!(TaskQuery::Finished { after }, Answer::TaskReply(TaskReply::Finished(ids)) => ids)
+}
+
+pub(crate) fn results(query: ResultQuery) -> Typed<ResultPage, TaskQuery> {
+    let query = TaskQuery::Results(Box::new(query));
+    typed!(query, Answer::TaskReply(TaskReply::Results(page)) => *page)
 }
 
 /// `query` is one of those that are answered with events.

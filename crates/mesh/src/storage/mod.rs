@@ -2,6 +2,7 @@
 //! nothing.
 
 pub mod backup;
+pub(crate) mod block_file;
 pub(crate) mod restored;
 
 #[doc(hidden)]

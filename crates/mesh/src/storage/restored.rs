@@ -1,15 +1,23 @@
-//! The claims and tasks in a backup, and their encoding in the file `restored`.
+//! The claims and tasks in a backup, and their encoding in the file `restored`. The tasks stay in a
+//! file, and are read part by part.
 
+use std::fs::File;
+use std::io::{self, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 pub(crate) use knhk_mesh_store::restored::FILE;
-use knhk_mesh_store::restored::NoteFile;
+use knhk_mesh_store::restored::{self, NoteHead};
+use knhk_mesh_table::Decoder;
 use serde::{Deserialize, Serialize};
 
-use crate::fs::StoreError;
-use crate::protocol::SavedClaims;
+use crate::fs::{StoreError, new_file};
+use crate::protocol::tasks::Part;
+use crate::protocol::{Lease, encode};
 
-/// What a backup holds besides records and files. [`NoteFile`] depends on the order of the fields.
+/// What a backup holds besides records and files. [`NoteHead`] depends on the order of the fields.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Note {
     /// Whether its node was the only member.
@@ -17,29 +25,103 @@ pub(crate) struct Note {
     pub(crate) claims: Option<SavedClaims>,
 }
 
-impl Note {
-    pub(crate) fn to_file(&self) -> NoteFile {
-        // Encoding fails only for sequences of unknown length, and this type has none.
-        let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
-        if let Some(saved) = self.claims.as_ref().filter(|saved| !saved.tasks.is_empty()) {
-            bytes = postcard::to_extend(&saved.tasks, bytes).unwrap_or_default();
-        }
-        NoteFile::new(self.was_alone, self.claims.as_ref().map(SavedClaims::count), bytes)
+/// The claims in a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedClaims {
+    /// When they were last known to be current, in milliseconds since 1970.
+    pub(crate) taken: u64,
+    pub(crate) leases: Vec<Lease>,
+    /// These are appended to the file separately, so that a backup without tasks keeps its format.
+    #[serde(skip)]
+    pub(crate) tasks: SavedTasks,
+}
+
+/// Parts of queues in a file. A clone keeps the parts that there were.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct SavedTasks {
+    bytes: FileRange,
+    parts: u64,
+}
+
+#[derive(Clone, Default, Debug)]
+struct FileRange {
+    file: Option<Arc<File>>,
+    range: Range<u64>,
+}
+
+impl Read for FileRange {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let Some(file) = &self.file else { return Ok(0) };
+        let len = (self.range.end - self.range.start).min(into.len() as u64) as usize;
+        let len = file.read_at(&mut into[..len], self.range.start)?;
+        self.range.start += len as u64;
+        Ok(len)
+    }
+}
+
+impl SavedTasks {
+    /// Begins an empty list on the disk of `beside`.
+    pub(crate) fn create(beside: &Path) -> io::Result<Self> {
+        let file = Some(Arc::new(new_file::unnamed(beside)?));
+        Ok(SavedTasks { bytes: FileRange { file, range: 0..0 }, parts: 0 })
     }
 
-    fn decode(content: &[u8]) -> Option<Self> {
-        let (mut note, rest) = postcard::take_from_bytes::<Note>(content).ok()?;
-        if !rest.is_empty() {
-            note.claims.as_mut()?.tasks = postcard::from_bytes(rest).ok()?;
+    /// Appends a part, which takes no sync.
+    pub(crate) fn push(&mut self, part: &Part) -> io::Result<()> {
+        let FileRange { file, range } = &mut self.bytes;
+        let bytes = encode(part);
+        file.as_ref().ok_or(io::ErrorKind::NotFound)?.write_all_at(&bytes, range.end)?;
+        range.end += bytes.len() as u64;
+        self.parts += 1;
+        Ok(())
+    }
+
+    /// Reads the parts from the disk.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = io::Result<Part>> + Send + use<> {
+        let mut from = Decoder::new(self.bytes.clone());
+        (0..self.parts).map(move |_| from.value())
+    }
+
+    /// Those of one region.
+    pub(crate) fn parts_of(
+        &self,
+        region: &str,
+    ) -> impl Iterator<Item = io::Result<Part>> + Send + use<> {
+        let region = region.to_owned();
+        self.parts().filter(move |part| !part.as_ref().is_ok_and(|it| it.queue.region != region))
+    }
+}
+
+impl Note {
+    pub(crate) fn head(&self) -> NoteHead {
+        let claims = self.claims.as_ref().map(|saved| saved.leases.len() as u64);
+        NoteHead { was_alone: self.was_alone, claims }
+    }
+
+    /// The content of the file.
+    pub(crate) fn content(&self) -> impl Read + use<> {
+        let tasks = self.claims.as_ref().map(|saved| saved.tasks.clone()).unwrap_or_default();
+        let count = if tasks.parts > 0 { encode(&tasks.parts) } else { Vec::new() };
+        io::Cursor::new([encode(self), count].concat()).chain(tasks.bytes)
+    }
+
+    fn decode(mut content: FileRange) -> io::Result<Self> {
+        let mut from = Decoder::new(content.clone());
+        let mut note: Note = from.value()?;
+        if !from.is_at_end()? {
+            let parts = from.value()?;
+            content.range.start += from.position();
+            let tasks = SavedTasks { bytes: content, parts };
+            tasks.parts().try_for_each(|part| part.map(drop))?;
+            note.claims.as_mut().ok_or(io::ErrorKind::InvalidData)?.tasks = tasks;
         }
-        Some(note)
+        Ok(note)
     }
 
     /// Reads the file in `folder`, if there is one. Blocks on the disk.
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, StoreError> {
-        let Some(file) = NoteFile::read(folder)? else { return Ok(None) };
-        let note = Self::decode(file.content());
-        note.map(Some)
-            .ok_or_else(|| super::damaged(&folder.join(FILE), &"its claims are malformed"))
+        let Some((file, range)) = restored::open(folder)? else { return Ok(None) };
+        let note = Self::decode(FileRange { file: Some(Arc::new(file)), range });
+        note.map(Some).map_err(|_| super::damaged(&folder.join(FILE), &"its claims are malformed"))
     }
 }

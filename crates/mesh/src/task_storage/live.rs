@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::protocol::Name;
 use crate::protocol::attempts::{Logs, MAX_LOG, Tail};
@@ -57,7 +58,10 @@ impl Buffer {
 }
 
 #[derive(Default)]
-pub(crate) struct LiveLogs(Mutex<BTreeMap<AttemptKey, [Buffer; 2]>>);
+pub(crate) struct LiveLogs {
+    attempts: Mutex<BTreeMap<AttemptKey, [Buffer; 2]>>,
+    written: Notify,
+}
 
 impl LiveLogs {
     /// Appends to one stream. Returns whether the attempt is new, or `None` if there are too many.
@@ -68,27 +72,39 @@ impl LiveLogs {
         offset: u64,
         bytes: &[u8],
     ) -> Option<bool> {
-        let mut all = self.0.lock();
+        let mut all = self.attempts.lock();
         let is_new = !all.contains_key(key);
         if is_new && all.len() >= MAX_ATTEMPTS {
             return None;
         }
         all.entry(key.clone()).or_default()[stream].write(offset, bytes);
+        self.written.notify_waiters();
         Some(is_new)
+    }
+
+    /// Returns when a stream of the attempt is longer than its offset.
+    pub(crate) async fn until_written(&self, key: &AttemptKey, [out, err]: [u64; 2]) {
+        loop {
+            let written = self.written.notified();
+            if self.ends(key).is_some_and(|ends| ends[0] > out || ends[1] > err) {
+                return;
+            }
+            written.await;
+        }
     }
 
     /// Both streams from these positions on, or from the first ones that are still kept.
     pub(crate) fn read(&self, key: &AttemptKey, [out, err]: [u64; 2]) -> Option<Logs> {
-        self.0.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
+        self.attempts.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
     }
 
     /// The lengths of both streams, if the attempt has output.
     pub(crate) fn ends(&self, key: &AttemptKey) -> Option<[u64; 2]> {
-        self.0.lock().get(key).map(|buffers| buffers.each_ref().map(Buffer::end))
+        self.attempts.lock().get(key).map(|buffers| buffers.each_ref().map(Buffer::end))
     }
 
     pub(crate) fn remove(&self, key: &AttemptKey) {
-        self.0.lock().remove(key);
+        self.attempts.lock().remove(key);
     }
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Excluded;
 use super::merge::EventChunk;
+use super::quotas::Size;
 use super::renewals::Renewals;
 use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
 use super::{NodeKey, VoterId};
@@ -208,6 +209,8 @@ pub enum Command {
     Events(EventChunk),
     /// Renews many leases of one node.
     Renew(Renewals),
+    /// Sets the budget of the tasks.
+    Budget(Size),
 }
 
 impl Command {
@@ -272,6 +275,8 @@ pub enum Refusal {
     NoRegionLeaders,
     /// The sender may not merge a backup into this group.
     NotMergeable,
+    /// The sender is neither an admin nor a voter. Since version 4.
+    NotAdmin,
 }
 
 /// An entry of the log.

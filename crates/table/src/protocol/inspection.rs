@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
@@ -125,10 +126,12 @@ impl FailureGroup {
 }
 
 /// The largest groups of `failed`, the largest first.
-pub fn group_failures<'a>(failed: impl Iterator<Item = &'a Task>) -> Vec<FailureGroup> {
-    struct Counted<'a> {
+pub fn group_failures<T: Deref<Target = Task>>(
+    failed: impl Iterator<Item = T>,
+) -> Vec<FailureGroup> {
+    struct Counted<T> {
         count: u64,
-        first: &'a Task,
+        first: T,
     }
     let mut by_cause = BTreeMap::new();
     for task in failed {

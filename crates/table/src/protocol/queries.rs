@@ -6,6 +6,7 @@ use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
+use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::tasks::{Counts, Task, TaskState};
 
 /// A read-only query about a queue.
@@ -73,7 +74,7 @@ pub enum TaskQuery {
     Failures,
     /// The attempts of the last hour.
     LastHour,
-    /// A page of the events of tasks. Since version 4, like the next one.
+    /// A page of the events of tasks. Since version 4, like all that follow.
     TaskEvents {
         /// Only tasks with a greater number.
         after: u64,
@@ -82,6 +83,23 @@ pub enum TaskQuery {
     DoneEvents {
         /// The claims to look at.
         names: Vec<String>,
+    },
+    /// A long poll for the tasks that finish. It returns after ten seconds at the latest.
+    Finished {
+        /// Without a position, it returns the present one at once.
+        after: Option<LogTime>,
+    },
+    /// A page of finished tasks.
+    Results(Box<ResultQuery>),
+    /// A long poll for one task. It returns when an attempt has begun or ended, when the task is
+    /// finished or gone, and after ten seconds at the latest.
+    Attempt {
+        /// Its id.
+        id: String,
+        /// The fence that the asker has seen.
+        fence: u64,
+        /// The state that the asker has seen.
+        state: TaskState,
     },
 }
 
@@ -92,6 +110,7 @@ impl TaskQuery {
         match self {
             Counts | Wait { .. } | Queues | Tasks { .. } | Task { .. } | Sample => 2,
             Self::TaskEvents { .. } | Self::DoneEvents { .. } => 4,
+            Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             _ => 3,
         }
     }
@@ -146,6 +165,10 @@ pub enum TaskReply {
     LastHour(Box<LastHour>),
     /// A page of the events of tasks or of done claims.
     Events(Vec<EventRow>),
+    /// The tasks that have finished.
+    Finished(FinishedIds),
+    /// A page of finished tasks.
+    Results(Box<ResultPage>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -1,4 +1,6 @@
-//! What a leader tells a member about its shares of the group's capacity. Since version 4.
+//! The budget of a table, and what a leader tells a member about its shares. Since version 4.
+
+use std::ops::{Add, Sub};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +15,61 @@ pub struct Use<T = u64> {
     pub limit: T,
 }
 
+impl Use {
+    /// Whether a greater part of its limit is in use.
+    pub fn is_fuller_than(self, other: Use) -> bool {
+        u128::from(self.used) * u128::from(other.limit)
+            > u128::from(other.used) * u128::from(self.limit)
+    }
+}
+
+/// What tasks take, or may take.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Size {
+    /// Their bytes, without long bodies, results and logs.
+    pub bytes: u64,
+    /// Their number. Eight dependencies, or one on a batch, count as a further task.
+    pub tasks: u64,
+}
+
+impl Size {
+    /// One queue of one node can take a sixth of a budget for its unfinished tasks.
+    pub const DEFAULT_BUDGET: Size = Size { bytes: 15 << 30, tasks: 6 << 20 };
+    /// The smallest budget. A queue still takes the longest task.
+    pub const MIN_BUDGET: Size = Size { bytes: 1 << 20, tasks: 600 };
+    /// The largest budget.
+    pub const MAX_BUDGET: Size = Size { bytes: 1 << 42, tasks: 1 << 30 };
+
+    /// Whether both numbers are within `limit`.
+    pub const fn fits(self, limit: Size) -> bool {
+        self.bytes <= limit.bytes && self.tasks <= limit.tasks
+    }
+
+    pub(crate) fn map(self, of: impl Fn(u64) -> u64) -> Size {
+        Size { bytes: of(self.bytes), tasks: of(self.tasks) }
+    }
+
+    pub(crate) fn zip(self, other: Size, of: impl Fn(u64, u64) -> u64) -> Size {
+        Size { bytes: of(self.bytes, other.bytes), tasks: of(self.tasks, other.tasks) }
+    }
+}
+
+impl Add for Size {
+    type Output = Size;
+
+    fn add(self, other: Size) -> Size {
+        self.zip(other, u64::saturating_add)
+    }
+}
+
+impl Sub for Size {
+    type Output = Size;
+
+    fn sub(self, other: Size) -> Size {
+        self.zip(other, u64::saturating_sub)
+    }
+}
+
 /// The quotas of one node in a group. The leader's own report has the fullest shares of all nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupQuotas {
@@ -20,7 +77,9 @@ pub struct GroupQuotas {
     pub claims: Use<u32>,
     /// The bytes of unfinished tasks in the queue that is closest to its limit.
     pub tasks: Use,
-    /// The name of that queue.
+    /// Their number in the queue that is closest to that limit.
+    pub task_count: Use,
+    /// The name of the fuller of these queues.
     pub fullest_queue: String,
     /// The node that added these tasks, if it is known.
     pub fullest_author: Option<NodeKey>,
@@ -28,4 +87,10 @@ pub struct GroupQuotas {
     pub queues: Use,
     /// The bytes of all finished tasks; 0 for a node that has none.
     pub finished: Use,
+    /// Their number.
+    pub finished_count: Use,
+    /// What all tasks of the table take.
+    pub used: Size,
+    /// What they may take; `None` while the table has the fixed capacities of version 3.
+    pub budget: Option<Size>,
 }

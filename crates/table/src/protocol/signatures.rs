@@ -15,6 +15,7 @@ const MAX_PATH: usize = 4;
 const MAX_LEAVES: usize = 1 << MAX_PATH;
 const ROOT: &[u8] = b"knhk-mesh work v1\0";
 const TASK: Hash = domain("knhk-mesh task v1");
+const TASK_WITH_OPTIONS: Hash = domain("knhk-mesh task v2");
 const ATTEMPT: Hash = domain("knhk-mesh attempt v1");
 const RESULT: Hash = domain("knhk-mesh result v1");
 const DEPENDENCIES: Hash = domain("knhk-mesh after v1");
@@ -61,11 +62,14 @@ impl Signature {
 
     /// The hash of all that decides what runs.
     pub fn leaf_of_task(&self, queue: &Name, spec: &TaskSpec, agent: &str, priority: i32) -> Hash {
-        let TaskSpec { id, body, after: _, max_attempts, limit, trace } = spec;
+        let TaskSpec { id, body, after: _, max_attempts, limit, trace, options } = spec;
         let Signature { dependencies, file, .. } = self;
         let fields =
             (queue, id, body, max_attempts, limit, trace, agent, priority, dependencies, file);
-        hash(&TASK, &fields)
+        match options.is_empty() {
+            true => hash(&TASK, &fields),
+            false => hash(&TASK_WITH_OPTIONS, &(fields, options)),
+        }
     }
 
     /// The hash of `result` as the answer to `attempt`, which [`hash_of_attempt`] computes.
@@ -156,6 +160,7 @@ mod tests {
 
     fn spec(id: usize) -> TaskSpec {
         TaskSpec {
+            options: Default::default(),
             id: id.to_string(),
             body: "b".into(),
             after: vec!["x".into()],

@@ -11,8 +11,9 @@ use super::attempts::{
 use super::merge::{Merge, MergeItem, MergeOutcome};
 pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
+pub use super::spec::TaskSpec;
 pub use super::task::{Status, Task};
-use super::{Action, Holder, Name, StoredName, TraceContext};
+use super::{Action, Holder, Name, StoredName};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
@@ -155,32 +156,6 @@ pub mod byte_string {
     }
 }
 
-/// The immutable part of a task, as it was added.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TaskSpec {
-    /// Unique in its queue.
-    pub id: String,
-    /// What a worker gets.
-    pub body: Payload,
-    /// The ids of earlier tasks of the same queue, so there can be no cycle.
-    pub after: Vec<String>,
-    /// The task fails when this many attempts have failed.
-    pub max_attempts: u32,
-    /// The longest time of one attempt.
-    pub limit: Duration,
-    /// In a box, because most tasks have none.
-    pub trace: Option<Box<TraceContext>>,
-}
-
-impl TaskSpec {
-    /// An estimate of its encoded length in bytes.
-    pub fn weight(&self) -> usize {
-        let after: usize = self.after.iter().map(|id| id.len() + 2).sum();
-        let trace = if self.trace.is_some() { size_of::<TraceContext>() } else { 0 };
-        24 + self.id.len() + self.body.weight() + after + trace
-    }
-}
-
 /// A chunk of the tasks of one queue.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Part {
@@ -293,9 +268,13 @@ pub enum TaskOp {
 
 impl TaskOp {
     /// The protocol version that has it.
-    pub const fn version(&self) -> u8 {
+    pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
+        let has_options = |spec: &TaskSpec| !spec.options.is_empty();
         match self {
+            Add(specs) if specs.iter().any(has_options) => 4,
+            TaskOp::Submit(tasks) if tasks.iter().any(|task| has_options(&task.spec)) => 4,
+            TaskOp::Merge(tasks) if tasks.iter().any(|task| has_options(&task.spec)) => 4,
             Add(_) | Take { .. } | GiveBack | Act { .. } | Clear => 2,
             Paths { .. } | DoneFor(_) | Reopen => 2,
             TaskOp::MergeCopy(_) => 4,
@@ -447,8 +426,10 @@ pub enum TaskOutcome {
         /// Those of its queue.
         counts: Counts,
     },
-    /// One for each item of a [`TaskOp::MergeCopy`].
+    /// One for each item of a [`TaskOp::MergeCopy`]. Since version 4, like the next one.
     Merged(Vec<MergeOutcome>),
+    /// The leader adds no tasks, because its disk is nearly full.
+    DiskFull,
 }
 
 /// How many tasks of a queue are in each state.

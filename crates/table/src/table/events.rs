@@ -3,22 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use super::Table;
 use crate::protocol::merge::{EventChunk, EventId, EventRow, Events, Reopening};
 use crate::protocol::{ClaimState, Name, PAGE};
-use crate::tasks::events::Cursor;
 
 /// The most reopened claims that are remembered. A merge may mark an older one as done again.
 const MAX_REOPENED: usize = 16_384;
-
-/// The end of a snapshot of version 4. An older release ignores it.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Version4 {
-    cursor: Cursor,
-    chunks: Vec<EventChunk>,
-}
 
 #[derive(Clone, Default, Debug)]
 pub(super) struct ClaimEvents {
@@ -65,19 +55,8 @@ impl Table {
         self.tasks.events().contains(event)
     }
 
-    pub(super) fn version_4(&self) -> Option<Version4> {
-        let events = self.tasks.events();
-        events
-            .is_on()
-            .then(|| Version4 { cursor: events.cursor, chunks: self.event_chunks(|_| true) })
-    }
-
-    pub(super) fn restore_events(&mut self, Version4 { cursor, chunks }: Version4) {
-        self.tasks.events_mut().cursor = cursor;
-        chunks.into_iter().for_each(|chunk| self.import_events(chunk));
-    }
-
-    pub(super) fn event_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
+    /// The events of the claims of the regions that are wanted.
+    pub(super) fn claim_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
         fn pages<T: Copy>(
             all: &BTreeMap<Name, T>,
             is_wanted: impl Fn(&str) -> bool,
@@ -87,8 +66,7 @@ impl Table {
             wanted.chunks(PAGE).map(<[_]>::to_vec).collect()
         }
         let ClaimEvents { done, reopened } = &self.claim_events;
-        let mut chunks = self.tasks.event_chunks(&is_wanted);
-        chunks.extend(pages(done, &is_wanted).into_iter().map(EventChunk::Done));
+        let mut chunks = Vec::from_iter(pages(done, &is_wanted).into_iter().map(EventChunk::Done));
         chunks.extend(pages(reopened, &is_wanted).into_iter().map(EventChunk::Reopened));
         chunks
     }

@@ -12,6 +12,7 @@ use crate::protocol::merge::{
 };
 use crate::protocol::tasks::TaskOutcome;
 use crate::protocol::{ClaimState, Holder, Lease, Name, Outcome};
+use crate::tasks::difference::Difference;
 use crate::tasks::journal::Note;
 use crate::tasks::merge::{Step, derived_id};
 
@@ -149,9 +150,9 @@ impl Table {
         }
     }
 
-    /// The tasks of the queue `name` that differ from `theirs`, which the group has listed.
-    pub fn task_items(&self, name: &Name, theirs: &[EventRow]) -> Vec<MergeItem> {
-        self.tasks.task_items(name, theirs, self.clock)
+    /// Begins to compare the queue `name` with that of the group.
+    pub fn difference(&self, name: &Name) -> Difference<'_> {
+        Difference::new(&self.tasks, name, self.clock)
     }
 
     /// The done claims of `region`, as items of a merge.

@@ -136,6 +136,7 @@ mod tests {
         let request =
             |holder, op| Command::TaskRequest(TaskRequest { name: name("q"), holder, op });
         let spec = |id: u64| TaskSpec {
+            options: Default::default(),
             id: id.to_string(),
             body: "".into(),
             after: Vec::new(),

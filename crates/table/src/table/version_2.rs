@@ -6,77 +6,19 @@
 
 use std::time::Duration;
 
-use super::events::Version4;
 use super::{MAX_CLAIMS, Table};
-use crate::protocol::tasks::{Counts, Part, Task, TaskOp, TaskQuery, TaskReply, TaskRequest};
+use crate::protocol::tasks::{Counts, TaskOp, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{
-    Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, StoredLease, encode,
+    Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, StoredLease,
 };
-use crate::tasks::{Shared, Version3};
+use crate::tasks::Parts;
+use crate::tasks::events::task_chunks;
 
-/// A cheap copy of a table, which can be encoded without holding the table's lock.
-pub struct Frozen {
-    claims: Vec<u8>,
-    tasks: Option<Shared>,
-    version_3: Option<Version3>,
-    version_4: Option<Version4>,
-}
-
-impl Frozen {
-    /// Encodes the fields of version 1, then the tasks, and then the additions of later versions.
-    pub fn encode(self) -> Vec<u8> {
-        let Frozen { mut claims, tasks: Some(all), version_3, version_4 } = self else {
-            return self.claims;
-        };
-        let all: Vec<(&Name, Vec<&Task>)> = all
-            .iter()
-            .map(|(name, tasks)| (name, tasks.iter().map(|task| &**task).collect()))
-            .collect();
-        claims.reserve(all.iter().flat_map(|(_, tasks)| tasks).map(|task| task.weight()).sum());
-        // Encoding fails only for sequences of unknown length.
-        let mut bytes = postcard::to_extend(&all, claims).unwrap_or_default();
-        bytes.extend(version_3.iter().flat_map(encode));
-        bytes.extend(version_4.iter().flat_map(encode));
-        bytes
-    }
-}
+/// The commands that fill the table of a new group. They are read when they are needed. If a task
+/// cannot be read, they end before the one that opens the table.
+pub type Commands = Box<dyn Iterator<Item = Command> + Send + Sync>;
 
 impl Table {
-    /// Copies the table for a snapshot.
-    pub fn freeze(&self) -> Frozen {
-        let tasks = self.is_version_2.then(|| self.tasks.share());
-        Frozen {
-            claims: encode(self),
-            tasks,
-            version_3: self.tasks.version_3(),
-            version_4: self.version_4(),
-        }
-    }
-
-    /// Reads what [`Frozen::encode`] has written, in this or an earlier protocol version.
-    pub fn decode(bytes: &[u8]) -> postcard::Result<Table> {
-        let (mut table, rest) = postcard::take_from_bytes::<Table>(bytes)?;
-        for lease in table.leases.values().filter(|lease| lease.state == ClaimState::Done) {
-            *table.done_by_node.entry(lease.holder.node).or_default() += 1;
-            table.done += 1;
-        }
-        let held = table.leases.values().filter(|lease| lease.state != ClaimState::Done);
-        table.by_fence = held.map(|lease| (lease.fence, lease.name.clone())).collect();
-        table.is_version_2 = !rest.is_empty();
-        if table.is_version_2 {
-            let (parts, rest): (Vec<Part>, _) = postcard::take_from_bytes(rest)?;
-            parts.into_iter().for_each(|part| table.tasks.import(part, Duration::ZERO));
-            if !rest.is_empty() {
-                let (version_3, rest) = postcard::take_from_bytes(rest)?;
-                table.tasks.restore(version_3);
-                if !rest.is_empty() {
-                    table.restore_events(postcard::from_bytes(rest)?);
-                }
-            }
-        }
-        Ok(table)
-    }
-
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
         match (self.tasks.events().is_on(), self.tasks.is_version_3()) {
@@ -202,6 +144,9 @@ impl Table {
     /// Answers a query about tasks, `elapsed` after the last batch.
     pub fn task_query(&self, name: &Name, task_query: &TaskQuery, elapsed: Duration) -> TaskReply {
         match task_query {
+            TaskQuery::Finished { after } => {
+                TaskReply::Finished(self.tasks.finished_ids(name, *after, self.clock))
+            }
             TaskQuery::ChangesBy(query) => self.changes_by(&name.region, query),
             TaskQuery::DoneEvents { names } => {
                 TaskReply::Events(self.done_events(&name.region, names))
@@ -216,33 +161,44 @@ impl Table {
     }
 
     /// The tasks of `region`, whose times count from the last batch.
-    pub fn tasks_of(&self, region: &str) -> Vec<Part> {
+    pub fn tasks_of(&self, region: &str) -> Parts {
         self.tasks.export(|of| of == region, self.clock)
     }
 
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
     /// all that this group decides about.
-    pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Vec<Command> {
-        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
-        let tasks = self.tasks.export(is_wanted, self.clock).into_iter().map(Command::Tasks);
-        tasks.chain(self.export(region, epoch).into_iter().map(Command::Import)).collect()
+    pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Commands {
+        self.commands_with(region, epoch, std::iter::empty())
     }
 
     /// The same for a group that replaces this one, and continues its events from the id `random`.
-    pub fn successor_commands(
+    pub fn successor_commands(&self, region: Option<&str>, epoch: u16, random: u64) -> Commands {
+        if self.version() < 4 {
+            return self.export_commands(region, epoch);
+        }
+        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |it| of == it);
+        let events = (self.tasks.range_chunks().into_iter())
+            .chain(task_chunks(self.tasks.share(is_wanted)))
+            .chain(self.claim_chunks(is_wanted));
+        let begin = [Command::Begin { random }].into_iter();
+        let begin = begin.chain(self.tasks.chosen_budget().map(Command::Budget));
+        self.commands_with(region, epoch, begin.chain(events.map(Command::Events)))
+    }
+
+    /// The tasks, the claims, `further` commands, and the one that opens the table.
+    fn commands_with(
         &self,
         region: Option<&str>,
         epoch: u16,
-        random: u64,
-    ) -> Vec<Command> {
-        let mut commands = self.export_commands(region, epoch);
-        if self.version() >= 4 {
-            let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |it| of == it);
-            let events = self.event_chunks(is_wanted).into_iter().map(Command::Events);
-            // The last command opens the table.
-            let opening = commands.pop();
-            commands.extend([Command::Begin { random }].into_iter().chain(events).chain(opening));
-        }
-        commands
+        further: impl Iterator<Item = Command> + Send + Sync + 'static,
+    ) -> Commands {
+        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
+        let tasks = self.tasks.export(is_wanted, self.clock).map(Command::Tasks);
+        let mut claims =
+            Vec::from_iter(self.export(region, epoch).into_iter().map(Command::Import));
+        let opening = claims.pop();
+        let fault = self.tasks.paging().fault.clone();
+        let all = tasks.chain(claims).chain(further).chain(opening);
+        Box::new(all.take_while(move |_| fault.check().is_ok()))
     }
 }

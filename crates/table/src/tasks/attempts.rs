@@ -47,8 +47,8 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn taken(&self, number: u64, detail: Detail) -> Outcome {
-        let Some(task) = self.queue.tasks.get(&number) else { return Outcome::Lost };
-        let mut seen = detail.of(task, self.clock);
+        let Some(task) = self.queue.tasks.get(number) else { return Outcome::Lost };
+        let mut seen = detail.of(&task, self.clock);
         seen.spec.after.clear();
         seen.details.after_batches.clear();
         Outcome::Task(TaskOutcome::Taken(Box::new(seen)))
@@ -65,8 +65,8 @@ impl QueueMut<'_> {
         let clock = self.clock;
         let unix_ms = self.totals.unix_ms(clock);
         let worker = worker_key(&holder, take.worker);
-        let beside = self.queue.held_by(worker).filter(|_| take.worker != 0);
-        let beside: Vec<_> = beside.take(2).map(|task| task.number).collect();
+        let beside = self.queue.numbers_held_by(worker).filter(|_| take.worker != 0);
+        let beside: Vec<_> = beside.take(2).collect();
         // If there are more, all of them are marked already.
         if let [only] = beside[..] {
             self.change(only, |task| {
@@ -103,9 +103,9 @@ impl QueueMut<'_> {
 
     pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
         let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
-        let Some(task) = self.queue.tasks.get(&number) else { return Outcome::Applied };
+        let Some(task) = self.queue.tasks.get(number) else { return Outcome::Applied };
         let fence = task.fence;
-        match is_prefetched(task) {
+        match is_prefetched(&task) {
             true => self.undo_prefetch(number),
             false => self.release(number),
         }
@@ -136,7 +136,7 @@ impl QueueMut<'_> {
         if matches!((&action, state), (Retry, Failed | Cancelled)) {
             return self.retry_for(number, by);
         }
-        if matches!(action, Renew(..) | Finish(..)) && self.can_resume(task) {
+        if matches!(action, Renew(..) | Finish(..)) && self.can_resume(&task) {
             self.change(number, resume);
             state = Held;
         }
@@ -182,7 +182,7 @@ impl QueueMut<'_> {
         if let Some(blocker) = self.blocker(number) {
             return Outcome::Task(TaskOutcome::Blocked { dependency: blocker });
         }
-        if self.queue.tasks.get(&number).is_some_and(|task| !self.has_room_to_retry(task)) {
+        if self.queue.tasks.get(number).is_some_and(|task| !self.has_room_to_retry(&task)) {
             return Outcome::Full;
         }
         self.note_managed(number, by.node);
@@ -227,11 +227,11 @@ impl QueueMut<'_> {
 
     /// The lease, the backoff or the delay of a task is over, or the retention of a hidden one.
     pub(super) fn on_timer(&mut self, number: u64) {
-        let Some(task) = self.queue.tasks.get(&number) else { return };
+        let Some(task) = self.queue.tasks.get(number) else { return };
         if task.is_hidden() {
-            return self.remove(number);
+            return drop(self.remove(number));
         }
-        if is_prefetched(task) {
+        if is_prefetched(&task) {
             return self.expire_prefetch(number);
         }
         match task.status {
@@ -257,7 +257,7 @@ impl QueueMut<'_> {
             task.status = Status::Waiting { not_before: Some(clock.saturating_add(pause)) };
             task.error = error;
         });
-        if self.queue.tasks.get(&number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
+        if self.queue.tasks.get(number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
         {
             self.finish(number, Failed, |_| ());
         } else {

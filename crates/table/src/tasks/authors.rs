@@ -1,23 +1,24 @@
 //! The signed tasks of a queue by their authors, for workers that take only those of some. The
 //! table verifies no signature: the node of each worker and reader does (ADR 0097).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::queue::{Queue, ReadyKey, ready_key};
-use super::queue_mut::{QueueMut, set};
+use super::queue_mut::QueueMut;
+use super::task_map::Place;
 use crate::protocol::attempts::TakeRequest;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::TaskState::{Done, Held};
 use crate::protocol::tasks::{Counts, Payload, Task, TaskAction};
 use crate::protocol::{Holder, NodeKey, Outcome};
+use crate::sorted::SortedSet;
 
 /// The unfinished tasks that one node has signed.
 #[derive(Clone, Default, Debug)]
 pub(super) struct OpenTasks {
     waiting: u64,
     held: u64,
-    ready: BTreeSet<ReadyKey>,
+    ready: SortedSet<ReadyKey>,
 }
 
 fn signer_of(task: &Task) -> Option<NodeKey> {
@@ -31,18 +32,17 @@ impl Queue {
         let open = self.by_author.entry(author).or_default();
         let count = if task.state() == Held { &mut open.held } else { &mut open.waiting };
         *count = if is_in { *count + 1 } else { *count - 1 };
-        set(&mut open.ready, ready_key(task), is_ready);
+        open.ready.set(ready_key(task), is_ready);
         if open.waiting + open.held == 0 {
             self.by_author.remove(&author);
         }
     }
 
     /// Marks a waiting task as ready, because its dependencies are done.
-    pub(super) fn mark_ready(&mut self, number: u64) {
-        let Some(task) = self.tasks.get(&number) else { return };
-        self.ready.insert(ready_key(task));
+    pub(super) fn mark_ready(&mut self, task: &Task) {
+        self.ready.set(ready_key(task), true);
         if let Some(open) = signer_of(task).and_then(|author| self.by_author.get_mut(&author)) {
-            open.ready.insert(ready_key(task));
+            open.ready.set(ready_key(task), true);
         }
     }
 
@@ -54,7 +54,7 @@ impl Queue {
     pub(super) fn candidates<'a>(&'a self, take: &'a TakeRequest) -> impl Iterator<Item = u64> {
         let all = take.authors.is_empty().then_some(&self.ready);
         let sets = all.into_iter().chain(self.open_of(&take.authors).map(|open| &open.ready));
-        let mut sets: Vec<_> = sets.map(|ready| ready.iter().peekable()).collect();
+        let mut sets: Vec<_> = sets.map(|ready| ready.keys().peekable()).collect();
         std::iter::from_fn(move || {
             let heads = sets.iter_mut().filter_map(|set| Some((set.peek().copied()?, set)));
             let (_, first) = heads.min_by_key(|(head, _)| *head)?;
@@ -91,10 +91,11 @@ impl QueueMut<'_> {
     ) -> Outcome {
         let open = self.queue.find(&id).filter(|task| task.state() != Done).map(|task| task.number);
         let outcome = self.act(id, by, TaskAction::Finish(fence, result));
-        let task = open.and_then(|number| self.queue.tasks.get_mut(&number));
-        if let Some(task) = task.filter(|task| task.state() == Done) {
+        let task = open.and_then(|number| self.queue.tasks.get(number));
+        if let Some(mut task) = task.filter(|task| task.state() == Done) {
             // No index or capacity depends on it.
-            Arc::make_mut(task).details.result_signature = Some(signature);
+            Arc::make_mut(&mut task).details.result_signature = Some(signature);
+            self.queue.tasks.put(task.number, Place::Memory(task), &mut self.totals.paging);
         }
         outcome
     }

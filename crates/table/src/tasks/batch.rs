@@ -1,38 +1,32 @@
 //! Dependencies on a batch. The batch `X` consists of the tasks `X-1`, `X-2` and so on, and a task
 //! waits for those that were added before it. Only batches with dependents have an index.
 
-use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use super::ids::batch_name;
 use super::queue::Queue;
-use super::queue_mut::set;
 use crate::protocol::tasks::{Task, TaskState};
-
-/// The name of the batch to which the task with this id belongs.
-pub(super) fn batch_name(id: &str) -> Option<&str> {
-    let (name, number) = id.rsplit_once('-')?;
-    (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(name)
-}
+use crate::sorted::SortedSet;
 
 /// The index of a batch, by task number.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Batch {
-    not_done: BTreeSet<u64>,
+    not_done: SortedSet<u64>,
     /// The members that failed or were cancelled.
-    failed: BTreeSet<u64>,
-    dependents: BTreeSet<u64>,
+    failed: SortedSet<u64>,
+    dependents: SortedSet<u64>,
 }
 
 impl Batch {
-    fn index(&mut self, member: &Task, is_in: bool) {
-        let has_failed = matches!(member.state(), TaskState::Failed | TaskState::Cancelled);
-        set(&mut self.not_done, member.number, is_in && member.state() != TaskState::Done);
-        set(&mut self.failed, member.number, is_in && has_failed);
+    fn index(&mut self, member: u64, state: TaskState, is_in: bool) {
+        let has_failed = matches!(state, TaskState::Failed | TaskState::Cancelled);
+        self.not_done.set(member, is_in && state != TaskState::Done);
+        self.failed.set(member, is_in && has_failed);
     }
 
     /// The first member that failed and the first that is not done, if they precede `dependent`.
     pub(super) fn blockers_of(&self, dependent: u64) -> impl Iterator<Item = u64> {
-        let firsts = self.failed.first().into_iter().chain(self.not_done.first());
+        let firsts = self.failed.first_key().into_iter().chain(self.not_done.first_key());
         firsts.copied().filter(move |member| *member < dependent)
     }
 
@@ -40,20 +34,13 @@ impl Batch {
     /// quadratic time when one batch waits for another.
     pub(super) fn affected_by(&self, member: &Task) -> impl Iterator<Item = u64> {
         let others = if member.state() == TaskState::Done { &self.not_done } else { &self.failed };
-        let next = others.iter().copied().find(|other| *other != member.number);
-        let later = self.dependents.range((Excluded(member.number), Unbounded)).copied();
+        let next = others.keys().find(|other| *other != member.number);
+        let later = self.dependents.keys_in((Excluded(member.number), Unbounded));
         later.take_while(move |dependent| next.is_none_or(|next| *dependent <= next))
     }
 }
 
 impl Queue {
-    pub(super) fn members<'a>(&'a self, batch: &'a str) -> impl Iterator<Item = &'a Task> {
-        // `:` follows the digits.
-        let ids = self.by_id.range(format!("{batch}-0")..format!("{batch}-:"));
-        let members = ids.filter(move |(id, _)| batch_name(id) == Some(batch));
-        members.filter_map(|(_, number)| self.tasks.get(number).map(AsRef::as_ref))
-    }
-
     pub(super) fn batch_of(&self, member: &Task) -> Option<&Batch> {
         self.batches.get(batch_name(&member.spec.id)?)
     }
@@ -62,19 +49,30 @@ impl Queue {
     pub(super) fn index_in_batch(&mut self, member: &Task, is_in: bool) {
         if let Some(batch) = batch_name(&member.spec.id).and_then(|name| self.batches.get_mut(name))
         {
-            batch.index(member, is_in);
+            batch.index(member.number, member.state(), is_in);
         }
+    }
+
+    /// Reads only the members that are hidden, because a batch can have a million.
+    fn index_of_batch(&self, name: &str) -> Batch {
+        let mut members = Vec::from_iter(self.members(name));
+        members.sort_unstable();
+        let mut batch = Batch::default();
+        for number in members {
+            let has_it = |state: &TaskState| self.by_state[*state as usize].contains(&number);
+            let state = TaskState::ALL.iter().copied().find(has_it);
+            if let Some(state) = state.or_else(|| Some(self.tasks.get(number)?.state())) {
+                batch.index(number, state, true);
+            }
+        }
+        batch
     }
 
     /// Registers a new task at the batches that it waits for.
     pub(super) fn add_to_batches(&mut self, dependent: &Task) {
         for name in &dependent.details.after_batches {
-            let mut batch = self.batches.remove(name).unwrap_or_else(|| {
-                let mut batch = Batch::default();
-                self.members(name).for_each(|member| batch.index(member, true));
-                batch
-            });
-            batch.dependents.insert(dependent.number);
+            let mut batch = self.batches.remove(name).unwrap_or_else(|| self.index_of_batch(name));
+            batch.dependents.set(dependent.number, true);
             self.batches.insert(name.clone(), batch);
         }
     }

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Tasks;
 use super::queue_mut::QueueMut;
+use super::task_map::{Slot, TaskMap};
 use crate::protocol::Name;
 use crate::protocol::merge::{EventChunk, EventId, EventRange, EventRow, Events};
+use crate::protocol::quotas::Size;
 
 /// The most ranges: two for each start of a leader, and one for each run of merged tasks. Beyond
 /// it, the shortest are forgotten. A later merge may then bring back their tasks, if they were
@@ -97,8 +99,9 @@ impl QueueMut<'_> {
     /// Gives a new event to a task. `note` stores its id, if it is more than the last one.
     pub(super) fn note_event(&mut self, number: u64, note: fn(&mut Events, EventId)) {
         let id = self.totals.events.next();
-        if id != 0 && self.queue.tasks.contains_key(&number) {
-            let events = self.queue.events.entry(number).or_default();
+        if id != 0
+            && let Some(events) = self.queue.tasks.events_mut(number)
+        {
             events.last = id;
             note(events, id);
         }
@@ -117,38 +120,54 @@ impl Tasks {
     /// Marks the table as one of version 4, and starts new sequences of ids.
     pub fn begin_events(&mut self, random: u64) {
         self.totals.origin_ms.get_or_insert(0);
+        // A backup and the move of a region bring their tasks without the budget.
+        if !self.events().is_on() && !self.size().fits(Size::DEFAULT_BUDGET) {
+            self.set_budget(Some(
+                self.size().map(|it| it / 2 * 3).zip(Size::DEFAULT_BUDGET, u64::max),
+            ));
+        }
         self.totals.events.begin(random);
     }
 
-    /// The known ranges, and the events of the tasks of the regions that are wanted.
-    pub(crate) fn event_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
-        let ranges = Vec::from_iter(
-            self.events().ranges.iter().map(|(&first, &last)| EventRange { first, last }),
-        );
-        let mut chunks =
-            Vec::from_iter(ranges.chunks(CHUNK).map(|it| EventChunk::Known(it.into())));
-        for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {
-            let all = Vec::from_iter(queue.events.iter().map(|(number, it)| (*number, *it)));
-            let chunk = |some: &[_]| EventChunk::Tasks { queue: name.clone(), events: some.into() };
-            chunks.extend(all.chunks(CHUNK).map(chunk));
-        }
-        chunks
+    /// The known ranges.
+    pub(crate) fn range_chunks(&self) -> Vec<EventChunk> {
+        let ranges = self.events().ranges.iter();
+        let ranges = Vec::from_iter(ranges.map(|(&first, &last)| EventRange { first, last }));
+        ranges.chunks(CHUNK).map(|some| EventChunk::Known(some.into())).collect()
     }
 
     pub(crate) fn import_events(&mut self, name: &Name, all: Vec<(u64, Events)>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
-        queue.events.extend(all.into_iter().filter(|(number, _)| queue.tasks.contains_key(number)));
+        for (number, events) in all {
+            queue.tasks.events_mut(number).into_iter().for_each(|own| *own = events);
+        }
     }
 
     /// A page of the events of the tasks whose numbers follow `after`.
     pub(super) fn event_rows(&self, name: &Name, after: u64) -> Vec<EventRow> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
-        let row = |(number, events): (&u64, &Events)| {
-            let id = queue.tasks.get(number)?.spec.id.clone();
-            Some(EventRow { number: *number, id, events: *events })
+        let row = |(number, slot): &(u64, Slot)| {
+            let events = Some(slot.events).filter(|it| *it != Events::default())?;
+            Some(EventRow {
+                number: *number,
+                id: queue.tasks.get(*number)?.spec.id.clone(),
+                events,
+            })
         };
-        queue.events.range(after.saturating_add(1)..).filter_map(row).take(ROWS).collect()
+        queue.tasks.slots.range(after.saturating_add(1)..).filter_map(row).take(ROWS).collect()
     }
+}
+
+/// The events of the tasks of these queues.
+pub(crate) fn task_chunks(queues: Vec<(Name, TaskMap)>) -> impl Iterator<Item = EventChunk> {
+    queues.into_iter().flat_map(|(queue, tasks)| {
+        let all = tasks.slots.into_entries().map(|(number, slot)| (number, slot.events));
+        let mut all = all.filter(|(_, events)| *events != Events::default());
+        std::iter::from_fn(move || {
+            let events = Vec::from_iter(all.by_ref().take(CHUNK));
+            (!events.is_empty()).then(|| EventChunk::Tasks { queue: queue.clone(), events })
+        })
+    })
 }
 
 #[cfg(test)]

@@ -71,10 +71,7 @@ impl Tasks {
         let Some(start) = self.exclusions.sweep.take() else { return };
         let all = self.queues.range(&start.queue..).flat_map(|(name, queue)| {
             let from = if *name == start.queue { start.number } else { 0 };
-            queue
-                .tasks
-                .range(from..)
-                .map(move |(&number, _)| TaskKey { queue: name.clone(), number })
+            queue.tasks.numbers(from..).map(move |number| TaskKey { queue: name.clone(), number })
         });
         let mut step: Vec<_> = all.take(FORGOTTEN_AT_ONCE + 1).collect();
         if step.len() > FORGOTTEN_AT_ONCE {
@@ -90,8 +87,8 @@ impl Tasks {
 }
 
 impl QueueMut<'_> {
-    fn task(&self, number: u64) -> Option<&Task> {
-        self.queue.tasks.get(&number).map(Arc::as_ref)
+    fn task(&self, number: u64) -> Option<Arc<Task>> {
+        self.queue.tasks.get(number)
     }
 
     fn apply_exclusions(&mut self, number: u64, nodes: &Excluded) {

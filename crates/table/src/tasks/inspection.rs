@@ -1,8 +1,7 @@
 //! Answers the queries about a whole queue. The log waits during a scan, so each one is bounded.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use super::queue::{Detail, Queue};
@@ -17,9 +16,11 @@ use crate::protocol::tasks::{PART_BYTES, Task};
 
 /// One step of a search reads this many bytes, and counts each task as at least `TASK_BYTES`.
 const SEARCHED_BYTES: usize = 4 << 20;
-const TASK_BYTES: usize = 128;
+const TASK_BYTES: usize = 512;
 /// The most failed tasks that are grouped: those that were added last.
 const MAX_GROUPED: usize = 20_000;
+/// The most attempts in the index by their end. The oldest ones leave it.
+const MAX_INDEXED: usize = 4_096;
 
 /// The attempts of a queue by the time of their end. The first screen of the page needs them, so
 /// they are not found by a scan.
@@ -49,6 +50,9 @@ impl AttemptIndex {
                 None => u64::MAX,
             };
             set(&mut self.by_end, AttemptKey { ended_ms, task: task.number, at }, is_in);
+            if self.by_end.len() > MAX_INDEXED {
+                self.by_end.pop_first();
+            }
             let is_done = match end_of(task, attempt) {
                 Some(AttemptEnd::Released | AttemptEnd::Cancelled) | None => continue,
                 Some(end) => end == AttemptEnd::Done,
@@ -64,26 +68,15 @@ impl AttemptIndex {
 }
 
 impl Queue {
-    fn numbered<'a>(
-        &'a self,
-        numbers: impl Iterator<Item = &'a u64>,
-    ) -> impl Iterator<Item = &'a Task> {
-        numbers.filter_map(|number| self.tasks.get(number).map(Arc::as_ref))
-    }
-
     /// One step of a search.
     pub(super) fn search(&self, search: &Search, limit: usize, clock: Duration) -> SearchStep {
-        let later = (Bound::Excluded(search.after), Bound::Unbounded);
-        let tasks: Box<dyn Iterator<Item = &Task>> = match search.state {
-            Some(state) => Box::new(self.numbered(self.by_state[state as usize].range(later))),
-            None => Box::new(self.tasks.range(later).map(|(_, task)| &**task)),
-        };
         let mut matches = search.matcher();
         let mut found = Vec::new();
         let mut last = search.after;
         let mut searched = 0;
         let mut bytes = 0;
-        for task in tasks {
+        for task in self.following(search.state, search.after) {
+            let task = &*task;
             if searched >= SEARCHED_BYTES {
                 return SearchStep { found, next: Some(last) };
             }
@@ -102,7 +95,7 @@ impl Queue {
     }
 
     pub(super) fn failures(&self) -> Vec<FailureGroup> {
-        group_failures(self.numbered(self.by_state[Failed as usize].iter().rev().take(MAX_GROUPED)))
+        group_failures(self.numbered(self.by_state[Failed as usize].keys().rev().take(MAX_GROUPED)))
     }
 
     pub(super) fn last_hour(&self, now_ms: u64) -> LastHour {
@@ -117,8 +110,8 @@ impl Queue {
         let oldest = AttemptKey { ended_ms: first * INTERVAL_MS, ..AttemptKey::default() };
         let latest = self.attempts.by_end.range(oldest..).rev();
         let spans = latest.take(MAX_SPANS).filter_map(|key| {
-            let task = self.tasks.get(&key.task)?;
-            Some(span(task, task.details.history.get(key.at)?, now_ms))
+            let task = self.tasks.get(key.task)?;
+            Some(span(&task, task.details.history.get(key.at)?, now_ms))
         });
         LastHour { now_ms, intervals, spans: spans.collect() }
     }

@@ -1,7 +1,8 @@
 //! Who cancelled, retried, cleared or merged tasks, or reopened claims. Other changes are read from
 //! the tasks and the claims themselves.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -161,17 +162,37 @@ impl Tasks {
         leases: impl Iterator<Item = &'a StoredLease>,
         ChangesQuery { node, since_ms, before }: &ChangesQuery,
     ) -> ChangePage {
-        let noted = self.journal.of(node).filter(|entry| entry.region == region);
-        let mut rows: Vec<Row<'_>> = noted.map(|entry| Row::of(&entry.change)).collect();
+        let mut newest = BinaryHeap::new();
+        let mut add = |row: Row<'_>| {
+            let is_full = newest.len() == CHANGES_PER_PAGE;
+            let is_too_old = |Reverse(oldest): &Reverse<WorkChange>| row <= Row::of(oldest);
+            if before.as_ref().is_none_or(|before| row < Row::of(before))
+                && !(is_full && newest.peek().is_some_and(is_too_old))
+            {
+                newest.push(Reverse(row.into_change()));
+                drop(is_full.then(|| newest.pop()));
+            }
+        };
+        for lease in leases.filter(|lease| lease.holder.node == *node) {
+            let kind =
+                if lease.state == ClaimState::Done { WorkKind::Done } else { WorkKind::Held };
+            add(Row {
+                fence: lease.fence,
+                ..Row::new(0, &lease.name.text, kind, &lease.holder.agent)
+            });
+        }
+        let mut add = |row: Row<'_>| (row.at_ms >= *since_ms).then(|| add(row));
+        for entry in self.journal.of(node).filter(|entry| entry.region == region) {
+            add(Row::of(&entry.change));
+        }
         for (name, queue) in self.queues.iter().filter(|(name, _)| name.region == region) {
             for task in queue.tasks.values() {
-                let details = &task.details;
-                let row = |at_ms, kind, agent: &'a str| Row {
-                    id: &task.spec.id,
-                    ..Row::new(at_ms, &name.text, kind, agent)
-                };
+                let (id, details) = (&task.spec.id[..], &task.details);
                 if let Some(author) = details.author.as_ref().filter(|it| it.node == *node) {
-                    rows.push(row(details.added_ms, WorkKind::Added, &author.agent));
+                    add(Row {
+                        id,
+                        ..Row::new(details.added_ms, &name.text, WorkKind::Added, &author.agent)
+                    });
                 }
                 for attempt in details.history.iter().filter(|attempt| attempt.node == *node) {
                     let (kind, took_ms) = match attempt.end {
@@ -180,25 +201,14 @@ impl Tasks {
                         _ => (WorkKind::Taken, 0),
                     };
                     let at_ms = attempt.started_ms.saturating_add(took_ms);
-                    rows.push(Row { fence: attempt.fence, ..row(at_ms, kind, &attempt.agent) });
+                    let row = Row::new(at_ms, &name.text, kind, &attempt.agent);
+                    add(Row { id, fence: attempt.fence, ..row });
                 }
             }
         }
-        rows.retain(|row| row.at_ms >= *since_ms);
-        rows.extend(leases.filter(|lease| lease.holder.node == *node).map(|lease| {
-            let kind =
-                if lease.state == ClaimState::Done { WorkKind::Done } else { WorkKind::Held };
-            Row { fence: lease.fence, ..Row::new(0, &lease.name.text, kind, &lease.holder.agent) }
-        }));
-        rows.retain(|other| before.as_ref().is_none_or(|before| *other < Row::of(before)));
-        if rows.len() > CHANGES_PER_PAGE {
-            rows.select_nth_unstable_by(CHANGES_PER_PAGE, |a, b| b.cmp(a));
-            rows.truncate(CHANGES_PER_PAGE);
-        }
-        rows.sort_unstable_by(|a, b| b.cmp(a));
         let dropped_ms = self.journal.nodes.get(node).and_then(|entries| entries.dropped_ms);
         ChangePage {
-            changes: rows.into_iter().map(Row::into_change).collect(),
+            changes: newest.into_sorted_vec().into_iter().map(|Reverse(it)| it).collect(),
             has_gap: dropped_ms >= Some(*since_ms),
         }
     }

@@ -11,16 +11,12 @@
 //!   cleared it    has not finished it since         cleared
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch::batch_name;
-use super::queue::Queue;
 use super::queue_mut::{QueueMut, size_of_task};
-use super::{OPEN_BYTES, RETENTION, Tasks};
+use super::{RETENTION, Tasks};
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
-use crate::protocol::merge::{EventId, EventRow, Events, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::merge::{EventId, Events, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Payload, Status, Task};
 use crate::protocol::{Name, NodeKey, Outcome, encode};
@@ -57,12 +53,6 @@ fn has_same_body(a: &Task, b: &Task) -> bool {
     a.spec.body.fingerprint() == b.spec.body.fingerprint()
 }
 
-impl Queue {
-    fn events_of(&self, task: &Task) -> Events {
-        self.events.get(&task.number).copied().unwrap_or_default()
-    }
-}
-
 impl Tasks {
     pub(crate) fn step_for(
         &self,
@@ -78,8 +68,9 @@ impl Tasks {
         }
         let own = self.queue(name).and_then(|queue| {
             let own = queue.find(&theirs.spec.id)?;
-            Some((own, queue.events_of(own)))
+            Some((queue.tasks.events(own.number), own))
         });
+        let own = own.as_ref().map(|(events, own)| (&**own, *events));
         if let Some((own, own_events)) = own
             && own.details.added_ms == theirs.details.added_ms
             && has_same_body(own, theirs)
@@ -94,7 +85,7 @@ impl Tasks {
             return Step::Nothing(Known);
         }
         let is_finished = theirs.state().is_finished();
-        let has_room = self.totals.open_bytes + size_of_task(theirs) <= 2 * OPEN_BYTES;
+        let has_room = self.totals.has_room(size_of_task(theirs));
         let may_add = is_finished || (terms.adds_unfinished && has_room);
         let Some((own, _)) = own else {
             return if may_add { Step::Append } else { Step::Nothing(Unmerged) };
@@ -191,7 +182,7 @@ impl Tasks {
     pub(crate) fn unchanged(&self, name: &Name, id: &str, last: EventId) -> Option<u64> {
         let queue = self.queue(name)?;
         let task = queue.find(id)?;
-        (last != 0 && queue.events_of(task).last == last).then_some(task.number)
+        (last != 0 && queue.tasks.events(task.number).last == last).then_some(task.number)
     }
 
     /// Removes a task that the other copy has finished and cleared. It stays if a dependent waits
@@ -205,10 +196,10 @@ impl Tasks {
     ) -> MergeOutcome {
         self.at(name, clock, |edit| {
             let queue = &*edit.queue;
-            let Some(task) = queue.tasks.get(&number) else { return Known };
+            let Some(task) = queue.tasks.get(number) else { return Known };
             if !task.state().is_finished() {
-                let is_awaited =
-                    queue.batch_of(task).is_some() || !queue.named_dependents_of(number).is_empty();
+                let is_awaited = queue.batch_of(&task).is_some()
+                    || !queue.named_dependents_of(number).is_empty();
                 if is_awaited && !was_done {
                     return Known;
                 }
@@ -218,57 +209,12 @@ impl Tasks {
             Merged
         })
     }
-
-    /// What this copy has cleared of the tasks that the group lists as `theirs`, the last first so
-    /// that no dependent becomes ready in between.
-    pub fn cleared_items(&self, name: &Name, theirs: &[EventRow]) -> Vec<MergeItem> {
-        let creation = |id: &str| {
-            let queue = self.queue(name)?;
-            Some(queue.events_of(queue.find(id)?).created)
-        };
-        let is_cleared = |row: &&EventRow| {
-            self.events().contains(row.events.last)
-                && creation(&row.id).is_none_or(|own| own != 0 && own != row.events.created)
-        };
-        let tasks = self.queue(name).into_iter().flat_map(|queue| queue.tasks.values());
-        let released = tasks.filter(|task| task.details.blocked_by.is_none());
-        let dependencies =
-            released.flat_map(|it| it.spec.after.iter().chain(&it.details.after_batches));
-        let done = BTreeSet::from_iter(dependencies.map(String::as_str));
-        let item = |EventRow { id, events, .. }: &EventRow| {
-            let was_done = batch_name(id).into_iter().chain([&id[..]]).any(|it| done.contains(it));
-            MergeItem::Cleared { id: id.clone(), last: events.last, was_done }
-        };
-        theirs.iter().rev().filter(is_cleared).map(item).collect()
-    }
-
-    /// The tasks of this copy, except those that the group lists as `theirs` with the same events.
-    pub(crate) fn task_items(
-        &self,
-        name: &Name,
-        theirs: &[EventRow],
-        clock: Duration,
-    ) -> Vec<MergeItem> {
-        let Some(queue) = self.queue(name) else { return Vec::new() };
-        let theirs = BTreeMap::from_iter(theirs.iter().map(|row| (&row.id[..], row.events)));
-        let item = |task: &Arc<Task>| {
-            let events = queue.events_of(task);
-            let listed = theirs.get(&task.spec.id[..]);
-            if listed == Some(&events) {
-                return None;
-            }
-            let mut of_listed = listed.into_iter().flat_map(|it| [it.last, it.created]);
-            let seen = of_listed.find(|event| self.events().contains(*event)).unwrap_or(0);
-            Some(MergeItem::Task { task: task.seen_at(clock).into(), events, seen })
-        };
-        queue.tasks.values().filter_map(item).collect()
-    }
 }
 
 impl QueueMut<'_> {
     /// Adds a task whose times count from now, and returns its number.
     pub(super) fn append(&mut self, mut task: Task) -> u64 {
-        let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
+        let last = self.queue.tasks.last_number().unwrap_or(0);
         if task.state().is_finished() {
             task.status = Status::new(task.state(), Some(RETENTION));
         }
@@ -287,7 +233,7 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn take_over(&mut self, number: u64, other: Task) {
-        let state = self.queue.tasks.get(&number).map(|own| own.state());
+        let state = self.queue.tasks.get(number).map(|own| own.state());
         if matches!(state, Some(Failed | Cancelled)) && other.state() == Done {
             // Its dependents have failed with it.
             self.retry(number);
@@ -310,8 +256,9 @@ impl QueueMut<'_> {
         for id in [creation, theirs.reset, theirs.last] {
             self.totals.events.insert(id);
         }
-        if theirs.last != 0 && self.queue.tasks.contains_key(&number) {
-            let own = self.queue.events.entry(number).or_default();
+        if theirs.last != 0
+            && let Some(own) = self.queue.tasks.events_mut(number)
+        {
             *own = Events { created: own.created.max(theirs.created), ..theirs };
         }
     }

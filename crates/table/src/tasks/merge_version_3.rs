@@ -1,7 +1,6 @@
 //! How protocol version 3 merges the tasks of a backup. The logs of that version need these rules,
 //! and so does a mesh that has not moved to version 4 yet.
 
-use super::OPEN_BYTES;
 use super::queue_mut::{QueueMut, size_of_task};
 use crate::protocol::Outcome;
 use crate::protocol::tasks::Task;
@@ -34,15 +33,15 @@ impl QueueMut<'_> {
     /// times of `tasks` count from now.
     pub(super) fn merge_backup(&mut self, tasks: Vec<Task>) -> Outcome {
         let open = tasks.iter().filter(|task| !task.state().is_finished());
-        let bytes: usize = open.map(size_of_task).sum();
-        if bytes > 0 && self.totals.open_bytes + bytes > 2 * OPEN_BYTES {
+        let size = open.map(size_of_task).reduce(|a, b| a + b);
+        if size.is_some_and(|size| !self.totals.has_room(size)) {
             return Outcome::Full;
         }
         for task in tasks {
             match self.queue.find(&task.spec.id) {
                 None => drop(self.append(task)),
-                Some(known) if task.ends_unfinished(known) => self.take_over(known.number, task),
-                Some(known) if task.reuses_id_of(known) => {
+                Some(known) if task.ends_unfinished(&known) => self.take_over(known.number, task),
+                Some(known) if task.reuses_id_of(&known) => {
                     self.remove(known.number);
                     self.append(task);
                 }

@@ -4,19 +4,26 @@
 mod attempts;
 mod authors;
 mod batch;
+pub(crate) mod difference;
 pub(crate) mod events;
+mod eviction;
 mod exclusion;
+mod ids;
 mod inspection;
 pub(crate) mod journal;
 pub(crate) mod merge;
 mod merge_version_3;
+pub(crate) mod paging;
 pub(crate) mod prefetch;
 mod queue;
 mod queue_mut;
+mod results;
 mod select;
 mod shares;
+pub(crate) mod task_map;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -25,43 +32,38 @@ use std::time::Duration;
 
 use events::EventSet;
 use exclusion::Exclusions;
+pub use ids::batch_name;
 use journal::{Journal, Note};
+use paging::Paging;
 use queue::Detail;
 pub use queue::Queue;
 use queue_mut::QueueMut;
+use results::Removals;
 use serde::{Deserialize, Serialize};
 use shares::Share;
+use task_map::{Place, TaskMap};
+use timers::Timer;
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
+use crate::protocol::merge::Events;
+use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{
     ContentUse, Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
     TaskReply, TaskRequest, TaskState,
 };
 use crate::protocol::{Name, NodeKey, Outcome, PAGE};
+use crate::sorted::SortedMap;
 
 /// How long a finished task is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// The capacity for finished tasks. Beyond it, the oldest ones are forgotten early.
-const FINISHED_BYTES: usize = 64 << 20;
-/// The same in version 3, where tasks also have a history.
-const FINISHED_BYTES_3: usize = 128 << 20;
-/// The capacity for unfinished tasks. One queue gets at most half of what the others leave. Like
-/// the next limit, it applies to the group in version 2, and to each node in version 3.
-const OPEN_BYTES: usize = 128 << 20;
+/// The most queues: of the group in version 2, and of each node since.
 const MAX_QUEUES: usize = 16_384;
 /// The most tasks that are forgotten in one step, which has to be shorter than an election.
 pub const FORGOTTEN_AT_ONCE: usize = 4_096;
 
-/// When the status of a task ends by itself.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Timer {
-    due: Duration,
-    queue: Name,
-    number: u64,
-}
-
-/// All tasks, which a table shares with its snapshot while that is encoded.
-pub type Shared = Vec<(Name, Vec<Arc<Task>>)>;
+/// Parts of a table, which are read when they are needed. After the last one,
+/// [`Tasks::check_store`] tells whether they were all.
+pub type Parts = Box<dyn Iterator<Item = Part> + Send + Sync>;
 
 /// What a snapshot of version 3 has besides the tasks.
 #[derive(Serialize, Deserialize)]
@@ -86,22 +88,28 @@ pub struct Tasks {
 /// The timers, byte counts and reference counts of all queues together.
 #[derive(Clone, Default, Debug)]
 struct Totals {
-    /// The ends of leases, backoffs and delays.
+    /// The first end of a lease, a backoff or a delay in each queue.
     timers: BTreeSet<Timer>,
-    /// When tasks are forgotten: those that are done, and those that failed or were cancelled.
+    /// The oldest finished task of each author in each queue: of those that are done, and of those
+    /// that failed or were cancelled.
     finished: [BTreeSet<Timer>; 2],
-    open_bytes: usize,
-    finished_bytes: [usize; 2],
+    open: Size,
+    finished_size: [Size; 2],
+    /// Set if the operator has chosen one.
+    budget: Option<Size>,
     /// By author.
     shares: BTreeMap<Option<NodeKey>, Share>,
     /// The time at which the table's clock began, in milliseconds since 1970. A table follows the
     /// rules of version 3 once it has one.
     origin_ms: Option<u64>,
     /// How many references there are to each stored content, by region.
-    in_use: BTreeMap<(Fingerprint, String), usize>,
+    in_use: BTreeMap<String, SortedMap<Fingerprint, u32>>,
     /// The sum of the first eight bytes of these contents.
     in_use_digest: u64,
     events: EventSet,
+    paging: Paging,
+    /// Those of the queues that are gone.
+    removals: Removals,
 }
 
 impl Totals {
@@ -110,10 +118,14 @@ impl Totals {
     }
 
     fn count_reference(&mut self, region: &str, content: Fingerprint, is_added: bool) {
-        let key = (content, region.into());
-        let before = self.in_use.remove(&key).unwrap_or(0);
+        let counts = self.in_use.entry(region.into()).or_default();
+        let before = counts.remove(&content).unwrap_or(0);
         let after = if is_added { before + 1 } else { before - 1 };
-        self.in_use.extend((after > 0).then_some((key, after)));
+        if after > 0 {
+            counts.insert(content, after);
+        } else if counts.is_empty() {
+            self.in_use.remove(region);
+        }
         let start = u64::from_le_bytes(std::array::from_fn(|at| content[at]));
         self.in_use_digest = match (before, after) {
             (0, _) => self.in_use_digest.wrapping_add(start),
@@ -128,11 +140,6 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Tasks {
-    /// The size of all tasks, as it counts against the capacities.
-    pub fn bytes(&self) -> usize {
-        self.totals.open_bytes + self.totals.finished_bytes.iter().sum::<usize>()
-    }
-
     /// Runs `work` on a queue, which exists only while it has tasks.
     fn at<R>(
         &mut self,
@@ -142,10 +149,11 @@ impl Tasks {
     ) -> R {
         let queue = match self.queues.get_mut(name) {
             Some(queue) => queue,
-            None => self.queues.entry(name.clone()).or_default(),
+            None => self.queues.entry(name.clone()).or_insert_with(|| Queue::new(&self.totals)),
         };
         let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
-        if queue.tasks.is_empty() {
+        if queue.tasks.slots.is_empty() {
+            self.totals.removals.add(queue.removals);
             self.queues.remove(name);
         }
         result
@@ -231,27 +239,6 @@ impl Tasks {
         }
     }
 
-    /// Forgets finished tasks while they exceed their capacity.
-    pub(crate) fn evict(&mut self, clock: Duration) {
-        let capacity = if self.is_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
-        // Done tasks do not evict failed ones, or a queue would seem to have succeeded.
-        while let [done, failed] = self.totals.finished_bytes
-            && done + failed > capacity
-            && let Some(oldest) = self.next_to_evict(usize::from(failed > capacity / 2))
-        {
-            self.forget(oldest, clock);
-        }
-    }
-
-    fn forget(&mut self, Timer { queue, number, .. }: Timer, clock: Duration) {
-        self.at(&queue, clock, |edit| {
-            let is_shown = edit.queue.tasks.get(&number).is_some_and(|task| !task.is_hidden());
-            edit.remove(number);
-            let counts = u64::from(is_shown && edit.totals.origin_ms.is_some());
-            edit.queue.forgotten = edit.queue.forgotten.saturating_add(counts);
-        });
-    }
-
     pub(crate) const fn is_version_3(&self) -> bool {
         self.totals.origin_ms.is_some()
     }
@@ -264,7 +251,7 @@ impl Tasks {
         self.totals.unix_ms(clock)
     }
 
-    /// When the newest task was added, in milliseconds since 1970.
+    /// When the newest task was added, in milliseconds since 1970. This reads all tasks.
     pub fn last_added_ms(&self) -> u64 {
         let all = self.queues.values().flat_map(|queue| queue.tasks.values());
         all.map(|task| task.details.added_ms).max().unwrap_or(0)
@@ -308,7 +295,7 @@ impl Tasks {
         for _ in 0..FORGOTTEN_AT_ONCE {
             let due = self.totals.finished.iter_mut().find(|timers| is_due(timers));
             let Some(oldest) = due.and_then(BTreeSet::pop_first) else { break };
-            self.forget(oldest, clock);
+            self.forget(&oldest.queue, oldest.number, clock);
         }
     }
 
@@ -350,7 +337,7 @@ impl Tasks {
         let queue = self.queues.get(name);
         let page =
             |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
-        let one = |id, detail: Detail| Some(vec![detail.of(queue?.find_shown(id)?, clock)]);
+        let one = |id, detail: Detail| Some(vec![detail.of(&*queue?.find_shown(id)?, clock)]);
         let tasks = match task_query {
             TaskQuery::Counts | TaskQuery::Wait { .. } => {
                 return TaskReply::Counts(self.counts(name));
@@ -376,6 +363,12 @@ impl Tasks {
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
             TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents { .. } => None,
+            // The table answers, because a position is a time of its last batch.
+            TaskQuery::Finished { .. } => None,
+            TaskQuery::Results(query) => {
+                let page = queue.unwrap_or(&Queue::default()).results(query, clock);
+                return TaskReply::Results(Box::new(page));
+            }
             TaskQuery::TaskEvents { after } => {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
@@ -395,7 +388,7 @@ impl Tasks {
             TaskQuery::TasksInFull { state, after, with_history } => {
                 page(*state, *after, if *with_history { Detail::All } else { Detail::NoHistory })
             }
-            TaskQuery::Task { id } => one(id, Detail::Version2),
+            TaskQuery::Task { id } | TaskQuery::Attempt { id, .. } => one(id, Detail::Version2),
             TaskQuery::TaskInFull { id } => one(id, Detail::All),
             TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
@@ -413,18 +406,12 @@ impl Tasks {
 
     /// Whether a task of `region` refers to this stored content.
     pub fn uses(&self, region: &str, content: Fingerprint) -> bool {
-        self.totals.in_use.contains_key(&(content, region.into()))
+        self.totals.in_use.get(region).is_some_and(|counts| counts.get(&content).is_some())
     }
 
     /// Changes with the set of stored contents that tasks refer to; `None` if it is empty.
     pub fn contents_digest(&self) -> Option<u64> {
         (!self.totals.in_use.is_empty()).then_some(self.totals.in_use_digest)
-    }
-
-    /// Clones only the `Arc`s of the tasks, so it is quick.
-    pub fn share(&self) -> Shared {
-        let tasks = |queue: &Queue| queue.tasks.values().cloned().collect();
-        self.queues.iter().map(|(name, queue)| (name.clone(), tasks(queue))).collect()
     }
 
     /// Adds tasks whose times count from `clock`, except those that are here already.
@@ -436,21 +423,49 @@ impl Tasks {
         self.at(&queue, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
     }
 
+    /// Adds a task of a snapshot of this table, which is at `place`.
+    pub(crate) fn restore_task(&mut self, queue: &Name, task: &Task, place: Place, events: Events) {
+        self.at(queue, Duration::ZERO, |edit| {
+            edit.insert_at(task, place);
+            edit.queue.tasks.events_mut(task.number).into_iter().for_each(|it| *it = events);
+        });
+    }
+
+    /// The tasks of each queue. They share their memory with the table, so this is quick.
+    pub(crate) fn share(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(Name, TaskMap)> {
+        let wanted = self.queues.iter().filter(|(name, _)| is_wanted(&name.region));
+        wanted.map(|(name, queue)| (name.clone(), queue.tasks.clone())).collect()
+    }
+
+    /// The tasks that refer to stored contents, with the regions of their queues. The iterator
+    /// reads them, and does not borrow the table.
+    pub fn with_contents(&self) -> impl Iterator<Item = (Arc<str>, Arc<Task>)> + Send + use<> {
+        let wanted = self.queues.iter().filter(|(_, queue)| !queue.with_contents.is_empty());
+        let shared = wanted.map(|(name, queue)| {
+            (Arc::from(&name.region[..]), queue.tasks.clone(), queue.with_contents.clone())
+        });
+        Vec::from_iter(shared).into_iter().flat_map(|(region, tasks, numbers)| {
+            let numbers = numbers.into_entries();
+            numbers.filter_map(move |(number, ())| Some((Arc::clone(&region), tasks.get(number)?)))
+        })
+    }
+
     /// The tasks of the regions that are wanted, in parts that fit into a message.
-    pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool, clock: Duration) -> Vec<Part> {
-        let mut parts: Vec<Part> = Vec::new();
-        for (name, queue) in self.queues.iter().filter(|(name, _)| is_wanted(&name.region)) {
-            let mut bytes = PART_BYTES;
-            for task in queue.tasks.values() {
-                if bytes >= PART_BYTES {
-                    parts.push(Part { queue: name.clone(), tasks: Vec::new() });
-                    bytes = 0;
+    pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool, clock: Duration) -> Parts {
+        Box::new(self.share(is_wanted).into_iter().flat_map(move |(queue, tasks)| {
+            let mut tasks = tasks.into_values();
+            std::iter::from_fn(move || {
+                let mut part = Part { queue: queue.clone(), tasks: Vec::new() };
+                let mut bytes = 0;
+                while bytes < PART_BYTES
+                    && let Some(task) = tasks.next()
+                {
+                    bytes += task.weight();
+                    part.tasks.push(task.seen_at(clock));
                 }
-                bytes += task.weight();
-                parts.last_mut().into_iter().for_each(|part| part.tasks.push(task.seen_at(clock)));
-            }
-        }
-        parts
+                (bytes > 0).then_some(part)
+            })
+        }))
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
@@ -480,7 +495,7 @@ impl Tasks {
         self.journal.forget_region(region);
         for name in self.names_in(region).cloned().collect::<Vec<_>>() {
             self.at(&name, Duration::ZERO, |edit| {
-                while let Some(number) = edit.queue.tasks.keys().next_back().copied() {
+                while let Some(number) = edit.queue.tasks.last_number() {
                     edit.remove(number);
                 }
             });

@@ -63,7 +63,7 @@ impl QueueMut<'_> {
         last_fence: &mut u64,
     ) -> Outcome {
         if !self.queue.is_holder(&holder) {
-            let next = self.queue.select(&holder, take).and_then(|it| self.queue.tasks.get(&it));
+            let next = self.queue.select(&holder, take).and_then(|it| self.queue.tasks.get(it));
             let is_new = |task: &Task| task.fence == 0 && task.details.marks.is_none();
             let Some(number) = next.filter(|task| is_new(task)).map(|task| task.number) else {
                 return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
@@ -116,11 +116,11 @@ impl QueueMut<'_> {
 
 impl Queue {
     fn is_prefetched(&self, id: &str) -> bool {
-        self.find(id).is_some_and(is_prefetched)
+        self.find(id).is_some_and(|task| is_prefetched(&task))
     }
 
     fn lowest_prefetched_priority(&self) -> Option<i32> {
-        let tasks = self.prefetched.iter().filter_map(|(_, number)| self.tasks.get(number));
+        let tasks = self.numbered(self.prefetched.iter().map(|(_, number)| *number));
         tasks.map(|task| task.details.priority).min()
     }
 }

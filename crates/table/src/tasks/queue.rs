@@ -6,14 +6,21 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Totals;
 use super::authors::OpenTasks;
 use super::batch::Batch;
+use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
+use super::results::Removals;
 use super::shares::QueueShare;
+use super::task_map::TaskMap;
+use super::timers::Due;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
-use crate::protocol::merge::Events;
+use crate::protocol::options::Options;
+use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{Counts, PART_BYTES, Status, Task, TaskState};
 use crate::protocol::{Holder, NodeKey};
+use crate::sorted::{SortedMap, SortedSet};
 
 /// The most retried tasks that are searched for an expired lease.
 const MAX_SEARCHED: usize = 1_024;
@@ -23,6 +30,7 @@ const SAMPLED: [(TaskState, usize); 3] =
 
 /// The sort key of ready tasks: by priority, and then by number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[repr(C, packed(4))]
 pub(super) struct ReadyKey {
     priority: Reverse<i32>,
     pub(super) number: u64,
@@ -49,7 +57,10 @@ impl Detail {
             seen.details.result_signature = None;
         }
         match self {
-            Detail::Version2 => seen.details = task.details.for_version_2(),
+            Detail::Version2 => {
+                seen.details = task.details.for_version_2();
+                seen.spec.options = Options::default();
+            }
             Detail::NoHistory => seen.details.history = Vec::new(),
             Detail::All => super::attempts::set_duration(&mut seen, Duration::ZERO),
         }
@@ -60,18 +71,24 @@ impl Detail {
 /// The tasks of one queue, with their indexes.
 #[derive(Clone, Default, Debug)]
 pub struct Queue {
-    pub(super) tasks: BTreeMap<u64, Arc<Task>>,
-    pub(super) by_id: BTreeMap<String, u64>,
+    pub(super) tasks: TaskMap,
+    pub(super) by_id: SortedSet<IdKey>,
     /// The tasks that are not hidden.
-    pub(super) by_state: [BTreeSet<u64>; TaskState::ALL.len()],
+    pub(super) by_state: [SortedSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
-    pub(super) ready: BTreeSet<ReadyKey>,
+    pub(super) ready: SortedSet<ReadyKey>,
     pub(super) by_author: BTreeMap<NodeKey, OpenTasks>,
     /// The task that each holder has.
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
-    pub(super) dependents: BTreeSet<(u64, u64)>,
-    pub(super) open_bytes: usize,
+    pub(super) dependents: SortedSet<(u64, u64)>,
+    /// The ends of leases, backoffs and delays.
+    pub(super) timers: SortedSet<Due>,
+    pub(super) open: Size,
+    /// How many unfinished tasks each batch has, if it has any.
+    pub(super) open_batches: SortedMap<NameHash, u32>,
+    /// The tasks that refer to stored contents.
+    pub(super) with_contents: SortedSet<u64>,
     /// By author.
     pub(super) shares: BTreeMap<Option<NodeKey>, QueueShare>,
     /// The batches that tasks wait for, by their names.
@@ -81,32 +98,36 @@ pub struct Queue {
     /// The fences and numbers of the tasks that are prefetched.
     pub(super) prefetched: BTreeSet<(u64, u64)>,
     /// The tasks that are not finished, and have had a failed attempt.
-    pub(super) retried: BTreeSet<u64>,
+    pub(super) retried: SortedSet<u64>,
     pub(super) attempts: AttemptIndex,
     /// How many tasks were dropped for their age or for room since it was last cleared.
     pub(super) forgotten: u64,
-    /// By the numbers of the tasks. They are kept apart, so that a task has the bytes of version 3.
-    pub(super) events: BTreeMap<u64, Events>,
+    pub(super) removals: Removals,
 }
 
 impl Queue {
-    /// The task with this id, also if it is hidden.
-    pub fn find(&self, id: &str) -> Option<&Task> {
-        self.tasks.get(self.by_id.get(id)?).map(Arc::as_ref)
+    pub(super) fn new(totals: &Totals) -> Self {
+        let tasks = TaskMap::new(totals.paging.fault.clone());
+        Queue { tasks, removals: totals.removals, ..Queue::default() }
     }
 
-    /// The task with this id, unless its author is excluded.
-    pub fn find_shown(&self, id: &str) -> Option<&Task> {
-        self.find(id).filter(|task| !task.is_hidden())
+    /// Reads the tasks with these numbers.
+    pub(super) fn numbered(
+        &self,
+        numbers: impl Iterator<Item = u64>,
+    ) -> impl Iterator<Item = Arc<Task>> {
+        numbers.filter_map(|number| self.tasks.get(number))
     }
 
     /// The tasks that are done, failed or cancelled: all, or those of one author.
     pub fn finished(&self, of: Option<NodeKey>) -> impl Iterator<Item = u64> {
+        let timers = self.shares.get(&of).filter(|_| of.is_some()).map(|share| &share.timers);
+        let own = timers.into_iter().flatten().flat_map(SortedMap::iter);
+        let mut own = Vec::from_iter(own.map(|(due, _)| due.number));
+        own.sort_unstable();
         let states = [TaskState::Done, TaskState::Failed, TaskState::Cancelled];
-        let all = states.into_iter().flat_map(|state| &self.by_state[state as usize]).copied();
-        all.filter(move |number| {
-            of.is_none() || self.tasks.get(number).is_some_and(|task| task.author() == of)
-        })
+        let all = states.into_iter().flat_map(|state| self.by_state[state as usize].keys());
+        all.filter(move |number| of.is_none() || own.binary_search(number).is_ok())
     }
 
     pub(super) fn novelty(&self, id: &str, body: impl FnOnce() -> Fingerprint) -> Novelty {
@@ -119,7 +140,7 @@ impl Queue {
 
     /// The dependencies that `of` names by id, as far as they are still kept. A later task that
     /// reuses the id of a forgotten one is not a dependency.
-    pub(super) fn named_dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
+    pub(super) fn named_dependencies(&self, of: &Task) -> impl Iterator<Item = Arc<Task>> {
         of.spec
             .after
             .iter()
@@ -128,54 +149,58 @@ impl Queue {
     }
 
     /// The same, and of each batch the tasks that decide whether `of` waits or fails.
-    pub(super) fn dependencies<'a>(&'a self, of: &'a Task) -> impl Iterator<Item = &'a Task> {
+    pub(super) fn dependencies(&self, of: &Task) -> impl Iterator<Item = Arc<Task>> {
         let batches = of.details.after_batches.iter().filter_map(|name| self.batches.get(name));
         let numbers = batches.flat_map(|batch| batch.blockers_of(of.number));
-        let tasks = numbers.filter_map(|number| self.tasks.get(&number).map(Arc::as_ref));
-        self.named_dependencies(of).chain(tasks)
+        self.named_dependencies(of).chain(self.numbered(numbers))
     }
 
-    /// A dependency that failed or was cancelled.
-    pub(super) fn obstacle<'a>(&'a self, of: &'a Task) -> Option<&'a Task> {
-        self.dependencies(of).find(|dependency| {
-            matches!(dependency.state(), TaskState::Failed | TaskState::Cancelled)
-        })
+    /// The id of a dependency that failed or was cancelled.
+    pub(super) fn obstacle(&self, of: &Task) -> Option<String> {
+        let has_failed =
+            |it: &Arc<Task>| matches!(it.state(), TaskState::Failed | TaskState::Cancelled);
+        self.dependencies(of).find(has_failed).map(|dependency| dependency.spec.id.clone())
     }
 
     pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
         self.dependents
-            .range((number, 0)..=(number, u64::MAX))
-            .map(|(_, dependent)| *dependent)
+            .keys_in((number, 0)..=(number, u64::MAX))
+            .map(|(_, dependent)| dependent)
             .collect()
     }
 
     /// The tasks that the present state of this one may affect.
     pub(super) fn dependents_of(&self, number: u64) -> Vec<u64> {
         let mut all = self.named_dependents_of(number);
-        if let Some(task) = self.tasks.get(&number)
-            && let Some(batch) = self.batch_of(task)
+        if !self.batches.is_empty()
+            && let Some(task) = self.tasks.get(number)
+            && let Some(batch) = self.batch_of(&task)
         {
-            all.extend(batch.affected_by(task));
+            all.extend(batch.affected_by(&task));
         }
         all
     }
 
     /// The tasks that a worker holds.
-    pub fn held_by(&self, worker: WorkerKey) -> impl Iterator<Item = &Task> {
-        let held = self.by_worker.range((worker, 0)..=(worker, u64::MAX));
-        held.filter_map(|(_, number)| self.tasks.get(number).map(Arc::as_ref))
+    pub fn held_by(&self, worker: WorkerKey) -> impl Iterator<Item = Arc<Task>> {
+        self.numbered(self.numbers_held_by(worker))
+    }
+
+    /// Their numbers.
+    pub fn numbers_held_by(&self, worker: WorkerKey) -> impl Iterator<Item = u64> {
+        self.by_worker.range((worker, 0)..=(worker, u64::MAX)).map(|(_, number)| *number)
     }
 
     /// The tasks that any worker holds.
-    pub fn held(&self) -> impl Iterator<Item = &Task> {
-        self.holders.values().filter_map(|number| self.tasks.get(number).map(Arc::as_ref))
+    pub fn held(&self) -> impl Iterator<Item = Arc<Task>> {
+        self.numbered(self.holders.values().copied())
     }
 
     /// The tasks that the workers of `node` hold.
-    pub(crate) fn held_at(&self, node: NodeKey) -> impl Iterator<Item = &Task> {
+    pub(crate) fn held_at(&self, node: NodeKey) -> impl Iterator<Item = Arc<Task>> {
         let holders = self.holders.range(Holder { node, agent: String::new(), nonce: 0 }..);
         let own = holders.take_while(move |(holder, _)| holder.node == node);
-        own.filter_map(|(_, number)| self.tasks.get(number).map(Arc::as_ref))
+        self.numbered(own.map(|(_, number)| *number))
     }
 
     /// Whether `holder` has a task of this queue.
@@ -190,9 +215,10 @@ impl Queue {
 
     /// Whether a task waits because the lease of its last attempt has expired.
     pub fn has_expired_lease(&self) -> bool {
-        let retried = self.retried.iter().take(MAX_SEARCHED);
-        let mut last = retried.filter_map(|number| self.tasks.get(number)?.details.history.last());
-        last.any(|attempt| attempt.end == Some(AttemptEnd::Lost))
+        let mut retried = self.numbered(self.retried.keys().take(MAX_SEARCHED));
+        retried.any(|task| {
+            task.details.history.last().is_some_and(|it| it.end == Some(AttemptEnd::Lost))
+        })
     }
 
     pub(super) fn is_ready(&self, task: &Task) -> bool {
@@ -207,6 +233,20 @@ impl Queue {
         Counts { waiting, ready, held, done, failed, cancelled, ..Counts::default() }
     }
 
+    /// The tasks whose numbers follow `after`: all, or those in one state.
+    pub(super) fn following(
+        &self,
+        state: Option<TaskState>,
+        after: u64,
+    ) -> impl Iterator<Item = Arc<Task>> {
+        let later = (Bound::Excluded(after), Bound::Unbounded);
+        let numbers: Box<dyn Iterator<Item = u64>> = match state {
+            Some(state) => Box::new(self.by_state[state as usize].keys_in(later)),
+            None => Box::new(self.tasks.numbers(later)),
+        };
+        self.numbered(numbers)
+    }
+
     pub(super) fn page(
         &self,
         state: Option<TaskState>,
@@ -214,16 +254,10 @@ impl Queue {
         detail: Detail,
         clock: Duration,
     ) -> Vec<Task> {
-        let later = (Bound::Excluded(after), Bound::Unbounded);
-        let numbers: Box<dyn Iterator<Item = &u64>> = match state {
-            Some(state) => Box::new(self.by_state[state as usize].range(later)),
-            None => Box::new(self.tasks.range(later).map(|(number, _)| number)),
-        };
         let mut page = Vec::new();
         let mut bytes = 0;
-        let tasks = numbers.filter_map(|number| self.tasks.get(number));
-        for task in tasks.filter(|task| !task.is_hidden()) {
-            let seen = detail.of(task, clock);
+        for task in self.following(state, after).filter(|task| !task.is_hidden()) {
+            let seen = detail.of(&task, clock);
             bytes += seen.weight();
             page.push(seen);
             if bytes >= PART_BYTES {
@@ -235,10 +269,10 @@ impl Queue {
 
     pub(super) fn sample(&self, detail: Detail, clock: Duration) -> Vec<Task> {
         let last =
-            |(state, max): (TaskState, usize)| self.by_state[state as usize].iter().rev().take(max);
-        let tasks = SAMPLED.into_iter().flat_map(last).filter_map(|number| self.tasks.get(number));
-        let sampled = |task: &Arc<Task>| {
-            let mut seen = detail.of(task, clock);
+            |(state, max): (TaskState, usize)| self.by_state[state as usize].keys().rev().take(max);
+        let tasks = self.numbered(SAMPLED.into_iter().flat_map(last));
+        let sampled = |task: Arc<Task>| {
+            let mut seen = detail.of(&task, clock);
             seen.spec.after.clear();
             seen.details.after_batches.clear();
             // A signature can be verified only with the whole texts.

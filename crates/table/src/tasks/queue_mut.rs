@@ -11,18 +11,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch::batch_name;
+use super::ids::{IdKey, batch_name, hash_of};
 use super::queue::{Queue, ready_key};
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Timer, Totals};
+use super::task_map::Place;
+use super::timers::set_timer;
+use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals};
 use crate::protocol::attempts::{Author, Details, Novelty, Submission};
-use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
+use crate::protocol::quotas::Size;
+use crate::protocol::tasks::TaskState::{Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskOutcome, TaskSpec, TaskState, fingerprint};
 use crate::protocol::{Holder, Name, NodeKey, Outcome};
 
-/// The memory that is charged for a task besides its strings: its fields and index entries.
+/// The bytes that are charged for a task besides its strings.
 const BYTES_PER_TASK: usize = 256;
 /// The same for each of its dependencies.
 const BYTES_PER_DEPENDENCY: usize = 64;
+/// So many dependencies take as much memory as a task.
+const DEPENDENCIES_PER_TASK: usize = 8;
 
 /// Mutable access to a queue, which keeps its indexes and the totals of all queues up to date.
 pub(super) struct QueueMut<'a> {
@@ -32,13 +37,15 @@ pub(super) struct QueueMut<'a> {
     pub(super) clock: Duration,
 }
 
-fn size_of_spec(spec: &TaskSpec) -> usize {
-    BYTES_PER_TASK + spec.weight() + BYTES_PER_DEPENDENCY * spec.after.len()
+fn size_of_spec(spec: &TaskSpec) -> Size {
+    let bytes = BYTES_PER_TASK + spec.weight() + BYTES_PER_DEPENDENCY * spec.after.len();
+    Size { bytes: bytes as u64, tasks: 1 + (spec.after.len() / DEPENDENCIES_PER_TASK) as u64 }
 }
 
-pub(super) fn size_of_task(task: &Task) -> usize {
+pub(super) fn size_of_task(task: &Task) -> Size {
     let result = task.result.as_ref().map_or(0, |result| result.weight());
-    size_of_spec(&task.spec) + task.error.len() + result + task.details.weight()
+    let bytes = (task.error.len() + result + task.details.weight()) as u64;
+    size_of_spec(&task.spec) + Size { bytes, tasks: task.details.after_batches.len() as u64 }
 }
 
 pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
@@ -48,28 +55,27 @@ pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
 impl QueueMut<'_> {
     /// Enters a task into the indexes that depend on its state, or takes it out.
     fn index(&mut self, task: &Task, is_in: bool) {
-        self.index_share(task, is_in);
+        let batch = batch_name(&task.spec.id).map(hash_of);
+        self.index_share(task, batch, is_in);
         let QueueMut { name, queue, totals, .. } = self;
-        let count = |bytes: &mut usize| {
-            *bytes = if is_in { *bytes + size_of_task(task) } else { *bytes - size_of_task(task) };
-        };
+
         let is_ready = is_in && queue.is_ready(task);
-        set(&mut queue.ready, ready_key(task), is_ready);
+        queue.ready.set(ready_key(task), is_ready);
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
         queue.attempts.index(task, is_in);
-        set(&mut queue.by_state[task.state() as usize], task.number, is_in && !task.is_hidden());
-        let timers = if task.counts_as_finished() {
-            let of = usize::from(task.state() != Done);
-            count(&mut totals.finished_bytes[of]);
-            &mut totals.finished[of]
-        } else {
-            count(&mut totals.open_bytes);
-            count(&mut queue.open_bytes);
-            &mut totals.timers
-        };
-        if let Some(due) = task.status.timer() {
-            set(timers, Timer { due, queue: Name::clone(name), number: task.number }, is_in);
+        queue.by_state[task.state() as usize].set(task.number, is_in && !task.is_hidden());
+        if let Some(due) = task.status.timer().filter(|_| !task.counts_as_finished()) {
+            let timer = (*name, task.number, due);
+            set_timer(&mut queue.timers, timer, is_in.then_some(()), |first, is_in| {
+                set(&mut totals.timers, first, is_in);
+            });
+        }
+        if let Some(batch) = batch.filter(|_| !task.state().is_finished()) {
+            let before = queue.open_batches.remove(&batch).unwrap_or(0);
+            if let open @ 1.. = if is_in { before + 1 } else { before - 1 } {
+                queue.open_batches.insert(batch, open);
+            }
         }
         if let Some(holder) = task.holder.as_ref().filter(|_| task.state() == Held) {
             let _ = match is_in {
@@ -83,58 +89,62 @@ impl QueueMut<'_> {
             }
         }
         if !task.state().is_finished() && task.details.failed_at().next().is_some() {
-            set(&mut queue.retried, task.number, is_in);
+            queue.retried.set(task.number, is_in);
         }
         for stored in task.stored() {
+            queue.with_contents.set(task.number, is_in);
             totals.count_reference(&name.region, fingerprint(&stored.hash), is_in);
         }
     }
 
     pub(super) fn change(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
-        let Some(mut task) = self.queue.tasks.remove(&number) else { return };
+        let Some(mut task) = self.queue.tasks.get(number) else { return };
         self.index(&task, false);
         change(Arc::make_mut(&mut task));
         self.index(&task, true);
-        self.queue.tasks.insert(number, task);
+        self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
     fn insert(&mut self, mut task: Task) {
         self.queue.add_to_batches(&task);
         // The pages of a backup are read one after the other, so they may disagree.
         if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state() == Waiting) {
-            let obstacle = obstacle.spec.id.clone();
             block(&mut task, obstacle, self.clock);
         }
-        let pairs =
-            self.queue.named_dependencies(&task).map(|dependency| (dependency.number, task.number));
-        let pairs = Vec::from_iter(pairs);
-        self.queue.dependents.extend(pairs);
-        self.index(&task, true);
-        self.queue.by_id.insert(task.spec.id.clone(), task.number);
-        self.queue.tasks.insert(task.number, Arc::new(task));
+        let task = Arc::new(task);
+        self.insert_at(&task, Place::Memory(Arc::clone(&task)));
+    }
+
+    pub(super) fn insert_at(&mut self, task: &Task, place: Place) {
+        self.queue.add_to_batches(task);
+        for dependency in Vec::from_iter(self.queue.named_dependencies(task).map(|it| it.number)) {
+            self.queue.dependents.set((dependency, task.number), true);
+        }
+        self.index(task, true);
+        self.queue.by_id.set(IdKey::new(&task.spec.id, task.number), true);
+        self.queue.tasks.put(task.number, place, &mut self.totals.paging);
     }
 
     pub(super) fn import(&mut self, mut task: Task) {
-        let is_last = self.queue.tasks.keys().next_back().is_none_or(|last| *last < task.number);
-        if is_last && !self.queue.by_id.contains_key(&task.spec.id) {
+        let is_last = self.queue.tasks.last_number().is_none_or(|last| last < task.number);
+        if is_last && self.queue.find(&task.spec.id).is_none() {
             task.shift_times(|time| time.saturating_add(self.clock));
             self.insert(task);
         }
     }
 
-    pub(super) fn remove(&mut self, number: u64) {
-        let Some(task) = self.queue.tasks.remove(&number) else { return };
+    pub(super) fn remove(&mut self, number: u64) -> Option<Arc<Task>> {
+        let task = self.queue.tasks.remove(number, &mut self.totals.paging)?;
         self.index(&task, false);
-        self.queue.by_id.remove(&task.spec.id);
-        self.queue.events.remove(&number);
+        self.queue.removals.note(&task, self.clock);
+        self.queue.by_id.set(IdKey::new(&task.spec.id, number), false);
         self.queue.remove_from_batches(&task);
-        let earlier =
-            self.queue.named_dependencies(&task).map(|dependency| (dependency.number, number));
-        let later =
-            self.queue.named_dependents_of(number).into_iter().map(|dependent| (number, dependent));
+        let earlier = self.queue.named_dependencies(&task).map(|it| (it.number, number));
+        let later = self.queue.named_dependents_of(number).into_iter().map(|it| (number, it));
         for pair in earlier.chain(later).collect::<Vec<_>>() {
-            self.queue.dependents.remove(&pair);
+            self.queue.dependents.set(pair, false);
         }
+        Some(task)
     }
 
     /// Adds the tasks whose ids are new, all or none. `version` is that of the request.
@@ -154,8 +164,8 @@ impl QueueMut<'_> {
         if let Some(unknown) = self.unknown_dependency(&tasks, version) {
             return Outcome::Task(TaskOutcome::Unknown { id: unknown });
         }
-        let bytes: usize = tasks.iter().map(|task| size_of_spec(&task.spec)).sum();
-        if bytes > 0 && !self.has_room(Some(by.node), bytes) {
+        let size = tasks.iter().fold(Size::default(), |sum, task| sum + size_of_spec(&task.spec));
+        if !tasks.is_empty() && !self.has_room(Some(by.node), size) {
             return Outcome::Full;
         }
         for submission in tasks {
@@ -163,7 +173,7 @@ impl QueueMut<'_> {
             if let Some(hidden) = self.queue.find(&submission.spec.id) {
                 self.remove(hidden.number);
             }
-            let last = self.queue.tasks.keys().next_back().copied().unwrap_or(0);
+            let last = self.queue.tasks.last_number().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
             let task = self.new_task(number, submission, by);
             self.insert(task);
@@ -177,8 +187,12 @@ impl QueueMut<'_> {
         let mut earlier = BTreeMap::new();
         let novelties =
             tasks.iter().map(|Submission { spec: TaskSpec { id, body, .. }, .. }| {
-                let known = self.queue.find_shown(id).map(|task| &task.spec.body);
-                match known.or_else(|| earlier.get(id).copied()) {
+                let known = self.queue.find_shown(id);
+                match known
+                    .as_ref()
+                    .map(|task| &task.spec.body)
+                    .or_else(|| earlier.get(id).copied())
+                {
                     None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
                     Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
                         Novelty::SameBody
@@ -194,7 +208,7 @@ impl QueueMut<'_> {
         let mut batches = BTreeSet::new();
         for Submission { spec, .. } in tasks {
             for id in &spec.after {
-                if ids.contains(id) || self.queue.by_id.contains_key(id) {
+                if ids.contains(id) || self.queue.find(id).is_some() {
                     continue;
                 }
                 let is_batch =
@@ -215,7 +229,7 @@ impl QueueMut<'_> {
         let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
         let mut details = Details::default();
         if let Some(added_ms) = self.totals.unix_ms(self.clock) {
-            let is_batch = |id: &mut String| !self.queue.by_id.contains_key(id);
+            let is_batch = |id: &mut String| self.queue.find(id).is_none();
             details.after_batches = spec.after.extract_if(.., is_batch).collect();
             details.author = Some(Author { node: by.node, agent: by.agent.clone() });
             details.added_ms = added_ms;
@@ -239,7 +253,7 @@ impl QueueMut<'_> {
     /// Forgets the finished tasks: all, or those of one author.
     pub(super) fn clear(&mut self, of: Option<NodeKey>) -> Outcome {
         let finished: Vec<_> = self.queue.finished(of).take(FORGOTTEN_AT_ONCE).collect();
-        finished.iter().for_each(|number| self.remove(*number));
+        finished.iter().for_each(|number| drop(self.remove(*number)));
         if of.is_none() {
             self.queue.forgotten = 0;
         }
@@ -256,23 +270,21 @@ impl QueueMut<'_> {
         self.note_event(number, |_, _| ());
         let mut left = self.queue.dependents_of(number);
         while let Some(number) = left.pop() {
-            let waiting = self.queue.tasks.get(&number).filter(|task| task.state() == Waiting);
+            let waiting = self.queue.tasks.get(number).filter(|task| task.state() == Waiting);
             let Some(task) = waiting else { continue };
-            if let Some(obstacle) =
-                self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone())
-            {
+            if let Some(obstacle) = self.queue.obstacle(&task) {
                 self.change(number, |task| block(task, obstacle, clock));
                 left.extend(self.queue.dependents_of(number));
-            } else if self.queue.is_ready(task) {
-                self.queue.mark_ready(number);
+            } else if self.queue.is_ready(&task) {
+                self.queue.mark_ready(&task);
             }
         }
     }
 
     /// The id of the dependency that prevents a retry of this task.
     pub(super) fn blocker(&self, number: u64) -> Option<String> {
-        let task = self.queue.tasks.get(&number)?;
-        let obstacle = self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone());
+        let task = self.queue.tasks.get(number)?;
+        let obstacle = self.queue.obstacle(&task);
         let is_kept =
             |id: &String| self.queue.find(id).is_some_and(|dependency| dependency.number < number);
         obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
@@ -281,9 +293,9 @@ impl QueueMut<'_> {
     /// Fails a task whose dependency has failed or was cancelled. One that was held can have such
     /// a dependency only in version 3, after an exclusion.
     pub(super) fn fail_if_blocked(&mut self, number: u64) {
-        let Some(task) = self.queue.tasks.get(&number) else { return };
+        let Some(task) = self.queue.tasks.get(number) else { return };
         let blocker = match task.state() {
-            Waiting => self.queue.obstacle(task).map(|dependency| dependency.spec.id.clone()),
+            Waiting => self.queue.obstacle(&task),
             _ => self.blocker(number),
         };
         if let Some(blocker) = blocker.filter(|_| self.totals.origin_ms.is_some()) {
@@ -314,7 +326,7 @@ impl QueueMut<'_> {
                 }
             });
             let is_blocked = |number: &u64| {
-                let task = self.queue.tasks.get(number);
+                let task = self.queue.tasks.get(*number);
                 task.is_some_and(|task| task.details.blocked_by.is_some() && !task.is_hidden())
             };
             left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));

@@ -22,18 +22,19 @@ impl Queue {
         if held.iter().any(|task| task.details.runs_alone()) {
             return None;
         }
-        let ready = self.candidates(take).filter_map(|number| self.tasks.get(&number));
+        let ready = self.numbered(self.candidates(take));
         let mut is_least_busy = None;
         for task in ready.take(MAX_SKIPPED) {
-            if avoids(task, worker, take) {
+            if avoids(&task, worker, take) {
                 continue;
             }
             if held.is_empty() || !task.details.runs_alone() {
                 return Some(task.number);
             }
             // One worker takes nothing until it is free for this task. The others go on.
-            let is_busier = |other| (self.held_by(other).count(), other) > (held.len(), worker);
-            if *is_least_busy.get_or_insert_with(|| untried(task, take).all(is_busier)) {
+            let is_busier =
+                |other| (self.numbers_held_by(other).count(), other) > (held.len(), worker);
+            if *is_least_busy.get_or_insert_with(|| untried(&task, take).all(is_busier)) {
                 return None;
             }
         }

@@ -1,9 +1,12 @@
 //! The rules of queues, on a table without Raft.
 
+mod budget;
 mod exclusion;
 mod fairness;
 mod inspection;
 mod merge;
+mod paging;
+mod results;
 
 use proptest::prelude::*;
 
@@ -24,7 +27,15 @@ fn name() -> Name {
 
 fn spec(id: &str, after: &[&str]) -> TaskSpec {
     let after = after.iter().map(ToString::to_string).collect();
-    TaskSpec { id: id.into(), body: id.into(), after, max_attempts: 3, limit: 3 * TTL, trace: None }
+    TaskSpec {
+        options: Default::default(),
+        id: id.into(),
+        body: id.into(),
+        after,
+        max_attempts: 3,
+        limit: 3 * TTL,
+        trace: None,
+    }
 }
 
 impl Bench {
@@ -33,6 +44,27 @@ impl Bench {
         bench.0.is_open = true;
         bench.request(0, TaskOp::Add(specs));
         bench
+    }
+
+    /// An empty table of version 4.
+    fn of_version_4() -> Self {
+        let mut bench = Bench::with(Vec::new());
+        bench.apply(Duration::ZERO, vec![Command::Begin { random: 1 << 20 }]);
+        bench
+    }
+
+    fn request_in(&mut self, node: u8, queue: &str, op: TaskOp) -> Outcome {
+        let holder = Holder { node: [node; 32], agent: String::new(), nonce: 0 };
+        let request = TaskRequest { name: Name { text: queue.into(), ..name() }, holder, op };
+        self.apply(Duration::ZERO, vec![Command::TaskRequest(request)]).remove(0)
+    }
+
+    /// Takes the next task of `queue`, and finishes it.
+    fn finish_next(&mut self, queue: &str) {
+        let taken = self.request_in(1, queue, TaskOp::Take { ttl: TTL });
+        let Outcome::Task(TaskOutcome::Taken(task)) = taken else { panic!("{taken:?}") };
+        let action = Finish(task.fence, "result".into());
+        self.request_in(1, queue, TaskOp::Act { id: task.spec.id, action });
     }
 
     fn apply(&mut self, elapsed: Duration, commands: Vec<Command>) -> Vec<Outcome> {
@@ -60,7 +92,7 @@ impl Bench {
         self.request(0, TaskOp::Act { id: id.into(), action })
     }
 
-    fn task(&self, id: &str) -> &Task {
+    fn task(&self, id: &str) -> Arc<Task> {
         self.0.tasks.queues[&name()].find(id).unwrap()
     }
 
@@ -144,9 +176,7 @@ fn a_full_queue_refuses_new_tasks_and_finished_ones_stay_within_their_room() {
         bench.act(&id, Finish(fence, vec![0; 1_000].into()));
     }
     let Tasks { queues, totals, .. } = &bench.0.tasks;
-    assert!(
-        totals.open_bytes == 0 && totals.finished_bytes.iter().sum::<usize>() <= FINISHED_BYTES
-    );
+    assert!(totals.open.bytes == 0 && totals.all_finished().bytes <= shares::FINISHED_BYTES);
     assert!(queues[&name()].find("0").is_none() && queues[&name()].find("15000").is_some());
     assert_eq!(bench.task("1").state(), Cancelled, "results do not displace what went wrong");
     let removed = bench.request(0, TaskOp::Clear);
@@ -180,7 +210,7 @@ proptest! {
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
             for queue in bench.0.tasks.queues.values() {
                 for task in queue.tasks.values().filter(|task| task.state() == Held) {
-                    prop_assert!(queue.dependencies(task).all(|other| other.state() == Done));
+                    prop_assert!(queue.dependencies(&task).all(|other| other.state() == Done));
                 }
             }
         }

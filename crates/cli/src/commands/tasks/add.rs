@@ -13,7 +13,7 @@ use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
 
 use super::git::add::GitOptions;
-use super::{SCOPE, batch, lines, warn};
+use super::{SCOPE, batch, budget, lines, warn};
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::worker;
@@ -22,8 +22,8 @@ use crate::flags::{InScope, duration, millis};
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
 
-/// The maximum size of a list in bytes. No queue could hold more.
-pub(super) const MAX_LIST: usize = 128 << 20;
+/// The maximum size of a list in bytes, which the command holds in memory.
+const MAX_LIST: usize = 2 << 30;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -225,11 +225,12 @@ pub(super) async fn run(mut add: Add, json: bool) -> Result<(), Failure> {
         link.call_retrying(GetQueue::new(&add.queue)).await?;
         bodies = add.git.bodies(&link, bodies, json).await?;
     }
-    if add.lines {
-        list(&add, &link, bodies, json).await
-    } else {
-        one(add, &link, bodies, json).await
+    match add.lines {
+        true => list(&add, &link, bodies, json).await?,
+        false => one(add, &link, bodies, json).await?,
     }
+    budget::warn_if_short(&link, json).await;
+    Ok(())
 }
 
 async fn one(add: Add, link: &Link, body: Vec<Vec<u8>>, json: bool) -> Result<(), Failure> {

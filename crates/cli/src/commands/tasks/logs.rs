@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::logs::{Chunk, Log};
-use knhk_mesh_gateway::operations::{GetLog, GetTask};
+use knhk_mesh_gateway::operations::{GetLog, GetTask, WaitForLog};
 use knhk_mesh_gateway::tasks::{PastAttempt, Task};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::outcome::End;
-use super::read::POLL_INTERVAL;
+use super::waiting::{self, POLL_INTERVAL};
 use super::{SCOPE, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
@@ -110,11 +110,10 @@ impl Reader {
     async fn follow_attempt(&self, fence: u64) -> Result<(), Failure> {
         let (mut streams, mut has_warned) = (<[Stream; 2]>::default(), false);
         loop {
-            match self
-                .link
-                .call_until_answered(&ProgressBar::hidden(), self.request(fence, &streams))
-                .await
-            {
+            let read = self.request(fence, &streams);
+            let wait = WaitForLog::new(&read.task).fence(fence);
+            let wait = wait.stdout(read.stdout).stderr(read.stderr);
+            match waiting::long_poll(&self.link, &ProgressBar::hidden(), wait, read).await {
                 Ok(log) => {
                     if log.ended
                         || [&log.stdout, &log.stderr]
@@ -136,10 +135,10 @@ impl Reader {
                     if task.fence != fence || task.state != "held" {
                         return Ok(());
                     }
+                    sleep(POLL_INTERVAL).await;
                 }
                 Err(why) => return Err(why),
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -160,15 +159,16 @@ impl Reader {
                 }
                 self.follow_attempt(fence).await?;
                 printed = fence;
+                task = self.task().await?;
             } else if End::of(&task) == End::Unfinished {
-                sleep(POLL_INTERVAL).await;
+                let bar = ProgressBar::hidden();
+                task = waiting::task(&self.link, &bar, &self.path, Some(printed)).await?;
             } else {
                 if task.state != "done" && !self.json {
                     warn(&format!("(the state of {} is {})", task.id, task.state), false);
                 }
                 return Ok(());
             }
-            task = self.task().await?;
         }
     }
 }

@@ -2,15 +2,18 @@
 
 mod add;
 mod batch;
+mod budget;
 mod git;
 mod lines;
 mod logs;
 mod outcome;
+mod previews;
 mod read;
 mod results;
 mod run;
 mod show;
 mod table;
+mod waiting;
 mod work;
 
 use clap::{Args, Subcommand};
@@ -84,7 +87,8 @@ pub(crate) enum Task {
     /// Print the results of all tasks, in the order in which these were added
     ///
     /// Nothing is printed between them. The exit code is 1 if a task is unfinished, has failed, was
-    /// cancelled, or was forgotten since the last `task clear`.
+    /// cancelled, or was forgotten since the last `task clear`. With --follow, it prints each result
+    /// when it is there, and goes on through restarts and elections.
     Results(results::Results),
     /// Make the local branch mesh/QUEUE/ID for each result of `task add --git`
     ///
@@ -110,6 +114,13 @@ pub(crate) enum Task {
     Cancel(Chosen),
     /// Forget the finished tasks of a queue, with their results
     Clear(Clear),
+    /// Show or change how much all tasks may take
+    ///
+    /// Unfinished tasks get two thirds of the budget, and those of one node in one queue a sixth.
+    /// Finished tasks get the rest; beyond it, they are forgotten before their seven days. Bodies
+    /// and results above 4 KiB count against the file quota instead. An admin or a voter can change
+    /// the budget.
+    Budget(budget::Options),
 }
 
 #[derive(Debug, Args)]
@@ -167,6 +178,7 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
         Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
         Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
         Task::Clear(options) => clear(options, json).await,
+        Task::Budget(options) => budget::run(options, json).await,
     }
 }
 

@@ -9,11 +9,10 @@ use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::git::guards;
 use super::git::view::{self, View};
-use super::{SCOPE, table};
+use super::{SCOPE, previews, table, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
 use crate::control::payloads;
@@ -25,8 +24,8 @@ use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
 pub(super) const PAGE_SIZE: usize = 500;
-/// How often a command that waits for tasks reads them. The node has no long poll for that.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How much of a long body or result a list shows.
+const PREVIEW_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -112,6 +111,7 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
     let mut tasks = all(&link, &queue, state.as_deref()).await?;
     if !json {
         tasks.iter_mut().for_each(|task| view::for_list(&queue, task));
+        previews::load(&link, &mut tasks, PREVIEW_BYTES).await;
     }
     if tasks.is_empty() && state.is_none() && !json {
         eprint(&format!("the queue {queue} has no tasks\n"));
@@ -144,7 +144,7 @@ pub(super) fn progress_bar(length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-/// Fails if tasks have left the queue between two polls, and may not be done.
+/// Fails if tasks have left the queue between two answers, and may not be done.
 fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
     let known = total(now) + now.forgotten.saturating_sub(before.forgotten);
     let (expected, what) = if now.epoch != before.epoch {
@@ -204,8 +204,7 @@ async fn whole_queue(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Que
         bar.set_position(finished);
         let is_idle = counts.held == 0 && counts.ready > 0;
         bar.set_message(in_words(&counts) + if is_idle { "; nobody works on it" } else { "" });
-        sleep(POLL_INTERVAL).await;
-        let now = link.call_until_answered(bar, GetQueue::new(&counts.name)).await?;
+        let now = waiting::counts(link, bar, &counts).await?;
         check_none_vanished(&counts, &now)?;
         counts = now;
     }
@@ -220,14 +219,15 @@ async fn some_tasks(
     let Queue { name, waiting, ready, held, done, failed, cancelled, .. } = &mut counts;
     (*waiting, *ready, *held, *done, *failed, *cancelled) = Default::default();
     for id in ids {
+        let path = format!("{name}/{id}");
+        let mut task = link.call_until_answered(bar, GetTask::new(&path)).await?;
         loop {
-            let task = link.call_until_answered(bar, GetTask::new(format!("{name}/{id}"))).await?;
             bar.set_message(escaped(&format!("{id} is {}", task.state)));
             match task.state.as_str() {
                 "done" => break *done += 1,
                 "failed" => break *failed += 1,
                 "cancelled" => break *cancelled += 1,
-                _ => sleep(POLL_INTERVAL).await,
+                _ => task = waiting::task(link, bar, &path, None).await?,
             }
         }
         bar.inc(1);

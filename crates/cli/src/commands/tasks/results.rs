@@ -1,13 +1,18 @@
-//! `task results`: the results that a queue has now.
+//! `task results`: the results that a queue has now, or all as they come.
 
 use std::collections::VecDeque;
 
 use clap::Args;
-use knhk_mesh_gateway::operations::GetQueue;
+use indicatif::ProgressBar;
+use knhk_mesh_gateway::operations::{GetQueue, ListResults};
+use knhk_mesh_gateway::queues::Queue;
+use knhk_mesh_gateway::tasks::Task;
 
 use super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, Tally, fetch, fetched};
 use super::read::{PAGE_SIZE, page, total};
+use super::waiting::LONG_POLL;
 use super::{SCOPE, batch, warn};
+use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
@@ -23,61 +28,126 @@ pub(crate) struct Results {
     /// Only the tasks NAME-1, NAME-2 and so on
     #[arg(long, value_name = "NAME")]
     batch: Option<String>,
+    /// Wait for the results of unfinished tasks too, until --timeout is over
+    #[arg(short, long)]
+    follow: bool,
+    /// Print them in the order in which they finish; implies --follow
+    #[arg(long)]
+    as_finished: bool,
     #[command(flatten)]
     at: InScope,
 }
 
-pub(super) async fn run(Results { queue, batch, at }: Results, json: bool) -> Result<(), Failure> {
-    let link = Link::in_scope(&at)?.persistent();
-    let before = link.call_retrying(GetQueue::new(&queue)).await?;
-    let (mut tally, mut after, mut batch_size) = (Tally::default(), 0, 0);
-    loop {
-        let mut tasks = page(&link, &queue, None, after).await?;
-        let is_last = tasks.len() < PAGE_SIZE;
-        after = tasks.last().map_or(after, |last| last.number);
-        if let Some(batch) = &batch {
-            tasks.retain(|task| batch::index(batch, &task.id).is_some());
-            for index in tasks.iter().filter_map(|task| batch::index(batch, &task.id)) {
-                if std::mem::replace(&mut batch_size, index as u64 + 1) > index as u64 {
-                    let id = batch::id(batch, index);
-                    let message = format!("{id} was added after later tasks of its batch");
-                    let help = format!(
-                        "`task run {queue} --resume {batch} --count N` prints them in order"
-                    );
-                    return Err(Failure::new(Code::Conflict, &message, &help));
-                }
+/// Prints the results of a queue or a batch, and counts them.
+struct Printer<'a> {
+    link: Link,
+    options: &'a Results,
+    json: bool,
+    tally: Tally,
+    /// The highest number in an id of the batch.
+    batch_size: u64,
+}
+
+impl Printer<'_> {
+    /// Keeps the tasks of the batch, and fails if they are not in the order of their ids.
+    fn select(&mut self, tasks: &mut Vec<Task>) -> Result<(), Failure> {
+        let Results { queue, batch: Some(batch), as_finished, .. } = self.options else {
+            return Ok(());
+        };
+        tasks.retain(|task| batch::index(batch, &task.id).is_some());
+        for index in tasks.iter().filter_map(|task| batch::index(batch, &task.id)) {
+            if self.batch_size > index as u64 && !as_finished {
+                let id = batch::id(batch, index);
+                let message = format!("{id} was added after later tasks of its batch");
+                let help =
+                    format!("`task run {queue} --resume {batch} --count N` prints them in order");
+                return Err(Failure::new(Code::Conflict, &message, &help));
             }
+            self.batch_size = self.batch_size.max(index as u64 + 1);
         }
+        Ok(())
+    }
+
+    async fn print(&mut self, mut tasks: Vec<Task>) -> Result<Reader, Failure> {
+        self.select(&mut tasks)?;
         let (mut tasks, mut ahead) = (tasks.into_iter(), VecDeque::new());
         loop {
             let next = tasks.by_ref().take(MAX_CONCURRENT_FETCHES - ahead.len());
-            ahead.extend(next.map(|task| (fetch(&link, &task), task)));
-            let Some((fetching, task)) = ahead.pop_front() else { break };
-            let outcome = Outcome::new(task, fetched(fetching).await, json);
-            tally.add(outcome.end, 1);
+            ahead.extend(next.map(|task| (fetch(&self.link, &task), task)));
+            let Some((fetching, task)) = ahead.pop_front() else { return Ok(Reader::Present) };
+            let outcome = Outcome::new(task, fetched(fetching).await, self.json);
+            self.tally.add(outcome.end, 1);
             // A queue that has just been filled would name all its tasks.
             if outcome.end != End::Unfinished {
                 eprint(&outcome.remark);
             }
             if stdout::write(&outcome.output)? == Reader::Gone {
-                return Ok(());
+                return Ok(Reader::Gone);
             }
         }
-        if is_last {
-            break;
+    }
+
+    /// Prints what the queue has now. Returns its counts, or `None` if nobody reads the output.
+    async fn list(&mut self) -> Result<Option<Queue>, Failure> {
+        let queue = &self.options.queue;
+        let before = self.link.call_retrying(GetQueue::new(queue)).await?;
+        let mut after = 0;
+        loop {
+            let tasks = page(&self.link, queue, None, after).await?;
+            let is_last = tasks.len() < PAGE_SIZE;
+            after = tasks.last().map_or(after, |last| last.number);
+            if self.print(tasks).await? == Reader::Gone {
+                return Ok(None);
+            } else if is_last {
+                return Ok(Some(before));
+            }
         }
     }
-    let expected = if batch.is_some() { batch_size } else { total(&before) + before.forgotten };
+
+    /// Does the same, until no task is unfinished.
+    async fn follow(&mut self) -> Result<Option<Queue>, Failure> {
+        let Results { queue, batch, as_finished, .. } = self.options;
+        // A node that is down now is an error. Later, it is taken to be restarting.
+        self.link.call_retrying(GetQueue::new(queue)).await?;
+        let link = self.link.with_extra_timeout(LONG_POLL).reporting_outages(!self.json);
+        let mut request = ListResults::new(queue).batch(batch.clone()).as_finished(*as_finished);
+        loop {
+            let page = link.call_until_answered(&ProgressBar::hidden(), request.clone()).await?;
+            request.after = Some(page.next);
+            let tasks = page.results.into_iter().map(|finished| finished.task).collect();
+            if self.print(tasks).await? == Reader::Gone {
+                return Ok(None);
+            } else if page.last {
+                return Ok(Some(page.queue));
+            }
+        }
+    }
+}
+
+pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
+    let Results { queue, batch, follow, as_finished, at } = &options;
+    let link = Link::in_scope(at)?.persistent();
+    let tally = Tally::default();
+    let mut printer = Printer { link: link.clone(), options: &options, json, tally, batch_size: 0 };
+    let mut counts = None;
+    if *follow || *as_finished {
+        until_timeout(&link, async { printer.follow().await.map(|last| counts = last) }).await?;
+    } else {
+        counts = printer.list().await?;
+    }
+    let Some(counts) = counts else { return Ok(()) };
+    let Printer { mut tally, batch_size, .. } = printer;
+    let expected = if batch.is_some() { batch_size } else { total(&counts) + counts.forgotten };
     tally.add(End::Forgotten, expected.saturating_sub(tally.total()));
-    if batch.is_some() && before.forgotten > 0 {
-        let count = counted(before.forgotten as usize, "finished task");
+    if batch.is_some() && counts.forgotten > 0 {
+        let count = counted(counts.forgotten as usize, "finished task");
         warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
     }
     if tally.total() == 0 {
-        let of = batch.map(|name| format!(" of the batch {name}")).unwrap_or_default();
+        let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();
         let help = "`knhk-mesh task list` shows the queues, and with a queue its tasks";
         let message = format!("the queue {queue} has no tasks{of}");
         return Err(Failure::new(Code::NotFound, &message, help));
     }
-    tally.verdict(&queue, &format!("`knhk-mesh task retry {queue} --all` tries them again"))
+    tally.verdict(queue, &format!("`knhk-mesh task retry {queue} --all` tries them again"))
 }

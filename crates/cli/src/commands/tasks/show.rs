@@ -13,7 +13,7 @@ use serde_json::json;
 use super::git::view::{self, View};
 use super::read::OneTask;
 use super::table::{author, payload, worker};
-use super::{SCOPE, warn};
+use super::{SCOPE, previews, warn};
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
@@ -21,6 +21,9 @@ use crate::output::formatting::{age, counted};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
+
+/// How much of a long body or result is shown.
+const PREVIEW_BYTES: usize = 1_000;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -100,6 +103,9 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     }
     if json {
         return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
+    }
+    if git.is_none() {
+        previews::load(&link, std::slice::from_mut(&mut task), PREVIEW_BYTES).await;
     }
     let mut rows = facts(&task);
     rows.extend(git.iter().flat_map(|git| git.facts(&queue, &id)));

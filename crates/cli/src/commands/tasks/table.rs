@@ -31,9 +31,9 @@ pub(super) fn shortened(body: &str, max_chars: usize) -> String {
     ELLIPSIS.chars().chain(body.chars().skip(length + ELLIPSIS.len() - max_chars)).collect()
 }
 
-/// A body or a result in one line.
+/// A body or a result in one line. With both `data` and `file`, the data is a preview.
 pub(super) fn payload(data: Option<&Data>, file: Option<&str>) -> Option<String> {
-    file.map(|name| format!("(file {})", escaped(name))).or_else(|| data.map(line_of))
+    data.map(line_of).or_else(|| file.map(|name| format!("(file {})", escaped(name))))
 }
 
 /// Who has signed a task.
@@ -73,7 +73,11 @@ pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
     let free = columns.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);
     // The body and the result get half each, plus what the other does not need.
     let of_body = width(&rows, 5).min((free / 2).max(free.saturating_sub(width(&rows, 6))));
-    for [.., body, end] in &mut rows {
+    let are_previews = tasks.iter().map(|task| task.body.is_some() && task.body_file.is_some());
+    for ([.., body, end], is_preview) in
+        rows.iter_mut().zip([false].into_iter().chain(are_previews))
+    {
+        let shortened = if is_preview { keep_start } else { shortened };
         // A tab has no fixed width.
         *body = shortened(&body.replace('\t', " "), of_body);
         *end = keep_start(&end.replace('\t', " "), free - of_body);

@@ -104,10 +104,11 @@ impl Queue {
     }
 
     fn specs(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
-        let spec = |NewTask { body, id, after, attempts, limit, priority, delay }| {
+        let spec = |NewTask { body, id, after, attempts, limit, priority, delay, options }| {
             let id =
                 id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
-            let spec = TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None };
+            let spec =
+                TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None, options };
             check_spec(&spec).and(check_delay(delay))?;
             Ok(Submission::new(spec, Schedule { priority, delay }))
         };
@@ -121,7 +122,9 @@ impl Queue {
         is_list: bool,
     ) -> Result<Vec<Added>, TaskError> {
         let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
-        let needs_version_3 = part.iter().any(|task| task.schedule != Schedule::default());
+        let needs_version_3 = part
+            .iter()
+            .any(|task| task.schedule != Schedule::default() || !task.spec.options.is_empty());
         self.sign_tasks(&mut part).await;
         let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {

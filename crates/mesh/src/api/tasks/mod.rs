@@ -23,7 +23,9 @@
 
 mod add;
 mod attempt;
+mod budget;
 pub(super) mod export;
+mod files;
 mod inspection;
 #[doc(hidden)]
 pub mod lies;
@@ -31,8 +33,10 @@ mod logs;
 mod next;
 mod observed;
 pub(super) mod payloads;
+mod results;
 mod types;
 mod verify;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,16 +48,18 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_table::FORGOTTEN_AT_ONCE;
 
 pub use attempt::{Attempt, Next, TakeOptions};
+pub use budget::Budget;
 pub use inspection::{Activity, Matches};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::{Purpose, fits_name};
+pub use results::{Cursor, Results};
 pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
 use verify::Source;
 pub use verify::{Rejection, RejectionCause};
 
 use super::Mesh;
 use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
-use crate::leaders::waiting::until_finished;
+
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
@@ -249,25 +255,6 @@ impl Queue {
         found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
     }
 
-    /// Waits until a task is done, failed or cancelled, also while no leader answers.
-    ///
-    /// # Errors
-    /// Fails like [`Queue::get`] if the task is unknown, or this node knows no leaders at all.
-    pub async fn wait(&self, id: &str) -> Result<TaskInfo, TaskError> {
-        let leaders = &self.mesh.inner.leaders;
-        let mut backoff = BACKOFF;
-        loop {
-            match self.get(id).await {
-                Ok(task) if task.state.is_finished() => return Ok(task),
-                Ok(_) | Err(TaskError::Leaders(ClaimError::Unavailable)) => {}
-                Err(error) => return Err(error),
-            }
-            if !until_finished(&leaders.voters, &self.name, id).await {
-                self.pause_before_retry(&mut backoff).await;
-            }
-        }
-    }
-
     /// Up to `limit` tasks, or tasks in `state`, whose [numbers](TaskInfo::number) follow `after`.
     ///
     /// # Errors
@@ -333,6 +320,7 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
     match outcome {
         Outcome::Lost => Err(TaskError::Lost),
         Outcome::Full => Err(TaskError::Full),
+        Outcome::Task(TaskOutcome::DiskFull) => Err(TaskError::DiskFull),
         Outcome::Task(TaskOutcome::Unknown { id }) => Err(TaskError::Unknown(id)),
         Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),
         Outcome::Task(TaskOutcome::Blocked { dependency: id }) => Err(TaskError::Blocked(id)),

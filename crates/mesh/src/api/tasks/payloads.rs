@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{BACKOFF, MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
-use crate::api::files::{FileInfo, FileReader, FileWriter, Target};
-use crate::dropped::Dropped;
+use crate::api::files::{FileReader, FileWriter, Target};
+
 use crate::error::Stopped;
 use crate::leaders::verifier::GOSSIP_TIMEOUT;
 use crate::protocol::files::Content;
@@ -22,7 +22,6 @@ use crate::task_storage;
 const DAY: u64 = 24 * 3_600;
 /// How long to wait for the name of a file. It arrives by gossip, and so may come after its task.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
-const UNLISTED: &str = "a list of files lacks the bodies and results of tasks";
 
 /// What a [`Payload`] is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,50 +91,6 @@ pub(crate) async fn require_sha256(mut file: FileReader, half: [u8; 16]) -> Resu
 }
 
 impl Mesh {
-    /// The stored bodies and results whose names begin with `prefix`, if that is a whole name, or
-    /// reaches from `tasks/` at most to the hash.
-    pub(crate) async fn task_files(&self, prefix: &str) -> Vec<FileInfo> {
-        let Some(rest) = prefix.strip_prefix("tasks/") else { return Vec::new() };
-        let queues = match rest.split_once('/') {
-            None => self
-                .queues()
-                .await
-                .or_warn(UNLISTED)
-                .into_iter()
-                .flatten()
-                .map(|queue| queue.0)
-                .collect(),
-            Some((queue, rest))
-                if ["body-", "result-"].iter().any(|stem| stem.starts_with(rest)) =>
-            {
-                vec![queue.to_owned()]
-            }
-            Some(_) => return Vec::from_iter(FileInfo::of_task(prefix)),
-        };
-        let mut files = Vec::new();
-        for queue in queues.iter().filter(|name| rest.contains('/') || name.starts_with(rest)) {
-            for task in self
-                .queue(queue)
-                .list(None, 0, usize::MAX)
-                .await
-                .or_warn(UNLISTED)
-                .unwrap_or_default()
-            {
-                let author = task.author.map(|author| author.1).unwrap_or_default();
-                let written = task.added;
-                let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();
-                files.extend(stored.filter_map(|(payload, agent)| match payload? {
-                    Payload::File(name) if name.starts_with(prefix) => {
-                        let file = FileInfo::of_task(&name)?;
-                        Some(FileInfo { agent, written: written.unwrap_or(file.written), ..file })
-                    }
-                    _ => None,
-                }));
-            }
-        }
-        files
-    }
-
     pub(crate) async fn hand_over_task_contents(&self) -> Result<usize, Stopped> {
         task_storage::collect_all(&self.inner.blobs, &self.inner.leaders).await;
         self.inner.blobs.hand_over_task_contents().await

@@ -9,6 +9,7 @@ use knhk_mesh_core::time::WallMs;
 use super::Rejection;
 use crate::leaders::validation::check_id;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
+use crate::protocol::options::Options;
 use crate::protocol::tasks::{Payload, Task, TaskState};
 use crate::protocol::{ClaimError, TraceContext};
 
@@ -31,6 +32,7 @@ pub struct NewTask {
     pub priority: i32,
     /// How long it waits before it is ready, up to 365 days.
     pub delay: Duration,
+    pub(super) options: Options,
 }
 
 impl NewTask {
@@ -45,6 +47,7 @@ impl NewTask {
             limit,
             priority: 0,
             delay: Duration::ZERO,
+            options: Options::default(),
         }
     }
 
@@ -58,6 +61,14 @@ impl NewTask {
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
         NewTask { delay, ..self }
+    }
+
+    /// Sets an option by its tag, which is signed with the task (ADR 0122).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn option(mut self, tag: u16, value: &impl serde::Serialize) -> Self {
+        self.options.set(tag, value);
+        self
     }
 
     /// Sets the id.
@@ -303,6 +314,12 @@ pub enum TaskError {
     /// The queue is empty, but a recovery of the leaders has lost at least so many of its tasks.
     #[error("the queue is empty, but at least {0} of its tasks were lost with the former leaders")]
     Vanished(u64),
+    /// The disk of the leader is nearly full. No task was dropped.
+    #[error("the disk of the leader is nearly full, so it takes no new tasks")]
+    DiskFull,
+    /// This node may not change the budget.
+    #[error("only an admin or a voter changes the budget of tasks")]
+    NotAdmin,
 }
 
 impl TaskError {

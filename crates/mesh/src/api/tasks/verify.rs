@@ -69,6 +69,9 @@ pub enum RejectionCause {
     /// The leader gave it to a worker that [takes only tasks of others](Queue::only_from).
     #[error("it is not signed by one of the authors that this worker has named")]
     OtherAuthor,
+    /// It has an option that a later release has added, and that a worker must know.
+    #[error("it needs a newer release on the node of this worker (option {0})")]
+    UnknownOption(u16),
 }
 
 impl RejectionCause {
@@ -81,6 +84,7 @@ impl RejectionCause {
     pub(super) const fn spares_task(&self) -> bool {
         use RejectionCause::{Excluded, OlderMemberFrozen, OtherAuthor, UnknownSigner};
         matches!(self, UnknownSigner(_) | Excluded(_) | OlderMemberFrozen(_) | OtherAuthor)
+            || matches!(self, Self::UnknownOption(_))
     }
 }
 
@@ -351,6 +355,9 @@ impl Queue {
         let author = task.details.author.as_ref().filter(|_| is_signed);
         if !self.authors.is_empty() && author.is_none_or(|by| !self.authors.contains(&by.node)) {
             return Err(RejectionCause::OtherAuthor);
+        }
+        if let Some(tag) = task.spec.options.unknown_critical() {
+            return Err(RejectionCause::UnknownOption(tag));
         }
         let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);
         let is_only = self.verifier().begin_attempt(&self.name, &task.spec.id, task.fence, attempt);

@@ -8,6 +8,7 @@ mod holds;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod renewer;
+pub(crate) mod subscriptions;
 mod tasks;
 pub(crate) mod vanished;
 pub(crate) mod voter_status;
@@ -29,6 +30,7 @@ use batcher::{Batcher, Op};
 use holds::Holds;
 use probe::Probes;
 use renewer::Renewer;
+use subscriptions::Subscriptions;
 use tasks::TaskRequests;
 use vanished::SeenQueues;
 
@@ -41,6 +43,7 @@ pub(crate) struct Client {
     batcher: Batcher,
     pub(crate) renewer: Renewer,
     tasks: TaskRequests,
+    subscriptions: Subscriptions,
     probes: Probes,
     pub(crate) holds: Holds,
     pub(crate) seen_queues: SeenQueues,
@@ -55,6 +58,7 @@ impl Client {
             renewer: Renewer::start(&context),
             context,
             tasks: TaskRequests::default(),
+            subscriptions: Subscriptions::default(),
             probes: Probes::default(),
             holds: Holds::default(),
             seen_queues: SeenQueues::default(),

@@ -158,6 +158,9 @@ impl Client {
             ) => {
                 admit(tasks.iter().map(Task::weight).sum()).await;
             }
+            Answer::TaskReply(TaskReply::Results(page)) => {
+                admit(page.tasks.iter().map(|(_, task)| task.weight()).sum()).await;
+            }
             Answer::TaskReply(TaskReply::Events(rows)) => {
                 admit(rows.iter().map(|row| 40 + row.id.len()).sum()).await;
             }
@@ -291,6 +294,16 @@ impl Client {
                 }
             }
         })
+    }
+
+    /// Asks the leader something about its table that needs protocol version 4.
+    pub(crate) async fn ask_version_4<R>(
+        &self,
+        region: &str,
+        query: Typed<R, Query>,
+    ) -> Result<R, ClaimError> {
+        let answer = self.ask_in_version(region, 4, query.body, 0).await?;
+        (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
     /// A page of the tasks in a state that follow a number.

@@ -69,6 +69,8 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if let Some(excluded) = &excluded {
             apply_exclusions(&voter, excluded).await;
         }
+        let exceeds_budget = || voter.log.state().table.tasks.exceeds_budget();
+        while exceeds_budget() && voter.propose(Command::Tick).await.is_ok() {}
         tokio::select! {
             biased;
             () = sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }) => {}

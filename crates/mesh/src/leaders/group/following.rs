@@ -72,7 +72,7 @@ async fn retire(voters: &Voters, scope: Scope) {
         let has_to_be_kept = !is_replaced || (is_learner && voter.log.state().end().head != 0);
         if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
             tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
-        } else if let Some(folder) = &voters.folder {
+        } else if let Some(folder) = &voters.context.folder {
             log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
         }
     }

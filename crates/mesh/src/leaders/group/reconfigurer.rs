@@ -5,13 +5,15 @@ mod candidates;
 mod placement;
 mod resignation;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::Peekable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::config::Level;
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Commands;
 use openraft::{ChangeMembers, LogId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -113,7 +115,7 @@ struct Reconfigurer {
     /// Those among them that have been out of reach since. They are asked as soon as they are back.
     unreached: BTreeSet<NodeKey>,
     /// The chunks of the initial table that the founder of each region still lacks.
-    imports: BTreeMap<String, VecDeque<Command>>,
+    imports: BTreeMap<String, Peekable<Commands>>,
     placement: placement::Placement,
     /// Whether the group's id names a known node as its founder. It is cached, because that scans
     /// all members.
@@ -522,9 +524,9 @@ impl Reconfigurer {
         let VoterAddress { id, node } = founder().ok_or(ChangeError::NoFounder)?;
         let founder = Remote::new(&voter.context.handle, id, node);
         let export =
-            || voter.log.state().table.export_commands(Some(&group.region), group.epoch).into();
+            || voter.log.state().table.export_commands(Some(&group.region), group.epoch).peekable();
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
-        while let Some(part) = parts.front().cloned() {
+        while let Some(part) = parts.peek().cloned() {
             voter.context.handle.admit(node, Class::Tasks, part.weight()).await;
             let rpc = match part {
                 Command::Import(claims) => Rpc::FoundGroup(claims),
@@ -532,7 +534,7 @@ impl Reconfigurer {
                 _ => return Err(ChangeError::Founder(RequestError::Unreadable)),
             };
             founder.ask(typed::yes_or_no(rpc), limit).await.map_err(ChangeError::Founder)?;
-            parts.pop_front();
+            parts.next();
         }
         Ok(())
     }

@@ -7,11 +7,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::CACHE_BYTES;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::voters::{LogFault, Voters};
 use crate::fs::new_file::NewFile;
+use crate::leaders::folder::LogFolder;
 use crate::leaders::raft::log::{self, Log};
 
 /// The time between two restarts. A voter that runs for this long counts as repaired.
@@ -57,7 +59,7 @@ async fn repair(voters: &Voters, scope: Scope) {
         return voters.stop_voter(scope, &mut tasks).await;
     }
     let Some(group) = voters.log_fault(scope).and_then(LogFault::transient) else { return };
-    let Some(folder) = &voters.folder else { return voters.set_log_fault(scope, None) };
+    let Some(folder) = &voters.context.folder else { return voters.set_log_fault(scope, None) };
     match reopen(folder, scope).await {
         Ok(Some((log, is_original))) => voters.resume(log, is_original, &mut tasks).await,
         Ok(None) => voters.set_log_fault(scope, Some(LogFault::Missing(group))),
@@ -67,16 +69,19 @@ async fn repair(voters: &Voters, scope: Scope) {
     }
 }
 
-async fn reopen(folder: &Path, scope: Scope) -> io::Result<Option<(Log, bool)>> {
-    let path = folder.join(log::FILES[scope as usize]);
-    spawn_blocking(move || if path.exists() { check_free_space(&path) } else { Ok(()) }).await??;
+async fn reopen(folder: &LogFolder, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+    let path = folder.path.join(log::FILES[scope as usize]);
+    // A table with blocks writes its whole cache at once.
+    let bytes = if folder.blocks(scope).path.exists() { 2 * CACHE_BYTES } else { PROBE_BYTES };
+    spawn_blocking(move || if path.exists() { check_free_space(&path, bytes) } else { Ok(()) })
+        .await??;
     Log::open(folder, scope).await.map_err(io::Error::other)
 }
 
 /// Fails while the disk is full. The log itself would open then, and fail again a few claims later.
-fn check_free_space(beside: &Path) -> io::Result<()> {
+fn check_free_space(beside: &Path, bytes: usize) -> io::Result<()> {
     let written = NewFile::create(beside).and_then(|(_new, mut file)| {
-        file.write_all(&vec![1; PROBE_BYTES])?;
+        file.write_all(&vec![1; bytes])?;
         file.sync_data()
     });
     match written {
@@ -136,7 +141,7 @@ mod tests {
     async fn break_disk(node: &Mesh) -> Lock {
         let leaders = &node.inner.leaders;
         leaders.voters.voter(Scope::Mesh).unwrap().log.close().await;
-        let path = leaders.voters.folder.as_ref().unwrap().join(log::FILES[0]);
+        let path = leaders.context.folder.as_ref().unwrap().path.join(log::FILES[0]);
         Lock::take(&File::open(&path).unwrap(), &path, false).unwrap()
     }
 

@@ -2,14 +2,14 @@
 //! their logs.
 
 use std::io;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Encoded, Frozen, Table};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -61,17 +61,18 @@ pub(crate) struct Running {
     pub(crate) stops: mpsc::Sender<Stop>,
 }
 
-/// The encoded table that a recovery on another node is fetching.
-#[derive(Clone)]
+/// The table that a recovery on another node is fetching.
 pub(crate) struct Outgoing {
     pub(crate) position: LogPosition,
-    pub(crate) bytes: Arc<Vec<u8>>,
+    pub(crate) table: Arc<Frozen>,
+    /// The offset of the next part, and the bytes from there on.
+    pub(crate) rest: Option<(u64, Encoded)>,
 }
 
 /// The voters of this node. The arrays are by scope.
 pub(crate) struct Voters {
     pub(crate) context: Arc<Context>,
-    pub(crate) folder: Option<PathBuf>,
+
     running: Mutex<[Option<Arc<Running>>; 2]>,
     log_faults: Mutex<[Option<LogFault>; 2]>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
@@ -86,15 +87,9 @@ pub(crate) struct Voters {
 }
 
 impl Voters {
-    pub(crate) fn new(
-        context: Arc<Context>,
-        folder: Option<PathBuf>,
-        superseded: Superseded,
-        is_restored: bool,
-    ) -> Self {
+    pub(crate) fn new(context: Arc<Context>, superseded: Superseded, is_restored: bool) -> Self {
         Voters {
             context,
-            folder,
             running: Mutex::default(),
             log_faults: Mutex::default(),
             tasks: Default::default(),
@@ -182,6 +177,7 @@ impl Voters {
             tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), received_stops)));
             tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
             tasks.spawn(boxed(compaction::take_when_due(Arc::clone(&voter))));
+            tasks.spawn(boxed(compaction::purge_after_snapshots(Arc::clone(&voter))));
             tasks.spawn(boxed(compaction::reclaim(Arc::clone(&voter))));
             tasks.spawn(boxed(rollback::at_start(Arc::clone(&voter))));
             tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter))));
@@ -230,14 +226,15 @@ impl Voters {
             }
         }
         let log =
-            Log::create(self.folder.as_deref(), group, self.context.random(), inherited).await?;
+            Log::create(self.context.folder.as_ref(), group, self.context.random(), inherited)
+                .await?;
         self.set_log_fault(scope, None);
         self.start_voter(log, &mut tasks).await
     }
 
     /// The caller holds the lock of the scope's tasks.
     pub(crate) async fn own_log(&self, scope: Scope) -> io::Result<Option<Log>> {
-        let log = match (self.voter(scope), &self.folder) {
+        let log = match (self.voter(scope), &self.context.folder) {
             (Some(voter), _) => Some(voter.log.clone()),
             (None, Some(folder)) => {
                 Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
@@ -267,7 +264,7 @@ impl Voters {
         log.close().await;
         self.set_aside(log).await?;
         self.set_log_fault(scope, None);
-        self.folder.as_ref().map_or(Ok(()), |folder| log::remove(folder, scope))
+        self.context.folder.as_ref().map_or(Ok(()), |folder| log::remove(folder, scope))
     }
 
     /// Whether a copy of the tasks on this node may need `content`. The leader does not know it if

@@ -7,19 +7,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Difference, Table};
 
 use super::unmerged::{Items, Record};
+use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::client::Client;
 use crate::protocol::copies::Origin;
-use crate::protocol::merge::{EventRow, Events, Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::merge::{Events, Merge, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, ClaimState, Holder, Name, Outcome, PAGE, typed};
 
 /// How often one request is sent while the leaders do not answer, and the pause between.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(500);
+/// So many items of a copy are in memory at a time.
+const ITEMS_AT_ONCE: usize = 1_024;
 
 /// What [`Mesh::merge_unmerged`](crate::Mesh::merge_unmerged) has done with the lines of a file.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -129,12 +132,20 @@ async fn merge_part(
 pub(crate) async fn merge_leaving(
     client: &Client,
     name: &Name,
-    items: Vec<MergeItem>,
+    items: impl IntoIterator<Item = MergeItem>,
     terms: MergeTerms,
 ) -> Result<Items, ClaimError> {
-    let outcomes = merge_items(client, name, &items, terms).await?;
-    let left = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
-    Ok(left.map(|(item, _)| (name.clone(), item)).collect())
+    let mut all = items.into_iter();
+    let mut left = Items::new();
+    loop {
+        let items = Vec::from_iter(all.by_ref().take(ITEMS_AT_ONCE));
+        if items.is_empty() {
+            return Ok(left);
+        }
+        let outcomes = merge_items(client, name, &items, terms).await?;
+        let items = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
+        left.extend(items.map(|(item, _)| (name.clone(), item)));
+    }
 }
 
 /// Merges what `copy` has of `region`, and returns what is left; `None` if the copy has not
@@ -159,10 +170,10 @@ pub(crate) async fn merge_table(
     let mut queues = client.queue_names(region).await?;
     queues.extend(copy.tasks.names_in(region).cloned());
     for name in queues {
-        let theirs = task_events(client, &name).await?;
+        let difference = difference(client, &name, copy).await?;
         // An id that was cleared there is free for the task that has it now.
-        merge_items(client, &name, &copy.tasks.cleared_items(&name, &theirs), terms).await?;
-        left.extend(merge_leaving(client, &name, copy.task_items(&name, &theirs), terms).await?);
+        merge_leaving(client, &name, difference.cleared_items(), terms).await?;
+        left.extend(merge_leaving(client, &name, difference.task_items(), terms).await?);
     }
     Ok(Some(left))
 }
@@ -182,15 +193,23 @@ pub(crate) async fn merge_records(
     Ok(all)
 }
 
-async fn task_events(client: &Client, name: &Name) -> Result<Vec<EventRow>, ClaimError> {
-    let mut all: Vec<EventRow> = Vec::new();
+/// Compares the queue `name` of `copy` with that of the group.
+async fn difference<'a>(
+    client: &Client,
+    name: &Name,
+    copy: &'a Table,
+) -> Result<Difference<'a>, ClaimError> {
+    let mut difference = copy.difference(name);
+    let mut after = 0;
     loop {
-        let after = all.last().map_or(0, |last| last.number);
         let page = client.task_query(name, typed::events(TaskQuery::TaskEvents { after })).await?;
-        if page.last().is_none_or(|last| last.number <= after) {
-            return Ok(all);
-        }
-        all.extend(page);
+        let Some(last) = page.last().filter(|last| last.number > after) else {
+            return Ok(difference);
+        };
+        after = last.number;
+        difference.compare(&page);
+        // A task that cannot be read would look as if it was cleared.
+        readable(copy.tasks.check_store())?;
     }
 }
 
@@ -200,23 +219,41 @@ pub(crate) async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {
     may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(ClaimError::Invalid(why))
 }
 
-/// The tasks of `region`, read page by page.
-pub(crate) async fn all_tasks(client: &Client, region: &str) -> Result<Vec<Part>, ClaimError> {
-    let names = match client.queue_names(region).await {
-        Err(ClaimError::Version(_)) => return Ok(Vec::new()),
-        names => names?,
-    };
-    let mut parts = Vec::new();
-    for name in names {
-        let mut after = 0;
-        loop {
-            let page = client.page(&name, None, after, true).await?;
-            let Some(last) = page.last().filter(|last| last.number > after) else { break };
-            after = last.number;
-            parts.push(Part { queue: name.clone(), tasks: page });
-        }
+/// Reads the tasks of a region from its leader, page by page.
+pub(crate) struct TaskPages<'a> {
+    client: &'a Client,
+    /// Those that are not read to their end.
+    queues: BTreeSet<Name>,
+    /// The last task that was read of the first one.
+    after: u64,
+}
+
+impl<'a> TaskPages<'a> {
+    pub(crate) async fn of(client: &'a Client, region: &str) -> Result<Self, ClaimError> {
+        let queues = match client.queue_names(region).await {
+            Err(ClaimError::Version(_)) => BTreeSet::new(),
+            names => names?,
+        };
+        Ok(TaskPages { client, queues, after: 0 })
     }
-    Ok(parts)
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Part>, ClaimError> {
+        while let Some(name) = self.queues.first() {
+            let page = self.client.page(name, None, self.after, true).await?;
+            if let Some(last) = page.last().filter(|last| last.number > self.after) {
+                self.after = last.number;
+                return Ok(Some(Part { queue: name.clone(), tasks: page }));
+            }
+            self.queues.pop_first();
+            self.after = 0;
+        }
+        Ok(None)
+    }
+}
+
+/// A copy whose disk has failed is merged later.
+pub(crate) fn readable<T>(read: io::Result<T>) -> Result<T, ClaimError> {
+    read.or_warn("the tasks of a copy cannot be read").ok_or(ClaimError::Unavailable)
 }
 
 /// What a group that lacks protocol version 4, and so cannot merge `copy`, is missing of it.
@@ -230,7 +267,7 @@ pub(crate) async fn missing_items(
     let mut claims = copy.done_items(region);
     claims.retain(|it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)));
     let claims = claims.into_iter().map(|item| (of_claims(region), item));
-    let tasks = missing_tasks(client, region, copy.tasks_of(region), origin).await?;
+    let tasks = missing_tasks(client, region, copy.tasks_of(region).collect(), origin).await?;
     let tasks = tasks.into_iter().flat_map(|Part { queue, tasks }| {
         tasks.into_iter().map(move |task| (queue.clone(), item_without_events(task)))
     });
@@ -247,7 +284,11 @@ pub(crate) async fn missing_tasks(
     if own.is_empty() {
         return Ok(own);
     }
-    let theirs = all_tasks(client, region).await?;
+    let mut pages = TaskPages::of(client, region).await?;
+    let mut theirs = Vec::new();
+    while let Some(part) = pages.next().await? {
+        theirs.push(part);
+    }
     let known: BTreeMap<(&str, &str), &Task> = theirs
         .iter()
         .flat_map(|Part { queue, tasks }| {

@@ -9,14 +9,15 @@
 //! Unfinished tasks are left: users may have added them again, and they would then run twice.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Decoder, Table};
 use parking_lot::Mutex;
 
 use super::sending::of_claims;
@@ -24,11 +25,13 @@ use super::unmerged::{Items, Unmerged};
 use crate::dropped::Dropped;
 use crate::fs::{blocking, new_file};
 use crate::leaders::context::Context;
+use crate::leaders::folder::LogFolder;
 use crate::leaders::raft::log::Log;
-use crate::leaders::raft::log_copy::{LogCopy, MAX_TABLE};
+use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::MergeTerms;
 use crate::protocol::{Name, encode};
+use crate::storage::block_file::BlockFile;
 
 /// The most copies of one scope that wait for their merge. Beyond it, all that the oldest one has
 /// goes to `unmerged.jsonl`.
@@ -77,19 +80,18 @@ pub(crate) struct Superseded {
 
 impl Superseded {
     /// Reads the files in `folder`. A damaged one is ignored, because a newer group exists.
-    pub(crate) fn read(folder: &Path) -> Self {
-        let read = |file: &str| {
-            let what = "a superseded log of claims cannot be read";
-            let bytes = new_file::read(&folder.join(file), MAX_TABLE).or_warn(what)??;
-            let copy = Arc::new(decode(&bytes).ok_or("it is damaged").or_warn(what)?);
+    pub(crate) fn read(folder: &LogFolder) -> Self {
+        let read = |scope, slot| {
+            let copy = read_file(&folder.path.join(file_name(scope, slot)), folder.blocks(scope));
+            let copy = Arc::new(copy.or_warn("a superseded log of claims cannot be read")??);
             Some(Saved { copy, is_merged: false })
         };
-        let copies = Scope::ALL.map(|scope| std::array::from_fn(|at| read(&file_name(scope, at))));
+        let copies = Scope::ALL.map(|scope| std::array::from_fn(|at| read(scope, at)));
         Superseded {
-            folder: Some(folder.to_owned()),
+            folder: Some(folder.path.clone()),
             slots: Mutex::new(copies),
             merges: AtomicU64::new(0),
-            unmerged: Unmerged::read(folder),
+            unmerged: Unmerged::read(&folder.path),
         }
     }
 
@@ -118,11 +120,7 @@ impl Superseded {
         if let Some(folder) = &self.folder {
             let path = folder.join(file_name(scope, slot));
             let copy = Arc::clone(&copy);
-            let write = move || {
-                let rest = [encode(&copy.position), copy.table.freeze().encode()].concat();
-                new_file::replace(&path, &[&blake3::hash(&rest).as_bytes()[..], &rest].concat())
-            };
-            blocking(write).await?;
+            blocking(move || new_file::replace_with(&path, |file| write_file(&copy, file))).await?;
         }
         self.slots.lock()[scope as usize][slot] = Some(Saved { copy, is_merged: false });
         self.unmerged.changed.notify_one();
@@ -165,11 +163,34 @@ impl Superseded {
     }
 }
 
-fn decode(bytes: &[u8]) -> Option<LogCopy> {
-    let (hash, rest) = bytes.split_first_chunk::<32>()?;
-    let (position, table) = postcard::take_from_bytes(rest).ok()?;
-    let table = (blake3::hash(rest) == *hash).then(|| Table::decode(table).ok())??;
-    Some(LogCopy { position, table })
+/// Returns `None` if there is no such file. Its tasks go to `blocks`.
+fn read_file(path: &Path, blocks: &Arc<BlockFile>) -> io::Result<Option<LogCopy>> {
+    let mut file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let len = file.metadata()?.len();
+    let mut hash = [0; 32];
+    file.read_exact(&mut hash)?;
+    if blake3::Hasher::new().update_reader((&file).take(len))?.finalize() != hash {
+        return Err(io::Error::other("it is damaged"));
+    }
+    file.seek(SeekFrom::Start(32))?;
+    let mut from = Decoder::new(file);
+    Ok(Some(LogCopy {
+        position: from.value()?,
+        table: Table::read(&mut from, Some(blocks.as_store()))?,
+    }))
+}
+
+fn write_file(copy: &LogCopy, file: &mut File) -> io::Result<()> {
+    let head = [&[0; 32][..], &encode(&copy.position)].concat();
+    let mut bytes = BufWriter::new(&*file);
+    io::copy(&mut head.chain(copy.table.freeze().whole()), &mut bytes)?;
+    bytes.into_inner()?.seek(SeekFrom::Start(32))?;
+    let hash = blake3::Hasher::new().update_reader(&*file)?.finalize();
+    file.rewind()?;
+    file.write_all(hash.as_bytes())
 }
 
 /// The terms for merging `copy` into a group with this `origin`.
@@ -183,8 +204,7 @@ pub(crate) fn terms_of(copy: &LogCopy, origin: Option<Origin>) -> MergeTerms {
 pub(crate) fn items_in(table: &Table, region: &str) -> Items {
     let claims = table.done_items(region).into_iter().map(|item| (of_claims(region), item));
     let of_queue = |name: &Name| {
-        let items = table.task_items(name, &[]).into_iter();
-        Vec::from_iter(items.map(|item| (name.clone(), item)))
+        Vec::from_iter(table.difference(name).task_items().map(|item| (name.clone(), item)))
     };
     claims.chain(table.tasks.names_in(region).flat_map(of_queue)).collect()
 }

@@ -20,7 +20,7 @@ use crate::fs::blocking;
 use crate::fs::new_file::{self, NewFile};
 use crate::health::Problem;
 use crate::leaders::context::Context;
-use crate::leaders::raft::log_copy::MAX_TABLE;
+
 use crate::protocol::files::Content;
 use crate::protocol::merge::{MergeItem, MergeTerms};
 use crate::protocol::tasks::{Payload, PayloadRef, Task, TaskState};
@@ -125,8 +125,9 @@ impl Unmerged {
 }
 
 fn read_lines(folder: &Path) -> io::Result<Vec<String>> {
-    // Base64 and JSON make a line up to eight times as long as its task.
-    let bytes = new_file::read(&folder.join(FILE), 8 * MAX_TABLE)?.unwrap_or_default();
+    let path = folder.join(FILE);
+    let len = path.metadata().map_or(0, |file| file.len());
+    let bytes = new_file::read(&path, len)?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&bytes).lines().map(String::from).collect())
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_table::Shared;
+
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,7 +20,7 @@ use crate::fs::blocking;
 use crate::leaders::members::is_outdated;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::files::Content;
-use crate::protocol::tasks::Payload;
+use crate::protocol::tasks::{Payload, Task};
 use crate::protocol::{NodeKey, VoterId, content_of, typed};
 use crate::storage::blob_store::BlobStore;
 
@@ -33,27 +33,25 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 fn missing_in(
-    tasks: &Shared,
+    tasks: impl Iterator<Item = (Arc<str>, Arc<Task>)>,
     own_region: &str,
     store: Option<&BlobStore>,
 ) -> BTreeMap<Content, NodeId> {
     let mut missing = BTreeMap::new();
-    for (name, tasks) in tasks {
-        let scope = match &name.region[..] {
+    for (region, task) in tasks {
+        let scope = match &region[..] {
             "" => Scope::Mesh,
             region if region == own_region => Scope::Region,
             _ => continue,
         };
-        for task in tasks {
-            let worker = task.holder.as_ref().map(|holder| holder.node);
-            for (payload, by) in
-                [(Some(&task.spec.body), task.author()), (task.result.as_ref(), worker)]
-            {
-                let Some(stored) = payload.and_then(Payload::stored) else { continue };
-                let content = content_of(&stored, scope);
-                if store.is_none_or(|store| !store.is_whole(&content)) {
-                    missing.insert(content, by.map_or(stored.node, NodeId));
-                }
+        let worker = task.holder.as_ref().map(|holder| holder.node);
+        for (payload, by) in
+            [(Some(&task.spec.body), task.author()), (task.result.as_ref(), worker)]
+        {
+            let Some(stored) = payload.and_then(Payload::stored) else { continue };
+            let content = content_of(&stored, scope);
+            if store.is_none_or(|store| !store.is_whole(&content)) {
+                missing.insert(content, by.map_or(stored.node, NodeId));
             }
         }
     }
@@ -73,13 +71,13 @@ pub(crate) async fn find_missing(voter: Arc<Voter>) {
             let state = voter.log.state();
             let digest = state.table.tasks.contents_digest();
             let has_changed = std::mem::replace(&mut scanned, digest) != digest;
-            (state.last_applied(), has_changed.then(|| state.table.tasks.share()))
+            (state.last_applied(), has_changed.then(|| state.table.tasks.with_contents()))
         };
         let mut found = None;
         if let Some(tasks) = tasks {
             let region = context.node.region.clone();
             let store = context.store();
-            found = Some(blocking(move || missing_in(&tasks, &region, store.as_deref())).await);
+            found = Some(blocking(move || missing_in(tasks, &region, store.as_deref())).await);
         }
         list.send_modify(|missing| {
             missing.applied = applied.map_or(0, |last| last.index);

@@ -1,20 +1,20 @@
 //! The table of a log as one value, and how it is fetched from another node.
 
+use std::io;
+
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{CACHE_BYTES, Table};
 
 use super::log::Log;
-use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
+use crate::leaders::folder::{begin_download, read_table};
 
 use crate::protocol::copies::LogPosition;
 use crate::protocol::{NodeKey, RequestError, typed};
 
 /// The bytes of a copy in one answer.
 pub(crate) const COPY_PART_BYTES: usize = 128 << 10;
-/// A table with the most claims and tasks is shorter.
-pub(crate) const MAX_TABLE: u64 = 1 << 30;
 /// How often one part is asked for.
 const TRIES: usize = 3;
 
@@ -39,8 +39,8 @@ impl LogCopy {
 pub(crate) enum FetchError {
     #[error("the member has stopped sending its copy: {0}")]
     Request(RequestError),
-    #[error("the copy of the member is malformed or too long")]
-    Malformed,
+    #[error("the copy of the member is malformed, or cannot be stored here: {0}")]
+    NotStored(#[from] io::Error),
 }
 
 /// The table of the log on `node`, unless that has moved on from `position`.
@@ -50,29 +50,30 @@ pub(crate) async fn fetch_copy(
     node: NodeKey,
     position: LogPosition,
 ) -> Result<Table, FetchError> {
-    let mut bytes = Vec::new();
+    let blocks = context.blocks(scope).cloned();
+    let mut data = begin_download(blocks.as_ref())?;
+    let mut offset = 0;
     let mut failures = 0;
-    while (bytes.len() as u64) < MAX_TABLE {
-        let region = context.region_of(scope).to_owned();
-        let request = typed::copy_part(region, position, bytes.len() as u64);
-        match context.handle.ask(node, request, 20 * context.settings.failover).await {
-            Ok(part) if part.len() < COPY_PART_BYTES => {
-                bytes.extend(part);
-                let table = blocking(move || Table::decode(&bytes)).await;
-                let table = table.or_warn("a member sent a malformed copy of the claims");
-                return table.ok_or(FetchError::Malformed);
-            }
-            Ok(part) => {
-                bytes.extend(part);
-                failures = 0;
-            }
-            Err(error) => {
+    loop {
+        let request = typed::copy_part(context.region_of(scope).into(), position, offset);
+        let part = match context.handle.ask(node, request, 20 * context.settings.failover).await {
+            Ok(part) => part,
+            Err(error) if failures + 1 == TRIES => return Err(FetchError::Request(error)),
+            Err(_) => {
                 failures += 1;
-                if failures == TRIES {
-                    return Err(FetchError::Request(error));
-                }
+                continue;
             }
+        };
+        // Its blocks need as much again.
+        if offset > CACHE_BYTES as u64 && blocks.as_ref().is_some_and(|it| !it.has_room_for(offset))
+        {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
+        data.write_all(&part)?;
+        offset += part.len() as u64;
+        failures = 0;
+        if part.len() < COPY_PART_BYTES {
+            return Ok(blocking(move || read_table(data, blocks.as_ref())).await?);
         }
     }
-    Err(FetchError::Malformed)
 }

@@ -4,6 +4,7 @@
 //! because the next entries usually follow soon and tell it too. A follower that the
 //! majority does not need gets its entries in larger batches (ADR 0102).
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::comparison::Comparison;
-use super::log::{BYTES_PER_REQUEST, Log};
+use super::log::{BYTES_PER_REQUEST, Log, read_part};
 use crate::dropped::Dropped;
 use crate::leaders::settings::LeaderSettings;
 use crate::leaders::timeouts::{Progress, until_new_link, until_overdue};
@@ -195,24 +196,27 @@ impl Replica {
         vote: Vote<VoterId>,
         Snapshot { meta, snapshot }: Snapshot<Types>,
     ) -> Result<Vote<VoterId>, RequestError> {
-        let bytes = snapshot.into_inner();
-        let last = bytes.len().saturating_sub(1) / BYTES_PER_REQUEST;
-        let chunk = |number: usize| InstallSnapshotRequest {
-            vote,
-            meta: meta.clone(),
-            offset: (number * BYTES_PER_REQUEST) as u64,
-            data: bytes.chunks(BYTES_PER_REQUEST).nth(number).unwrap_or_default().to_vec(),
-            done: number == last,
+        let unreadable = |error: io::Error| {
+            tracing::warn!(target: "knhk_mesh", %error, "a snapshot cannot be read");
+            RequestError::Unreadable
         };
-        let mut next = 0;
+        let bytes = snapshot.into_reader().map_err(unreadable)?;
+        let (mut rest, mut data) = read_part(bytes, BYTES_PER_REQUEST).await.map_err(unreadable)?;
+        let mut next_offset = Some(0);
         let mut window = 1;
         let mut fastest = Duration::MAX;
         let mut in_flight = FuturesUnordered::new();
         loop {
-            while in_flight.len() < window && (next < last || next == last && in_flight.is_empty())
+            while let Some(offset) = next_offset
+                && in_flight.len() < window
+                && (data.len() == BYTES_PER_REQUEST || in_flight.is_empty())
             {
-                in_flight.push(self.send_chunk(chunk(next)));
-                next += 1;
+                // A short chunk is the last, also if it is empty.
+                let done = data.len() < BYTES_PER_REQUEST;
+                let chunk = InstallSnapshotRequest { vote, meta: meta.clone(), offset, data, done };
+                in_flight.push(self.send_chunk(chunk));
+                (rest, data) = read_part(rest, BYTES_PER_REQUEST).await.map_err(unreadable)?;
+                next_offset = (!done).then_some(offset + BYTES_PER_REQUEST as u64);
             }
             let Some(answer) = in_flight.next().await else { return Ok(vote) };
             let (theirs, took) = answer?;

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::io::Cursor;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -33,6 +33,7 @@ use crate::leaders::context::Context;
 use crate::leaders::members::{is_gone, is_outdated, reaches};
 use crate::node_task::NodeView;
 use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport, ShortGroupId};
+use crate::protocol::snapshot::SnapshotData;
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, VoterId, typed};
 
 /// How long a voter waits for the other copies after its start.
@@ -232,11 +233,11 @@ async fn continue_from(voter: &Voter, node: NodeKey, newer: &LogReport) -> io::R
     let table = fetch_copy(&voter.context, group.scope(), node, position)
         .await
         .map_err(io::Error::other)?;
-    let bytes = blocking(move || table.freeze().encode()).await;
+    let data = blocking(move || SnapshotData::Table(table.freeze().into())).await;
     let last_membership = newer.members.clone().unwrap_or_else(|| voter.log.state().members());
     let snapshot_id = format!("{:?}", newer.end.last);
     let meta = Meta { last_log_id: newer.end.last, last_membership, snapshot_id };
-    let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) };
+    let snapshot = Snapshot { meta, snapshot: Box::new(data) };
     let installed = voter.raft.install_full_snapshot(foreign_vote(voter, newer.term), snapshot);
     if let Err(error) = installed.await {
         tracing::warn!(target: "knhk_mesh", %error, "the newer copy of the log cannot be stored");

@@ -123,7 +123,8 @@ impl Voter {
             election_timeout_max: silence + 1,
             // `log/snapshots.rs` decides.
             snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: 200,
+            // `compaction.rs` purges.
+            max_in_snapshot_log_to_keep: u64::MAX,
             ..Config::default()
         });
         let catch_up = Arc::new(Progress::new());

@@ -9,6 +9,7 @@
 //! skips some epochs, and takes the low bits of its first fence from the clock.
 
 use std::io;
+use std::path::Path;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
@@ -16,64 +17,90 @@ use knhk_mesh_table::Table;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::client::Client;
+use crate::leaders::folder::move_to;
 use crate::leaders::group::voters::Voters;
-use crate::leaders::merge::sending::all_tasks;
-use crate::protocol::SavedClaims;
-use crate::storage::restored::Note;
+use crate::leaders::merge::sending::TaskPages;
+use crate::storage::restored::{Note, SavedClaims, SavedTasks};
 
 /// How many recoveries there may have been since the backup. Each one more would bring fences
 /// closer to 2^53, beyond which JavaScript rounds them.
 const UNKNOWN_EPOCHS: u16 = 4;
 
-/// The claims and tasks of the mesh and of the own region; `None` if some are not known here.
-pub(crate) async fn save_claims(voters: &Voters, client: &Client) -> Option<SavedClaims> {
+/// The claims and tasks of the mesh and of the own region; `None` if some are not known here. The
+/// tasks go to a temporary file on the disk of `beside`.
+pub(crate) async fn save_claims(
+    voters: &Voters,
+    client: &Client,
+    beside: &Path,
+) -> io::Result<Option<SavedClaims>> {
     let taken = voters.context.clock.now().0;
-    let mut saved = SavedClaims { taken, leases: Vec::new(), tasks: Vec::new() };
+    let mut saved = SavedClaims { taken, leases: Vec::new(), tasks: SavedTasks::create(beside)? };
     for scope in Scope::ALL {
         let region = voters.context.region_of(scope);
-        let asked = async {
-            let leases = client.leases(region, "").await.ok()?;
-            Some(SavedClaims { taken, leases, tasks: all_tasks(client, region).await.ok()? })
-        };
-        let known = match asked.await {
-            None => known_leases(voters, scope).await,
+        let known = match ask_leader(client, region, taken, saved.tasks.clone()).await? {
+            None => known_here(voters, scope, saved.tasks.clone()).await?,
             asked => asked,
         };
         // If the region's claims are unknown, still save those of the mesh.
-        if known.is_none() && scope == Scope::Region {
-            break;
-        }
-        let known = known?;
+        let Some(known) = known else { return Ok((scope == Scope::Region).then_some(saved)) };
         // A stale log must not count as newer than the backups of other nodes.
         saved.taken = saved.taken.min(known.taken);
         saved.leases.extend(known.leases);
-        saved.tasks.extend(known.tasks);
+        saved.tasks = known.tasks;
     }
-    Some(saved)
+    Ok(Some(saved))
+}
+
+/// The claims of `region` at its leader, with its tasks appended to `tasks`.
+async fn ask_leader(
+    client: &Client,
+    region: &str,
+    taken: u64,
+    mut tasks: SavedTasks,
+) -> io::Result<Option<SavedClaims>> {
+    let Ok(leases) = client.leases(region, "").await else { return Ok(None) };
+    let Ok(mut pages) = TaskPages::of(client, region).await else { return Ok(None) };
+    loop {
+        match pages.next().await {
+            Ok(Some(part)) => tasks.push(&part)?,
+            Ok(None) => return Ok(Some(SavedClaims { taken, leases, tasks })),
+            Err(_) => return Ok(None),
+        }
+    }
 }
 
 async fn read_note(voters: &Voters) -> io::Result<Option<Note>> {
-    let Some(folder) = voters.folder.clone() else { return Ok(None) };
-    blocking(move || Note::read(&folder)).await.map_err(io::Error::other)
+    let Some(folder) = voters.context.folder.clone() else { return Ok(None) };
+    blocking(move || Note::read(&folder.path)).await.map_err(io::Error::other)
 }
 
-/// The claims and tasks of `scope` in this node's log, or in the backup that it came from.
-async fn known_leases(voters: &Voters, scope: Scope) -> Option<SavedClaims> {
-    let region = voters.context.region_of(scope);
+/// The same from this node's log, or from the backup that it came from.
+async fn known_here(
+    voters: &Voters,
+    scope: Scope,
+    mut tasks: SavedTasks,
+) -> io::Result<Option<SavedClaims>> {
+    let region = voters.context.region_of(scope).to_owned();
     for of in [scope, Scope::Mesh] {
         let table = voters.last_table(of).await.or_warn("the log of claims cannot be read");
-        if let Some(table) = table.filter(|table| table.decides(region)) {
+        if let Some(table) = table.filter(|table| table.decides(&region)) {
             let taken = table.changed_ms().unwrap_or(voters.context.clock.now().0);
-            let leases = table.leases_of(region);
-            let tasks = table.tasks_of(region);
-            return Some(SavedClaims { taken, leases, tasks });
+            let save = move || {
+                table.tasks_of(&region).try_for_each(|part| tasks.push(&part))?;
+                table.tasks.check_store()?;
+                Ok(Some(SavedClaims { taken, leases: table.leases_of(&region), tasks }))
+            };
+            return blocking(save).await;
         }
     }
-    let note = read_note(voters).await.or_warn("the restored claims cannot be read")??;
-    let mut saved = note.claims?;
+    let note = read_note(voters).await.or_warn("the restored claims cannot be read");
+    let Some(mut saved) = note.flatten().and_then(|note| note.claims) else { return Ok(None) };
     saved.leases.retain(|lease| lease.name.region == region);
-    saved.tasks.retain(|part| part.queue.region == region);
-    Some(saved)
+    blocking(move || {
+        saved.tasks.parts_of(&region).try_for_each(|part| tasks.push(&part?))?;
+        Ok(Some(SavedClaims { tasks, ..saved }))
+    })
+    .await
 }
 
 /// The epoch of a new group, where `next` follows the last one that is known.
@@ -83,7 +110,11 @@ pub(super) fn epoch_after_backup(voters: &Voters, next: u16) -> u16 {
 
 /// Opens the table with which a new group begins, if it is no copy and the folder was restored.
 /// Returns the time of the backup, if that has claims.
-pub(super) async fn add_backup_to(voters: &Voters, table: &mut Table) -> io::Result<Option<u64>> {
+pub(super) async fn add_backup_to(
+    voters: &Voters,
+    scope: Scope,
+    table: &mut Table,
+) -> io::Result<Option<u64>> {
     let Some(note) = read_note(voters).await?.filter(|_| voters.is_restored()) else {
         return Ok(None);
     };
@@ -91,6 +122,19 @@ pub(super) async fn add_backup_to(voters: &Voters, table: &mut Table) -> io::Res
     voters.context.handle.end_recovery_if(|view| !view.has_links()).await;
     let taken = note.claims.as_ref().map(|saved| saved.taken);
     let (leases, tasks) = note.claims.map(|saved| (saved.leases, saved.tasks)).unwrap_or_default();
-    table.open_with(leases, tasks);
+    let blocks = voters.context.blocks(scope).cloned();
+    let mut opened = std::mem::take(table);
+    *table = blocking(move || {
+        if let Some(blocks) = &blocks {
+            opened = move_to(blocks, opened)?;
+        }
+        let mut read = Ok(());
+        opened.open_with(
+            leases,
+            tasks.parts().map_while(|it| it.map_err(|why| read = Err(why)).ok()),
+        );
+        read.and(opened.tasks.check_store()).map(|()| opened)
+    })
+    .await?;
     Ok(taken)
 }

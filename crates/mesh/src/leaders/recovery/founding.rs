@@ -14,6 +14,7 @@ use super::signing::sign_group;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::error::Stopped;
+use crate::fs::blocking;
 use crate::leaders::group::duties::announcement;
 use crate::leaders::group::voters::{LogFault, Voters};
 use crate::leaders::raft::log_copy::LogCopy;
@@ -68,10 +69,10 @@ pub(crate) async fn found(
     if epoch > 0 {
         table.start_fences(group.epoch, group.random);
     }
-    let (source, as_of_ms) = fall_back_on_backup(voters, &mut table, &group.region, holder).await?;
+    let (source, as_of_ms) = fall_back_on_backup(voters, &mut table, &group, holder).await?;
     let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
     let founded_ms = context.clock.now().0;
-    let last_added_ms = table.tasks.last_added_ms();
+    let (last_added_ms, table) = blocking(move || (table.tasks.last_added_ms(), table)).await;
     let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
     let region = (scope == Scope::Region).then_some(&group.region[..]);
     let parts = table.successor_commands(region, epoch, context.unique_random());
@@ -80,21 +81,24 @@ pub(crate) async fn found(
     for part in parts {
         voter.found(part).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
     }
+    if !voter.log.state().table.is_open {
+        return Err(io::Error::other("a task of the copy cannot be read").into());
+    }
     announcement(&voter).into_iter().for_each(|own| context.announcements.learn(own));
     Ok(Recovery::of(&voter.log.state().table, source, Vec::new()))
 }
 
 /// Falls back on the backup if `table` is no copy from `holder`. Returns where the claims of
-/// `region` come from, and the time of the backup or 0.
+/// `group` come from, and the time of the backup or 0.
 async fn fall_back_on_backup(
     voters: &Voters,
     table: &mut Table,
-    region: &str,
+    group: &GroupId,
     holder: NodeKey,
 ) -> Result<(RecoverySource, u64), FoundError> {
     let was_open = table.is_open;
-    let is_copy = table.decides(region);
-    Ok(match add_backup_to(voters, table).await? {
+    let is_copy = table.decides(&group.region);
+    Ok(match add_backup_to(voters, group.scope(), table).await? {
         _ if is_copy => (RecoverySource::Copy(voters.context.name_of(holder).await?), 0),
         Some(taken) if !was_open => (RecoverySource::Backup, taken),
         _ => (RecoverySource::Nothing, 0),

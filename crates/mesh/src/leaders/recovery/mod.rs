@@ -181,7 +181,7 @@ impl Recoveries {
         let is_unchanged = matches!(voters.log_fault(scope), Some(LogFault::Copy));
         if is_unchanged
             && !voters.is_stopping.load(Relaxed)
-            && let Some(folder) = &voters.folder
+            && let Some(folder) = &self.context.folder
             && let opened = Log::open_as_original(folder, scope).await
             && let Some(Some(log)) = opened.or_warn("the copied log of claims cannot be opened")
         {

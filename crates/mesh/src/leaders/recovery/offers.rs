@@ -8,18 +8,22 @@
 //! learns of the other, and one waits for the other's group.
 
 use std::collections::BTreeSet;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_table::Frozen;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Recoveries;
 use super::error::FoundError;
+use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::group::voters::Outgoing;
 use crate::leaders::members::{reaches, reads_version};
+use crate::leaders::raft::log::read_part;
 use crate::leaders::raft::log_copy::{COPY_PART_BYTES, LogCopy, fetch_copy};
 use crate::leaders::refusal::RefusalCause;
 use crate::node_task::budget::Class;
@@ -157,7 +161,8 @@ impl Recoveries {
             return Ok(own.map(|own| (own, self.context.me)));
         };
         drop(own);
-        if let Ok(table) = fetch_copy(&self.context, scope, node, position).await {
+        let fetched = fetch_copy(&self.context, scope, node, position).await;
+        if let Some(table) = fetched.or_warn("the newest copy of the tasks has not arrived") {
             return Ok(Some((LogCopy { position, table }, node)));
         }
         Err(FoundError::CopyNotFetched { member: self.context.name_of(node).await? })
@@ -204,19 +209,31 @@ impl Recoveries {
         offset: u64,
     ) -> Result<Answer, RefusalCause> {
         let scope = self.scope_of(region)?;
-        let cached = self.voters.outgoing.lock()[scope as usize].clone();
-        let bytes = if let Some(cached) = cached.filter(|cached| cached.position == position) {
-            cached.bytes
+        let cached = {
+            let outgoing = &mut self.voters.outgoing.lock()[scope as usize];
+            let cached = outgoing.as_mut().filter(|cached| cached.position == position);
+            cached.map(|cached| (Arc::clone(&cached.table), cached.rest.take()))
+        };
+        let (table, rest) = if let Some(cached) = cached {
+            cached
         } else {
             let copy = self.voters.own_copy(scope).await?.filter(|own| own.position == position);
             let copy = copy.ok_or(RefusalCause::NotHere("a copy at that position"))?;
-            Arc::new(blocking(move || copy.table.freeze().encode()).await)
+            (Arc::new(blocking(move || copy.table.freeze()).await), None)
         };
-        let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..));
-        let rest = rest.ok_or(RefusalCause::NotHere("a copy of that length"))?;
-        let part = rest[..rest.len().min(COPY_PART_BYTES)].to_vec();
-        self.voters.outgoing.lock()[scope as usize] = (part.len() == COPY_PART_BYTES)
-            .then(|| Outgoing { position, bytes: Arc::clone(&bytes) });
+        // A part that is asked for again is encoded again, with all before it.
+        let rest = rest.filter(|(at, _)| *at <= offset);
+        let (at, mut rest) = rest.unwrap_or_else(|| (0, Frozen::clone(&table).whole()));
+        let skip =
+            move || Ok((io::copy(&mut (&mut rest).take(offset - at), &mut io::sink())?, rest));
+        let (skipped, rest) = blocking::<io::Result<_>>(skip).await?;
+        if at + skipped < offset {
+            return Err(RefusalCause::NotHere("a copy of that length"));
+        }
+        let (rest, part) = read_part(rest, COPY_PART_BYTES).await?;
+        let rest = Some((offset + part.len() as u64, rest));
+        self.voters.outgoing.lock()[scope as usize] =
+            (part.len() == COPY_PART_BYTES).then(|| Outgoing { position, table, rest });
         self.context.handle.admit(from, Class::Log, part.len()).await;
         Ok(Answer::CopyPart(part))
     }

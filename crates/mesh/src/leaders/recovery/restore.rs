@@ -16,13 +16,14 @@ use crate::leaders::group::voters::Voters;
 
 use crate::leaders::merge::sending::{
     check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, of_claims,
+    readable,
 };
 use crate::leaders::merge::unmerged::Items;
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
 use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
-use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, SavedClaims, typed};
-use crate::storage::restored::{self, Note};
+use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, typed};
+use crate::storage::restored::{self, Note, SavedClaims};
 
 /// How often a restored node looks for leaders.
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -62,8 +63,8 @@ async fn restore_claims(
     while context.handle.phase().await.ok_or(Stopped)? == Phase::Recovering {
         sleep(POLL_EVERY).await;
     }
-    if let Some(folder) = &voters.folder {
-        let file = folder.join(restored::FILE);
+    if let Some(folder) = &context.folder {
+        let file = folder.path.join(restored::FILE);
         // If this fails, the next start finds nothing to restore, and tries again.
         let removed = blocking(move || std::fs::remove_file(file)).await;
         removed.or_warn("the file `restored` cannot be deleted");
@@ -87,8 +88,7 @@ async fn merge_backup(
             None => client.pause_before_retry(POLL_EVERY).await,
         }
     };
-    if known.trailer.origin.is_none() && saved.tasks.iter().any(|part| part.queue.region == region)
-    {
+    if known.trailer.origin.is_none() && saved.tasks.parts_of(region).next().is_some() {
         // Tasks that were cleared could return.
         let why = "the leaders do not tell what they began with";
         tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
@@ -140,8 +140,8 @@ async fn merge_saved(
     origin: &Origin,
 ) -> Result<(Items, MergeTerms), ClaimError> {
     let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
-    let parts = saved.tasks.iter().filter(|part| part.queue.region == region);
-    let of_tasks = parts.clone().flat_map(|part| &part.tasks).map(|task| task.fence);
+    let tasks = saved.tasks.parts_of(region).flatten().flat_map(|part| part.tasks);
+    let of_tasks = blocking(move || tasks.map(|task| task.fence).max()).await;
     let last_fence = leases.clone().map(|lease| lease.fence).chain(of_tasks).max().unwrap_or(0);
     let shared_until_ms = origin.last_added_ms;
     let terms = MergeTerms { last_fence, adds_unfinished: true, shared_until_ms };
@@ -151,10 +151,11 @@ async fn merge_saved(
         lease: lease.seen_at(age).into(),
         events: Events::default(),
     });
-    let mut left = merge_leaving(client, &of_claims(region), done.collect(), terms).await?;
-    for Part { queue: name, tasks } in parts {
-        let items = tasks.iter().cloned().map(item_without_events).collect();
-        left.extend(merge_leaving(client, name, items, terms).await?);
+    let mut left = merge_leaving(client, &of_claims(region), Vec::from_iter(done), terms).await?;
+    for part in saved.tasks.parts_of(region) {
+        let Part { queue: name, tasks } = readable(part)?;
+        let items = Vec::from_iter(tasks.into_iter().map(item_without_events));
+        left.extend(merge_leaving(client, &name, items, terms).await?);
     }
     Ok((left, terms))
 }
@@ -166,7 +167,7 @@ async fn merge_tasks(
     saved: &SavedClaims,
     origin: &Origin,
 ) -> Result<(), ClaimError> {
-    let own = saved.tasks.iter().filter(|part| part.queue.region == region).cloned().collect();
+    let own = readable(saved.tasks.parts_of(region).collect())?;
     let missing = missing_tasks(client, region, own, origin).await?;
     for Part { queue: name, tasks } in missing {
         check_may_lead(client).await?;

@@ -111,6 +111,9 @@ async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize
         let Some((left, terms)) = merged.or_debug("a superseded log is not merged yet") else {
             return;
         };
+        if copy.table.tasks.check_store().or_warn("a superseded log cannot be read").is_none() {
+            return;
+        }
         let listed = superseded.unmerged.add(context, left, terms).await;
         if listed.or_warn("unmerged tasks cannot be listed").is_none() {
             return;

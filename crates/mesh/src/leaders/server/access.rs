@@ -10,12 +10,14 @@ use super::merge_check::screen_merge;
 use super::regions::keep_in_region;
 use crate::error::Stopped;
 use crate::leaders::context::Context;
+use crate::leaders::members::reads_version;
 use crate::leaders::raft::learners::trailer;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::rights::{names, needed, revocation};
-use crate::leaders::validation::{check_claim, check_request};
+use crate::leaders::validation::{check_budget, check_claim, check_request};
 use crate::protocol::copies::Origin;
+use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{Action, Holder, Name};
 
@@ -104,7 +106,28 @@ pub(super) async fn admit_task_request(
         TaskOp::MergeCopy(merge) => screen_merge(voter, &request.name, merge).await?,
         _ => {}
     }
+    if request.op.adds_tasks() && voter.log.blocks.as_ref().is_some_and(|it| !it.has_room_for(0)) {
+        voter.require_current()?;
+        let sender = from.node.0;
+        let reads_it = voter.context.handle.read(move |view| reads_version(view.node, sender, 4));
+        return Err(RefusalCause::DiskFull { caller_reads_it: reads_it.await.ok_or(Stopped)? });
+    }
     keep_in_region(voter, from, request).await
+}
+
+/// A lower budget forgets the results of all members, so not each of them may set it.
+pub(super) async fn admit_budget(
+    voter: &Voter,
+    from: NodeId,
+    budget: Size,
+) -> Result<(), RefusalCause> {
+    check_budget(budget).map_err(RefusalCause::Invalid)?;
+    if !voter.may_use_version(4).await {
+        return Err(RefusalCause::Outdated { needed: 4 });
+    }
+    let is_voter = voter.seats().values().any(|seated| *seated == from.0);
+    let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
+    if is_voter || is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotAdmin) }
 }
 
 /// Merged tasks keep the authors and the states that the sender names, so it has to be trusted.

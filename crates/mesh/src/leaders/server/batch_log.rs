@@ -70,6 +70,7 @@ pub(crate) fn describe_query(query: &Query) -> String {
         Query::Changes { prefix, .. } => describe("watch claims", prefix),
         Query::Silent => "list silent voters".into(),
         Query::Quota { .. } | Query::GroupQuotas { .. } => "read quotas".into(),
+        Query::SetBudget { .. } => "set the budget of tasks".into(),
         Query::ReadQueue { name, .. } => describe("read queue", name),
         Query::WorkerDisconnected { name, .. } => describe("disconnect worker of", name),
     }

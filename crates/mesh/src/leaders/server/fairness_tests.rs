@@ -53,6 +53,7 @@ impl Leader {
 
     fn submit(&mut self, id: &str) {
         let spec = TaskSpec {
+            options: Default::default(),
             id: id.into(),
             body: id.into(),
             after: Vec::new(),
@@ -68,7 +69,7 @@ impl Leader {
         self.apply(time, Vec::new());
     }
 
-    fn task(&self, id: &str) -> &Task {
+    fn task(&self, id: &str) -> std::sync::Arc<Task> {
         self.table.tasks.queue(&name()).unwrap().find(id).unwrap()
     }
 

@@ -24,7 +24,10 @@ use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
 use crate::protocol::tasks::TaskRequest;
 use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
-use access::{admit_claim, admit_task_request, check_decides, check_holder, check_name, rights_of};
+use access::{
+    admit_budget, admit_claim, admit_task_request, check_decides, check_holder, check_name,
+    rights_of,
+};
 use batch_log::{BatchLog, describe_claim, describe_task_request};
 use queues::QueueService;
 
@@ -109,6 +112,11 @@ impl Service {
                 voter.require_current()?;
                 self.queues.on_disconnect(&name, &holder, worker);
                 Ok(Answer::Yes)
+            }
+            Query::SetBudget { name, budget } => {
+                self.read(from, &name, |_| Answer::Yes)?;
+                admit_budget(voter, from.node, budget).await?;
+                Ok(Answer::Outcome(voter.propose(Command::Budget(budget)).await?))
             }
             Query::Silent => {
                 voter.require_current()?;

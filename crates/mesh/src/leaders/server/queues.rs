@@ -13,15 +13,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::access::check_decides;
 use super::prefetches::{WaitingPrefetches, until_settled};
 use super::workers::{AttemptReport, Workers, without_offline};
+use crate::fs::blocking;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::{CommitError, RefusalCause};
 use crate::leaders::timeouts::LONG_POLL;
 use crate::protocol::attempts::{TakeRequest, worker_key};
+use crate::protocol::results::ResultCursor;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Command, Holder, Name, Outcome};
 
 /// The wall clock of the table is set again if it is off by more milliseconds.
 const MAX_DRIFT_MS: u64 = 250;
+/// The longest pause after a scan.
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(1);
 
 /// A request that may enter the log, or why it does not.
 type Checked = Result<TaskRequest, RefusalCause>;
@@ -208,13 +212,16 @@ impl QueueService {
         let mut changes = voter.raft.metrics();
         let began = Instant::now();
         loop {
-            let mut reply = self.read(name, query)?;
+            let mut reply = match query {
+                TaskQuery::ChangesBy(_) => self.scan(name, query).await?,
+                _ => self.read(name, query)?,
+            };
             if let TaskReply::Workers(rows) = reply {
                 reply = TaskReply::Workers(without_offline(&voter.context, rows).await?);
             }
             if is_scan {
-                // A scan blocks the log, so scans get at most a third of the time.
-                sleep(2 * began.elapsed()).await;
+                // A short scan blocks the log, so those get at most a third of the time.
+                sleep(MAX_SCAN_PAUSE.min(2 * began.elapsed())).await;
             }
             if let TaskReply::AllCounts { epoch, .. } = &mut reply {
                 // After a recovery at the same node, the answer may come before the announcement.
@@ -223,6 +230,12 @@ impl QueueService {
             let goes_on = match (query, &reply) {
                 (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
                     counts.ready == 0 && !(*until_empty && counts.is_empty())
+                }
+                (TaskQuery::Attempt { fence, state, .. }, TaskReply::Tasks(found)) => {
+                    found.iter().any(|task| (task.fence, task.state()) == (*fence, *state))
+                }
+                (_, TaskReply::Finished(finished)) => {
+                    finished.ids.as_ref().is_some_and(Vec::is_empty)
                 }
                 _ => false,
             };
@@ -247,8 +260,26 @@ impl QueueService {
                 let rows = self.workers.lock().list(&state.table.tasks, name, Instant::now());
                 Ok(TaskReply::Workers(rows))
             }
-            _ => Ok(state.table.task_query(name, query, elapsed)),
+            _ => {
+                let reply = in_group(self.voter.log.owner.group.random, query, |query| {
+                    state.table.task_query(name, query, elapsed)
+                });
+                Ok(state.table.tasks.check_store().map(|()| reply)?)
+            }
         }
+    }
+
+    /// Answers a query that reads all tasks. It gets a copy, so that the log goes on meanwhile.
+    async fn scan(&self, name: &Name, query: &TaskQuery) -> Result<TaskReply, RefusalCause> {
+        self.voter.require_current()?;
+        let table = self.voter.log.state().table.clone();
+        check_decides(&table, name)?;
+        let (name, query) = (name.clone(), query.clone());
+        blocking(move || {
+            let reply = table.task_query(&name, &query, Duration::ZERO);
+            Ok(table.tasks.check_store().map(|()| reply)?)
+        })
+        .await
     }
 
     /// The worker of this attempt asks for a renewal.
@@ -261,6 +292,29 @@ impl QueueService {
         let state = self.voter.log.state();
         self.workers.lock().on_disconnect(&state.table.tasks, name, holder, worker);
     }
+}
+
+/// Marks the positions in the reply to `query` as those of the group with this random number. The
+/// clock of another group says nothing here.
+fn in_group(group: u64, query: &TaskQuery, ask: impl FnOnce(&TaskQuery) -> TaskReply) -> TaskReply {
+    let mut reply = match query {
+        TaskQuery::Finished { after } => {
+            ask(&TaskQuery::Finished { after: after.filter(|it| it.group == group) })
+        }
+        _ => ask(query),
+    };
+    match &mut reply {
+        TaskReply::Finished(finished) => finished.next.group = group,
+        TaskReply::Results(page) => {
+            for cursor in page.tasks.iter_mut().map(|(cursor, _)| cursor).chain([&mut page.next]) {
+                if let ResultCursor::Finished { time, .. } = cursor {
+                    time.group = group;
+                }
+            }
+        }
+        _ => {}
+    }
+    reply
 }
 
 /// Whether the table has accepted the end of an attempt.

@@ -127,7 +127,7 @@ struct View<'a> {
 
 impl View<'_> {
     fn is_busy(&self, key: WorkerKey) -> bool {
-        self.queue.is_some_and(|queue| queue.held_by(key).next().is_some())
+        self.queue.is_some_and(|queue| queue.numbers_held_by(key).next().is_some())
     }
 
     fn present(&self) -> impl Iterator<Item = (WorkerKey, &Worker)> {
@@ -287,7 +287,9 @@ impl Workers {
             workers.retain(|key, worker| {
                 let kept = if worker.streak.is_some() { EXPIRY } else { REFRESH };
                 now < worker.present_until + kept
-                    || tasks.queue(name).is_some_and(|queue| queue.held_by(*key).next().is_some())
+                    || tasks
+                        .queue(name)
+                        .is_some_and(|queue| queue.numbers_held_by(*key).next().is_some())
             });
             !workers.is_empty()
         });
@@ -310,9 +312,9 @@ impl Workers {
     pub(super) fn on_disconnect(&mut self, tasks: &Tasks, name: &Name, holder: &Holder, id: u64) {
         let key = worker_key(holder, id);
         // After an election, a busy worker is known only by its tasks.
-        let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.as_ref());
+        let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.clone());
         let worker = match held {
-            Some(holder) => self.register(name, key, holder, Instant::now()),
+            Some(holder) => self.register(name, key, &holder, Instant::now()),
             None => self.find(name, key),
         };
         if let Some(worker) = worker {
@@ -322,7 +324,8 @@ impl Workers {
 
     /// A worker renews its attempt with `fence` at the task `id`, so it is connected.
     pub(super) fn on_renew(&mut self, tasks: &Tasks, name: &Name, id: &str, fence: u64) {
-        let last = tasks.queue(name).and_then(|queue| queue.find(id)?.details.history.last());
+        let task = tasks.queue(name).and_then(|queue| queue.find(id));
+        let last = task.as_ref().and_then(|task| task.details.history.last());
         let key = last.filter(|last| last.fence == fence).map(|last| last.worker);
         if let Some(worker) = key.and_then(|key| self.find(name, key)) {
             worker.is_disconnected = false;

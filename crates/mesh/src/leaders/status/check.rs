@@ -122,6 +122,19 @@ fn obstacle(
 
 const DISK_REMEDY: &str = "make room on that disk, or repair it; the voter then goes on by itself";
 
+/// A voter or learner cannot store the table, of which `mib` had arrived.
+fn no_room(mib: u64, has_folder: bool) -> Obstacle {
+    let cause = format!("this node has no room for its copy of the tasks, which exceeds {mib} MiB");
+    let remedy = match has_folder {
+        true => {
+            "free twice the size of the tasks on its disk (`knhk-mesh task budget` shows it), \
+                 or clear finished tasks; it then fetches its copy by itself"
+        }
+        false => "give it a data folder, or clear finished tasks",
+    };
+    Obstacle { kind: ObstacleKind::Disk, cause, remedy: remedy.into() }
+}
+
 impl Diagnostics {
     /// Does the work of [`Mesh::check_claims`]. Returns `None` if the node has stopped.
     pub(crate) async fn check(self: &Arc<Self>, scope: Scope) -> Option<ClaimsCheck> {
@@ -198,7 +211,11 @@ impl Diagnostics {
     /// The error of the disk that keeps this node from voting in the group of `scope`.
     pub(crate) fn own_disk(&self, scope: Scope) -> Option<Obstacle> {
         let Some(LogFault::Disk { why, .. }) = self.voters.log_fault(scope) else {
-            let time = in_words(self.voters.voter(scope)?.stalled_for()?);
+            let voter = self.voters.voter(scope)?;
+            if let Some(bytes) = voter.log.lacks_room_for() {
+                return Some(no_room(bytes >> 20, voter.log.has_file()));
+            }
+            let time = in_words(voter.stalled_for()?);
             let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
             let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
             return Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy });

@@ -248,7 +248,7 @@ proptest! {
             for queue in table.tasks.queues.values() {
                 for task in queue.held() {
                     let batches = task.details.after_batches.iter();
-                    let members = batches.flat_map(|name| queue.members(name));
+                    let members = queue.numbered(batches.flat_map(|name| queue.members(name)));
                     let mut earlier = members.filter(|member| member.number < task.number);
                     prop_assert!(earlier.all(|member| member.state() == Done));
                 }

@@ -28,7 +28,7 @@ fn adding(task: &Task) -> u32 {
 }
 
 fn tasks_in(table: &Table) -> Vec<Task> {
-    table.tasks_of("").into_iter().flat_map(|part| part.tasks).collect()
+    table.tasks_of("").flat_map(|part| part.tasks).collect()
 }
 
 fn done_in(table: &Table) -> BTreeSet<String> {
@@ -118,11 +118,13 @@ fn rows(table: &Table, query: &TaskQuery) -> Vec<EventRow> {
 fn merge(into: &mut Bench, copy: &Table) -> Vec<Task> {
     let reopened = rows(&into.0, &TaskQuery::DoneEvents { names: copy.reopened_claims("") });
     let theirs = rows(&into.0, &TaskQuery::TaskEvents { after: 0 });
+    let mut difference = copy.difference(&name());
+    difference.compare(&theirs);
     let items = [
         copy.done_items(""),
         copy.reopened_items("", reopened),
-        copy.tasks.cleared_items(&name(), &theirs),
-        copy.task_items(&name(), &theirs),
+        difference.cleared_items().collect(),
+        difference.task_items().collect(),
     ]
     .concat();
     let terms = MergeTerms { last_fence: copy.last_fence(), ..MergeTerms::default() };
@@ -139,7 +141,7 @@ fn merge(into: &mut Bench, copy: &Table) -> Vec<Task> {
 /// The table with which a recovery from `table` begins.
 fn recovered(table: &Table) -> Table {
     let mut new = Bench(Table::default());
-    new.apply(Duration::ZERO, table.successor_commands(None, 1, 9 << 40));
+    new.apply(Duration::ZERO, table.successor_commands(None, 1, 9 << 40).collect());
     new.0
 }
 
@@ -225,9 +227,12 @@ proptest! {
         check_claims(&winner, &loser, &done);
         prop_assert!(merged.0.last_fence() >= copy.last_fence().max(winner.bench.0.last_fence()));
 
-        let leases = merged.0.leases_of("");
+        // Each batch advances the clock, so the table is compared with one after an empty batch.
+        let mut idle = Bench(merged.0.clone());
+        idle.pass(Duration::ZERO);
         prop_assert_eq!(&merge(&mut merged, &copy), &left);
-        prop_assert_eq!((tasks_in(&merged.0), merged.0.leases_of("")), (tasks.clone(), leases));
+        prop_assert_eq!(tasks_in(&merged.0), tasks_in(&idle.0));
+        prop_assert_eq!(merged.0.leases_of(""), idle.0.leases_of(""));
 
         // Nor does a further one undo what is cleared or reopened after the first.
         let mut later = Side::new(merged.0, 4);

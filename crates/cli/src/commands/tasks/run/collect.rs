@@ -1,21 +1,24 @@
 //! Finds the finished tasks of a run, in any order, and puts their outcomes into the spool.
 //!
-//! A cursor scans the queue once, by task number. The unfinished tasks behind it are polled, by
-//! pages where their numbers are close. The cursor pauses while a window of them is open.
+//! It follows the stream of results. If that ends without all tasks, or the mesh has none, a cursor
+//! scans the queue once, by task number. The unfinished tasks behind it are polled, by pages where
+//! their numbers are close. The cursor pauses while a window of them is open.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListTasks};
+use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListResults, ListTasks};
 use knhk_mesh_gateway::tasks::Task;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, fetch, fetched};
-use super::super::read::{PAGE_SIZE, POLL_INTERVAL};
+use super::super::read::PAGE_SIZE;
+use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
 use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
 use crate::failure::{Code, Failure};
+use crate::flags::millis;
 use crate::output::formatting::bytes;
 
 /// The cursor pauses at this many unfinished tasks, not counting held ones.
@@ -73,12 +76,18 @@ impl<'a> Collector<'a> {
         while job.added.get() == 0 {
             job.has_added.notified().await;
         }
+        let mut progress = Progress::new();
+        self.follow(&mut progress).await?;
+        if self.finished == job.count {
+            return Ok(());
+        }
+        self.pass_seen();
         // Earlier tasks of the queue need not be read.
         match self.get(self.first_unseen).await? {
             Some(first) => self.cursor = first.number.saturating_sub(1),
             None => self.covered = job.added.get(),
         }
-        let (mut progress, mut last) = (Progress::new(), None::<(_, Instant)>);
+        let mut last = None::<(_, Instant)>;
         loop {
             let queue = job.link.call_until_answered(&job.bar, GetQueue::new(&job.queue)).await?;
             if last
@@ -95,6 +104,41 @@ impl<'a> Collector<'a> {
             progress.show(job, &queue, self.finished as u64, self.failed).await;
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Reads the results of the batch as they come, until none of its tasks is unfinished.
+    async fn follow(&mut self, progress: &mut Progress) -> Result<(), Failure> {
+        let job = self.job;
+        let link = job.link.with_extra_timeout(DISPLAY_INTERVAL);
+        let mut request = ListResults::new(&job.queue).batch(job.batch.clone()).as_finished(true);
+        while self.finished < job.count {
+            let is_all_added = job.added.get() == job.count;
+            // The open tasks are those whose long results could not be fetched yet.
+            let wait = if self.open.is_empty() { DISPLAY_INTERVAL } else { POLL_INTERVAL };
+            let asked = link.call_until_answered(&job.bar, request.clone().wait_ms(millis(wait)));
+            let page = match asked.await {
+                // The node or the leaders are older, or a recovery has replaced the leaders.
+                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict, Code::Usage]) => break,
+                page => page?,
+            };
+            request.after = Some(page.next);
+            self.refresh().await?;
+            let tasks = self.track_new(page.results.into_iter().map(|it| it.task).collect())?;
+            self.collect_finished(tasks).await?;
+            progress.show(job, &page.queue, self.finished as u64, self.failed).await;
+            if page.last && is_all_added {
+                break;
+            } else if page.last {
+                // The display goes on while a full queue takes no more tasks.
+                let _ = timeout(DISPLAY_INTERVAL, job.has_added.notified()).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn pass_seen(&mut self) {
+        self.first_unseen +=
+            self.seen[self.first_unseen..].iter().take_while(|seen| **seen).count();
     }
 
     async fn get(&self, index: usize) -> Result<Option<Task>, Failure> {
@@ -161,8 +205,7 @@ impl<'a> Collector<'a> {
                     }
                 }
             }
-            self.first_unseen +=
-                self.seen[self.first_unseen..].iter().take_while(|seen| **seen).count();
+            self.pass_seen();
             if is_end && self.first_unseen < added {
                 // A task that was added again, or after a clear, may lie before the cursor.
                 (self.cursor, self.covered) = (0, added);

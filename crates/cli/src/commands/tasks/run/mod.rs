@@ -22,10 +22,10 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::add::{MAX_LIST, Settings, Source};
+use super::add::{Settings, Source};
 use super::outcome::{End, Outcome, Tally};
 use super::read::{NO_LIMIT, progress_bar};
-use super::{SCOPE, batch, table, warn};
+use super::{SCOPE, batch, budget, table, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::control::retry::Retry;
@@ -44,6 +44,8 @@ use spool::Spool;
 const FULL_QUEUE_PAUSE: Duration = Duration::from_secs(1);
 /// Results that are ready are joined into one write up to this size.
 const MAX_WRITE_BYTES: usize = 64 << 10;
+/// The most tasks of a resumed run, each of which takes a byte of memory.
+const MAX_COUNT: i64 = 128 << 20;
 /// Further forgotten tasks are only counted.
 const MAX_FORGOTTEN_NAMED: u64 = 20;
 
@@ -70,7 +72,7 @@ pub(crate) struct Run {
     resume: Option<String>,
     /// How many tasks that batch has
     #[arg(long, value_name = "N", requires = "resume")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_LIST as i64))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_COUNT))]
     count: Option<u32>,
     /// Leave out its first N tasks, whose results were printed before
     #[arg(long, value_name = "N", requires = "resume")]
@@ -184,6 +186,7 @@ impl Job {
                 Err(why) => return Err(why),
             }
         }
+        budget::warn_if_short(&self.link, self.json).await;
         // A random id can be there already only if a request was repeated.
         if old > 0 && is_named {
             let text =

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::path::Path;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
 use openraft::{EntryPayload, StoredMembership};
 
 use super::{FILES, Log, OWNER, State};
+use crate::leaders::folder::LogFolder;
 use crate::protocol::copies::LogEnd;
 use crate::protocol::{NodeKey, VoterId, encode};
 
@@ -47,7 +47,8 @@ impl State {
     /// Whether the log that ends at `other` is a part of this one.
     pub(crate) fn contains(&self, LogEnd { last, head }: LogEnd) -> bool {
         let Some(last) = last else { return true };
-        let has_entry = match (self.entries.get(&last.index), self.purged) {
+        let entry = self.entries_in(last.index..=last.index).next();
+        let has_entry = match (entry.and_then(Result::ok), self.purged) {
             (Some(entry), _) => entry.log_id == last,
             (None, Some(purged)) => purged == last || (last.index < purged.index && last < purged),
             (None, None) => false,
@@ -59,11 +60,14 @@ impl State {
 
 impl Log {
     /// Opens a copied log, and marks its file as the original.
-    pub(crate) async fn open_as_original(folder: &Path, scope: Scope) -> io::Result<Option<Log>> {
+    pub(crate) async fn open_as_original(
+        folder: &LogFolder,
+        scope: Scope,
+    ) -> io::Result<Option<Log>> {
         let Some((mut log, _)) = Log::open(folder, scope).await.map_err(io::Error::other)? else {
             return Ok(None);
         };
-        log.owner.created = folder.join(FILES[scope as usize]).metadata()?.created().ok();
+        log.owner.created = folder.path.join(FILES[scope as usize]).metadata()?.created().ok();
         let row = vec![(OWNER, encode(&log.owner))];
         log.store(move |file| file.write(0..0, row)).await?;
         Ok(Some(log))

@@ -1,18 +1,22 @@
 //! When a voter takes a snapshot, and how it is written without blocking the log.
 //!
 //! ```text
-//!   table ─share─► encode on a blocking thread ─► parts, one commit each ─► its row: now it counts
-//!                                                       older parts and entries go, bit by bit
+//!   table ─freeze─► sync its blocks ─► parts, one commit each ─► its row: now it counts
+//!                                                older parts and entries go, bit by bit
 //! ```
 
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
+use knhk_mesh_table::Frozen;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::{Log, Meta, OWNER, SNAPSHOT, State};
+use crate::fs::blocking;
 use crate::protocol::encode;
-use crate::storage::rows::ROWS;
+use crate::storage::block_file::Pin;
+use crate::storage::database::ChunkReader;
+use crate::storage::rows::{ROWS, RowFile};
 
 /// The chunks of a snapshot after the first one, by its last log index and the chunk number.
 const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
@@ -31,8 +35,10 @@ const BYTES_PER_ENTRY: usize = 512;
 #[derive(Clone, Default)]
 pub(crate) struct LastSnapshot {
     pub(crate) meta: Meta,
-    /// The encoded table.
-    pub(crate) table: Arc<Vec<u8>>,
+    /// `None` before the first snapshot.
+    pub(crate) table: Option<Arc<Frozen>>,
+    /// Its bytes in the file of the log; 0 if it is from before the start.
+    pub(crate) len: usize,
 }
 
 /// How much the log has grown since its last snapshot.
@@ -49,20 +55,36 @@ impl State {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
         *bytes += length + BYTES_PER_ENTRY;
-        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.table.len()
+        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.len
     }
 }
 
-/// Appends the parts of the snapshot that ends at `index`.
-pub(super) fn read_parts(file: &Database, index: u64, to: &mut Vec<u8>) -> Result<(), redb::Error> {
+/// Reads the parts of the snapshot that ends at `index`, without the first one.
+pub(super) fn read_parts(file: &Database, index: u64) -> Result<ChunkReader, redb::Error> {
     let parts = match file.begin_read()?.open_table(PARTS) {
-        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(()),
-        parts => parts?,
+        Err(redb::TableError::TableDoesNotExist(_)) => None,
+        parts => Some(parts?),
     };
-    for part in parts.range((index, 0)..=(index, u32::MAX))? {
-        to.extend(part?.1.value());
-    }
-    Ok(())
+    let mut number = 0;
+    Ok(ChunkReader::new(move || {
+        number += 1;
+        let part = parts.as_ref().map(|parts| parts.get((index, number)));
+        let part = part.transpose().map_err(io::Error::other)?.flatten();
+        Ok(part.map(|part| part.value().to_vec()).unwrap_or_default())
+    }))
+}
+
+/// Reads up to `len` bytes on a blocking thread, and gives `from` back.
+pub(crate) async fn read_part<R: Read + Send + 'static>(
+    mut from: R,
+    len: usize,
+) -> io::Result<(R, Vec<u8>)> {
+    blocking(move || {
+        let mut part = Vec::new();
+        from.by_ref().take(len as u64).read_to_end(&mut part)?;
+        Ok((from, part))
+    })
+    .await
 }
 
 /// Removes some of what the snapshot that ends at `index` has replaced, and the parts of snapshots
@@ -92,7 +114,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 
 impl Log {
     /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
-    pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Vec<u8>>) -> io::Result<()> {
+    pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Frozen>) -> io::Result<()> {
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.meta.last_log_id;
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
@@ -100,24 +122,58 @@ impl Log {
         let before = kept.map(|id| id.index.min(OWNER - 1));
         // A snapshot that was not completed may have left parts with this index.
         self.remove_replaced(before).await?;
-        for number in 1..table.len().div_ceil(PART_BYTES) {
-            let table = Arc::clone(&table);
-            let write = move |transaction: &WriteTransaction| {
-                let part = table.chunks(PART_BYTES).nth(number).unwrap_or_default();
-                transaction.open_table(PARTS)?.insert((index, number as u32), part)?;
-                Ok(())
-            };
-            self.store(|file| file.commit(write)).await?;
-        }
-        let row = encode(&(meta, &table[..table.len().min(PART_BYTES)]));
+        let written = self.write_parts(index, &table).await;
+        let (first, len) = written.inspect_err(|error| drop(self.state().fail(error)))?;
+        // serde would visit each byte.
+        let row = [encode(&(meta, first.len())), first].concat();
         self.store(move |file| {
             file.commit(|it| Ok(it.open_table(ROWS)?.insert(SNAPSHOT, &row[..]).map(drop)?))?;
             file.skip_before(index + 1);
             Ok(())
         })
         .await?;
-        self.state().snapshot = LastSnapshot { meta: meta.clone(), table };
+        if let Some(blocks) = &self.blocks {
+            blocks.pin(Pin::Snapshot, table.blocks());
+            blocks.pin(Pin::NextSnapshot, []);
+            if table.is_open {
+                blocks.pin(Pin::Inherited, []);
+            }
+        }
+        let new = LastSnapshot { meta: meta.clone(), table: Some(table), len };
+        let _old = std::mem::replace(&mut self.state().snapshot, new);
+        self.snapshot_taken.notify_one();
         self.remove_replaced(Some(index)).await
+    }
+
+    /// Makes it safe for a row to refer to these blocks.
+    pub(super) async fn prepare_blocks(&self, indexes: Vec<u32>) -> io::Result<()> {
+        let Some(blocks) = self.blocks.clone().filter(|_| !indexes.is_empty()) else {
+            return Ok(());
+        };
+        blocks.pin(Pin::NextSnapshot, indexes);
+        blocking(move || blocks.sync()).await?;
+        self.store(RowFile::allow_blocks).await
+    }
+
+    /// Writes all parts of a snapshot but the first. Returns that one, and the bytes of all.
+    async fn write_parts(&self, index: u64, table: &Frozen) -> io::Result<(Vec<u8>, usize)> {
+        self.prepare_blocks(table.blocks().collect()).await?;
+        let (mut rest, first) = read_part(table.clone().stored(), PART_BYTES).await?;
+        let mut len = first.len();
+        for number in 1.. {
+            let part;
+            (rest, part) = read_part(rest, PART_BYTES).await?;
+            if part.is_empty() {
+                break;
+            }
+            len += part.len();
+            let write = move |transaction: &WriteTransaction| {
+                transaction.open_table(PARTS)?.insert((index, number), &part[..])?;
+                Ok(())
+            };
+            self.store(|file| file.commit(write)).await?;
+        }
+        Ok((first, len))
     }
 
     async fn remove_replaced(&self, index: Option<u64>) -> io::Result<()> {

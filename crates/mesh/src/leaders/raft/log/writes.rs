@@ -167,6 +167,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::leaders::folder::LogFolder;
     use crate::protocol::{Batch, GroupId};
     use knhk_mesh_table::Table;
 
@@ -185,7 +186,9 @@ mod tests {
     /// A log under `leader` that has two batches after each of these sets of voters.
     async fn log_with(folder: &TempDir, leader: VoterId, sets: &[&[VoterId]]) -> Log {
         let group = GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() };
-        let log = Log::create(Some(folder.path()), group, ME, Table::default()).await.unwrap();
+        let log = Log::create(Some(&LogFolder::new(folder.path())), group, ME, Table::default())
+            .await
+            .unwrap();
         log.write_vote(Vote::new_committed(3, leader)).await.unwrap();
         for voters in sets {
             let members = Membership::new(vec![BTreeSet::from_iter(voters.iter().copied())], ());
@@ -221,7 +224,8 @@ mod tests {
             assert_eq!(folder.path().join("leaders.wal").exists(), crashes);
             // An orderly stop after the crash changes nothing.
             for _ in 0..2 {
-                let (log, _) = Log::open(folder.path(), Scope::Mesh).await.unwrap().unwrap();
+                let (log, _) =
+                    Log::open(&LogFolder::new(folder.path()), Scope::Mesh).await.unwrap().unwrap();
                 let vote = Vote { committed, ..Vote::new(3, leader) };
                 assert_eq!(log.state().vote, Some(vote), "{leader} {sets:?} {crashes}");
                 assert_eq!(log.state().entries.len(), 3 * sets.len());

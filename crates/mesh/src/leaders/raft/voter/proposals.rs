@@ -176,7 +176,7 @@ impl Voter {
     }
 
     /// Whether a batch with `commands` has to begin new sequences of event ids: each term does, and
-    /// the first tasks, renewals or done claims of a mesh that has moved to version 4.
+    /// the first tasks, leases or exclusions of a mesh that has moved to version 4.
     async fn begins_events(&self, vote: Vote<VoterId>, commands: &[Command]) -> bool {
         let (version, is_open) = {
             let table = &self.log.state().table;
@@ -187,6 +187,8 @@ impl Voter {
                 it,
                 Command::TaskRequest(_)
                     | Command::Renew(_)
+                    | Command::Exclude(_)
+                    | Command::Budget(_)
                     | Command::Claim { action: Action::Done, .. }
             )
         };

@@ -9,8 +9,6 @@ use crate::dropped::Dropped;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::{Answer, Command, NodeKey, Rpc, VoterId};
 
-/// A table with the most claims and tasks and the longest names is shorter.
-const MAX_SNAPSHOT: u64 = 1 << 30;
 /// After so many failover times without a leader, a voter hears candidates that it does not know.
 const OUTAGE_FAILOVERS: u32 = 10;
 
@@ -120,7 +118,7 @@ impl Voter {
                 }
                 Ok(Answer::Append(answer))
             }
-            Rpc::Snapshot(request) if request.offset > MAX_SNAPSHOT => {
+            Rpc::Snapshot(request) if !self.log.admits_chunk(request.offset) => {
                 Err(RefusalCause::SnapshotTooLarge)
             }
             Rpc::Snapshot(request) => match self.raft.install_snapshot(request).await {

@@ -1,0 +1,72 @@
+"""The finished tasks of a queue as a stream."""
+
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from . import _payloads
+from ._client import Client, Json, escape, insist, logger
+from ._errors import Incomplete
+from ._queues import STATES, result_page
+from .models import FinishedTask
+
+
+@asynccontextmanager
+async def follow(
+    client: Client, queue: str, batch: str | None, as_finished: bool, after: str | None
+) -> AsyncIterator[AsyncIterator[FinishedTask]]:
+    follower = Follower(client, queue, batch, as_finished, after)
+    await follower.start()
+    yield follower
+
+
+class Follower(AsyncIterator[FinishedTask]):
+    """Reads until no task is unfinished. It goes on after an error or a cancellation."""
+
+    def __init__(
+        self, client: Client, queue: str, batch: str | None, as_finished: bool, after: str | None
+    ) -> None:
+        self._client, self._queue, self._batch = client, queue, batch
+        self._query: Json = {"batch": batch, "as_finished": as_finished, "after": after}
+        self._is_resumed = after is not None
+        self._found: deque[Json] = deque()
+        self._last: Json = None
+        self._count = 0
+        self._batch_size = 0
+
+    async def start(self) -> None:
+        path = f"results/{escape(self._queue)}"
+        self._add(await insist(self._client, "GET", path, wait_ms=0, **self._query))
+
+    def _add(self, page: Json) -> None:
+        self._query["after"] = page["next"]
+        self._found.extend(page["results"])
+        self._last = page["queue"] if page["last"] else None
+
+    async def __anext__(self) -> FinishedTask:
+        while not self._found:
+            if self._last:
+                self._check_complete(self._last)
+                raise StopAsyncIteration
+            self._add(await result_page(self._client, self._queue, **self._query))
+        found = self._found[0]
+        task = FinishedTask.model_validate({**found["task"], "cursor": found["cursor"]})
+        task.result = await _payloads.load(self._client, found["task"], "result")
+        self._found.popleft()
+        self._count += 1
+        if self._batch is not None:
+            self._batch_size = max(self._batch_size, int(task.id.rpartition("-")[2]))
+        return task
+
+    def _check_complete(self, counts: Json) -> None:
+        queue, forgotten = self._queue, counts.get("forgotten", 0)
+        total = sum(counts[state] for state in STATES) + forgotten
+        expected = total if self._batch is None else self._batch_size
+        if (missed := expected - self._count) > 0 and not self._is_resumed:
+            message = f"{missed} tasks of {queue} were forgotten or cleared before they were read"
+            help = "add them again, and raise `knhk-mesh task budget` if it is used up"
+            raise Incomplete("incomplete", message, help, results={}, missing={}, forgotten=missed)
+        if forgotten and (self._is_resumed or self._batch is not None):
+            logger.warning("%s has forgotten %d tasks, perhaps unread ones", queue, forgotten)
+        elif not (self._count or self._is_resumed):
+            logger.warning("the queue %s has no such tasks, so there are no results", queue)

@@ -1,0 +1,102 @@
+// The finished tasks of a queue as a stream.
+
+import { LONG_POLL, type Client, type Query } from "./client.js";
+import { escape, type Wire } from "./data.js";
+import { Incomplete } from "./errors.js";
+import { toTask, type Task } from "./models.js";
+import { load } from "./payloads.js";
+import { Reader } from "./streams.js";
+import type { Abortable } from "./time.js";
+
+export interface ResultOptions extends Abortable {
+    /** Only the tasks of this batch. */
+    batch?: string;
+    /** Tasks come as they finish, and not in the order of their adding. */
+    asFinished?: boolean;
+    /** The `cursor` of the last task that was read. */
+    after?: string;
+}
+
+/** A task that is done, failed or cancelled. Pass `cursor` as `after` to go on behind it. */
+export type FinishedTask = Task & { cursor: string };
+
+/** Waits for the next finished tasks, also while the leaders are absent. */
+export function resultPage(
+    client: Client,
+    queue: string,
+    query: Query,
+    signal: AbortSignal | undefined,
+): Promise<Wire["Results"]> {
+    const request = { query, waiting: LONG_POLL, signal };
+    return client.untilAnswered(() => client.ask("GET", `results/${escape(queue)}`, request), signal);
+}
+
+/** Reads until no task is unfinished. */
+export class ResultFollower extends Reader<FinishedTask> {
+    readonly #closing = new AbortController();
+    readonly #query: Query;
+    readonly #isResumed: boolean;
+    #found: Wire["Finished"][] = [];
+    #last: Wire["Queue"] | undefined;
+    #count = 0;
+    #batchSize = 0;
+
+    constructor(
+        client: Client,
+        private readonly queue: string,
+        { batch, asFinished, after, signal }: ResultOptions,
+    ) {
+        super(client, signal);
+        this.#query = { batch, as_finished: asFinished, after };
+        this.#isResumed = after !== undefined;
+    }
+
+    async start(signal: AbortSignal | undefined): Promise<void> {
+        const request = { query: { ...this.#query, wait_ms: 0 }, signal };
+        this.#add(await this.client.askRetrying("GET", `results/${escape(this.queue)}`, request));
+    }
+
+    #add(page: Wire["Results"]): void {
+        this.#query.after = page.next;
+        this.#found = page.results;
+        this.#last = page.last ? page.queue : undefined;
+    }
+
+    protected async read(): Promise<FinishedTask | undefined> {
+        const [{ client }, { signal }] = [this, this.#closing];
+        while (!this.#found[0]) {
+            if (this.#last) {
+                this.#checkComplete(this.#last);
+                return undefined;
+            }
+            this.#add(await resultPage(client, this.queue, this.#query, signal));
+        }
+        const { task, cursor } = this.#found[0];
+        const result = await load(client, task, "result", signal);
+        this.#found.shift();
+        this.#count++;
+        this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
+        return { ...toTask(task), result, cursor };
+    }
+
+    #checkComplete({ done, failed, cancelled, forgotten = 0 }: Wire["Queue"]): void {
+        const { queue } = this;
+        const isBatch = this.#query.batch !== undefined;
+        const missed = (isBatch ? this.#batchSize : done + failed + cancelled + forgotten) - this.#count;
+        if (missed > 0 && !this.#isResumed) {
+            const summary = `${missed} tasks of ${queue} were forgotten or cleared before they were read`;
+            const help = "add them again, and raise `knhk-mesh task budget` if it is used up";
+            const details = { results: new Map(), missing: new Map(), forgotten: missed };
+            throw new Incomplete("incomplete", summary, help, details);
+        }
+        if (forgotten && (this.#isResumed || isBatch)) {
+            this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps unread ones`);
+        } else if (this.#count === 0 && !this.#isResumed) {
+            this.client.warn(`the queue ${queue} has no such tasks, so there are no results`);
+        }
+    }
+
+    protected release(): void {
+        this.#closing.abort();
+    }
+}

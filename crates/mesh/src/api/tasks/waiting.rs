@@ -1,0 +1,156 @@
+//! Waits for a task, for a queue, or for the output of an attempt, without polling (ADR 0121).
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::{BACKOFF, Counts, Log, Queue, TaskError, TaskInfo, TaskState};
+use crate::leaders::client::subscriptions::{Awaited, Listener};
+use crate::leaders::timeouts::LONG_POLL;
+use crate::leaders::validation::{check_id, check_queue};
+use crate::protocol::tasks::TaskQuery;
+use crate::protocol::{ClaimError, typed};
+
+/// The shortest time between two reports of a queue's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after a long poll has failed, which it does at a node before protocol version 4.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+impl Queue {
+    pub(super) fn listen(&self, awaited: Awaited) -> Result<Listener, ClaimError> {
+        check_queue(&self.name.text)?;
+        Ok(self.mesh.inner.leaders.client.listen(&self.name, awaited))
+    }
+
+    /// Reads until `is_final` holds, and waits for `awaited` in between.
+    async fn read_until<T, F: Future<Output = Result<T, TaskError>>>(
+        &self,
+        awaited: Awaited,
+        read: impl Fn() -> F,
+        is_final: impl Fn(&T) -> bool,
+    ) -> Result<T, TaskError> {
+        let mut listener = self.listen(awaited)?;
+        loop {
+            let found = Box::pin(read()).await?;
+            if is_final(&found) {
+                return Ok(found);
+            }
+            listener.woken().await;
+        }
+    }
+
+    /// Repeats `read` while no leader answers.
+    async fn until_answered<T, F: Future<Output = Result<T, TaskError>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, TaskError> {
+        let mut backoff = BACKOFF;
+        loop {
+            match read().await {
+                Err(TaskError::Leaders(ClaimError::Unavailable)) => {
+                    self.pause_before_retry(&mut backoff).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Waits until a task is done, failed or cancelled, also while no leader answers. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::get`] if the task is unknown, or this node knows no leaders at all.
+    pub async fn wait(&self, id: &str) -> Result<TaskInfo, TaskError> {
+        self.until_answered(|| self.wait_for_task(id, None)).await
+    }
+
+    /// Waits until no task waits or is held, also while no leader answers. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if this node knows no leaders at all.
+    pub async fn wait_until_empty(&self) -> Result<Counts, TaskError> {
+        self.until_answered(|| self.wait_for_counts(None)).await
+    }
+
+    /// Like [`Queue::wait`], but fails if no leader answers. With `fence`, it also returns when a
+    /// later attempt has begun.
+    #[doc(hidden)]
+    pub async fn wait_for_task(&self, id: &str, fence: Option<u64>) -> Result<TaskInfo, TaskError> {
+        check_id(id)?;
+        let is_finished = |task: &TaskInfo| task.state.is_finished();
+        let Some(fence) = fence else {
+            return self.read_until(Awaited::Task(id.into()), || self.get(id), is_finished).await;
+        };
+        loop {
+            let task = Box::pin(self.get(id)).await?;
+            if is_finished(&task) || task.fence > fence {
+                return Ok(task);
+            }
+            self.until_attempt_changes(&task).await;
+        }
+    }
+
+    /// Like [`Queue::wait_until_empty`], but fails if no leader answers. With `unfinished`, it also
+    /// returns when tasks finish and another number of them is left, after 200 ms at the earliest.
+    #[doc(hidden)]
+    pub async fn wait_for_counts(&self, unfinished: Option<u64>) -> Result<Counts, TaskError> {
+        let progress = async {
+            let Some(known) = unfinished else { return pending().await };
+            sleep(PROGRESS_INTERVAL).await;
+            let differs = |counts: &Counts| counts.waiting + counts.held != known;
+            self.read_until(Awaited::AnyTask, || self.counts(), differs).await
+        };
+        tokio::select! {
+            biased;
+            counts = self.read_until(Awaited::Empty, || self.counts(), Counts::is_empty) => counts,
+            counts = progress => counts,
+        }
+    }
+
+    /// Like [`Queue::log`], but waits until there is output or the attempt has ended. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::log`].
+    pub async fn wait_for_log(
+        &self,
+        id: &str,
+        fence: u64,
+        offsets: [u64; 2],
+    ) -> Result<Log, TaskError> {
+        loop {
+            // The task is read first, so that a change after the log was read ends the wait.
+            let task = Box::pin(self.get(id)).await?;
+            let log = Box::pin(self.log(id, fence, offsets)).await?;
+            let has_output = !log.stdout.bytes.is_empty() || !log.stderr.bytes.is_empty();
+            if has_output || log.has_ended || (log.fence == 0 && task.state.is_finished()) {
+                return Ok(log);
+            }
+            match task.node.filter(|_| task.state == TaskState::Held && task.fence == log.fence) {
+                Some(node) => {
+                    let request = typed::wait_for_log(self.name.clone(), log.fence, offsets);
+                    let written = self.mesh.inner.handle.ask(node.0, request, 2 * LONG_POLL);
+                    let changed = self.until_attempt_changes(&task);
+                    tokio::select! {
+                        answer = written => if answer.is_err() { sleep(RETRY_DELAY).await },
+                        () = changed => {}
+                    }
+                }
+                None if log.fence == 0 => self.until_attempt_changes(&task).await,
+                // The attempt was lost, and its node is about to store the output.
+                None => drop(timeout(RETRY_DELAY, self.until_attempt_changes(&task)).await),
+            }
+        }
+    }
+
+    /// Returns when the state or the attempt of `task` may have changed.
+    async fn until_attempt_changes(&self, task: &TaskInfo) {
+        let query =
+            TaskQuery::Attempt { id: task.id.clone(), fence: task.fence, state: task.state };
+        let client = &self.mesh.inner.leaders.client;
+        let found = Box::pin(client.long_poll(&self.name, typed::tasks(query))).await;
+        // This node shows a rejected result as a failure, so the leader may answer at once.
+        if found.is_none() || task.rejected.is_some() {
+            client.pause_before_retry(RETRY_DELAY).await;
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The options of a task: one list of tagged values, which its author signs with it (ADR 0122).
+//! Since protocol version 4. A new option takes a new tag, and changes no encoding.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::encode;
+
+/// The most bytes of all options of a task.
+pub const MAX_OPTION_BYTES: usize = 4_096;
+/// The tags that this release knows.
+const KNOWN: &[Tag] = &[];
+
+/// Names an option. An odd one is critical: a worker that does not know it must not run the task.
+pub type Tag = u16;
+
+/// Values in postcard, sorted by their tags.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Options(Vec<(Tag, Vec<u8>)>);
+
+impl Options {
+    /// Whether there is no option.
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The value of an option; `None` if it is missing or is no `T`.
+    pub fn get<T: DeserializeOwned>(&self, tag: Tag) -> Option<T> {
+        postcard::from_bytes(&self.0.iter().find(|(other, _)| *other == tag)?.1).ok()
+    }
+
+    /// Adds an option, or replaces its value.
+    pub fn set(&mut self, tag: Tag, value: &impl Serialize) {
+        self.0.retain(|(other, _)| *other != tag);
+        self.0.insert(self.0.partition_point(|(other, _)| *other < tag), (tag, encode(value)));
+    }
+
+    /// Whether they are short enough and sorted, and no tag repeats.
+    pub fn is_valid(&self) -> bool {
+        self.weight() <= MAX_OPTION_BYTES && self.0.is_sorted_by(|a, b| a.0 < b.0)
+    }
+
+    /// The first critical option that this release does not know.
+    pub fn unknown_critical(&self) -> Option<Tag> {
+        self.0.iter().map(|(tag, _)| *tag).find(|tag| tag % 2 == 1 && !KNOWN.contains(tag))
+    }
+
+    /// An upper bound of their encoded length in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        self.0.iter().map(|(_, value)| 8 + value.len()).sum()
+    }
+}

@@ -1,0 +1,351 @@
+//! The two encodings of a table. Both are written and read piece by piece (ADR 0119).
+//!
+//! ```text
+//!   whole   claims | queues with their tasks | version 3 | version 4
+//!   index   mark | claims | blocks | queues with the places of their tasks | version 3 | version 4
+//! ```
+//!
+//! The whole table is what nodes send each other. It ends with the last part that its protocol
+//! version has, and an older release ignores what follows its own. An index stays on its node.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::iter::once;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Table;
+use crate::blocks::{Block, BlockStore, Fault, Location, damaged};
+use crate::protocol::merge::{EventChunk, Events};
+use crate::protocol::quotas::Size;
+use crate::protocol::tasks::{Part, Task};
+use crate::protocol::{ClaimState, Name, encode};
+use crate::tasks::events::{Cursor, task_chunks};
+use crate::tasks::paging::CACHE_BYTES;
+use crate::tasks::task_map::{Place, TaskMap};
+
+/// No whole table begins like this, because it is too long for a number.
+const INDEX_MARK: [u8; 11] = [0xff; 11];
+/// The fewest bytes that are read at once.
+const READ_BYTES: usize = 64 << 10;
+
+/// A cheap copy of a table, which can be encoded without holding the table's lock.
+#[derive(Clone)]
+pub struct Frozen {
+    /// See [`Table::is_open`].
+    pub is_open: bool,
+    claims: Arc<[u8]>,
+    /// `None` in version 1.
+    queues: Option<Vec<(Name, TaskMap)>>,
+    blocks: Vec<BlockRow>,
+    /// Empty in older versions.
+    version_3: Arc<[u8]>,
+    version_4: Option<Version4>,
+    fault: Fault,
+}
+
+#[derive(Clone)]
+struct Version4 {
+    cursor: Cursor,
+    ranges: Vec<EventChunk>,
+    claims: Vec<EventChunk>,
+    budget: Option<Size>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct BlockRow {
+    index: u32,
+    seed: u64,
+    len: u32,
+}
+
+/// A task in an index. Its events are the differences to those of the task before it.
+#[derive(Serialize, Deserialize)]
+struct Row<T> {
+    events: [i64; 3],
+    place: RowPlace<T>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum RowPlace<T> {
+    Inline(T),
+    Block { index: u32, offset: u32, len: NonZeroU32 },
+}
+
+type Pieces = Box<dyn Iterator<Item = Vec<u8>> + Send + Sync>;
+
+/// The bytes of a table, which are encoded as they are read.
+pub struct Encoded {
+    pieces: Pieces,
+    piece: io::Cursor<Vec<u8>>,
+    fault: Fault,
+}
+
+impl Read for Encoded {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.piece.position() == self.piece.get_ref().len() as u64 {
+            let next = self.pieces.next();
+            self.fault.check()?;
+            let Some(next) = next else { break };
+            self.piece = io::Cursor::new(next);
+        }
+        self.piece.read(into)
+    }
+}
+
+impl Frozen {
+    /// The whole table in one piece. It is cut short if a task cannot be read.
+    pub fn encode(self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        drop(self.whole().read_to_end(&mut bytes));
+        bytes
+    }
+
+    /// The indexes of the blocks that it needs.
+    pub fn blocks(&self) -> impl ExactSizeIterator<Item = u32> {
+        self.blocks.iter().map(|block| block.index)
+    }
+
+    /// Encodes the table with all its tasks.
+    pub fn whole(self) -> Encoded {
+        let tasks = |tasks: TaskMap| tasks.into_values().map(|task| encode(&*task));
+        let events = self.queues.clone().unwrap_or_default();
+        let claims = self.claims.to_vec();
+        self.encoded(claims, tasks, events)
+    }
+
+    /// Encodes it for [`Table::read_stored`], which finds the tasks in their blocks. Without any
+    /// block, that is the whole table.
+    pub fn stored(self) -> Encoded {
+        if self.blocks.is_empty() {
+            return self.whole();
+        }
+        let rows = |tasks: TaskMap| {
+            let mut before = [0; 3];
+            tasks.slots.into_entries().map(move |(_, slot)| {
+                let ids = [slot.events.created, slot.events.reset, slot.events.last];
+                let events = std::array::from_fn(|at| ids[at].wrapping_sub(before[at]) as i64);
+                before = ids;
+                let place = match &slot.place {
+                    Place::Memory(task) => RowPlace::Inline(&**task),
+                    Place::Block(Location { block, offset, len }) => {
+                        RowPlace::Block { index: block.index, offset: *offset, len: *len }
+                    }
+                };
+                encode(&Row { events, place })
+            })
+        };
+        let head = [&INDEX_MARK[..], &self.claims, &encode(&self.blocks)].concat();
+        self.encoded(head, rows, Vec::new())
+    }
+
+    /// `rows` encodes the tasks of a queue. The events of the queues in `events` follow later.
+    fn encoded<I: Iterator<Item = Vec<u8>> + Send + Sync + 'static>(
+        self,
+        head: Vec<u8>,
+        rows: fn(TaskMap) -> I,
+        events: Vec<(Name, TaskMap)>,
+    ) -> Encoded {
+        let Frozen { queues, version_3, version_4, fault, .. } = self;
+        let queues = queues.into_iter().flat_map(move |all| {
+            once(encode(&all.len())).chain(all.into_iter().flat_map(move |(name, tasks)| {
+                once(encode(&(name, tasks.slots.len()))).chain(rows(tasks))
+            }))
+        });
+        let version_4 = version_4.into_iter().zip(once(events)).flat_map(|(it, events)| {
+            let count = it.ranges.len() + task_chunks(events.clone()).count() + it.claims.len();
+            let chunks = it.ranges.into_iter().chain(task_chunks(events)).chain(it.claims);
+            let head = once(encode(&(it.cursor, count)));
+            head.chain(chunks.map(|chunk| encode(&chunk))).chain([encode(&it.budget)])
+        });
+        let pieces = once(head).chain(queues).chain([version_3.to_vec()]).chain(version_4);
+        Encoded { pieces: Box::new(pieces), piece: io::Cursor::default(), fault }
+    }
+}
+
+/// Reads values in postcard from a stream.
+pub struct Decoder<R> {
+    from: R,
+    buffer: Vec<u8>,
+    /// How many bytes of the buffer were decoded.
+    used: usize,
+    /// How many bytes have left the buffer.
+    passed: u64,
+}
+
+impl<R: Read> Decoder<R> {
+    /// It reads ahead of the values that it returns.
+    pub const fn new(from: R) -> Self {
+        Decoder { from, buffer: Vec::new(), used: 0, passed: 0 }
+    }
+
+    /// Doubles what the buffer has. Returns false at the end of the stream.
+    fn fill(&mut self) -> io::Result<bool> {
+        self.passed = self.position();
+        self.buffer.drain(..std::mem::take(&mut self.used));
+        let more = self.buffer.len().max(READ_BYTES) as u64;
+        Ok(self.from.by_ref().take(more).read_to_end(&mut self.buffer)? > 0)
+    }
+
+    /// How many bytes were decoded.
+    pub const fn position(&self) -> u64 {
+        self.passed + self.used as u64
+    }
+
+    /// Whether all bytes were decoded.
+    pub fn is_at_end(&mut self) -> io::Result<bool> {
+        Ok(self.used == self.buffer.len() && !self.fill()?)
+    }
+
+    /// The next value.
+    pub fn value<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        loop {
+            let error = match postcard::take_from_bytes(&self.buffer[self.used..]) {
+                Ok((value, rest)) => {
+                    self.used = self.buffer.len() - rest.len();
+                    return Ok(value);
+                }
+                Err(error) => error,
+            };
+            if error != postcard::Error::DeserializeUnexpectedEnd || !self.fill()? {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+            }
+        }
+    }
+}
+
+impl Table {
+    /// Copies the table for a snapshot.
+    pub fn freeze(&self) -> Frozen {
+        let events = self.tasks.events();
+        let row = |block: &Block| BlockRow { index: block.index, seed: block.seed, len: block.len };
+        Frozen {
+            is_open: self.is_open,
+            claims: encode(self).into(),
+            queues: self.is_version_2.then(|| self.tasks.share(|_| true)),
+            blocks: self.tasks.paging().blocks().map(row).collect(),
+            version_3: self
+                .tasks
+                .version_3()
+                .iter()
+                .filter(|_| self.is_version_2)
+                .flat_map(encode)
+                .collect(),
+            version_4: events.is_on().then(|| Version4 {
+                cursor: events.cursor,
+                ranges: self.tasks.range_chunks(),
+                claims: self.claim_chunks(|_| true),
+                budget: self.tasks.chosen_budget(),
+            }),
+            fault: self.tasks.paging().fault.clone(),
+        }
+    }
+
+    /// Reads a whole table of this or an earlier protocol version into memory.
+    pub fn decode(bytes: &[u8]) -> io::Result<Table> {
+        Table::read(&mut Decoder::new(bytes), None)
+    }
+
+    /// Reads a whole table. Its tasks go to `store`, if there is one.
+    pub fn read(
+        from: &mut Decoder<impl Read>,
+        store: Option<Arc<dyn BlockStore>>,
+    ) -> io::Result<Table> {
+        let mut table = Table::read_claims(from)?;
+        store.into_iter().for_each(|store| table.tasks.store_in(store, CACHE_BYTES));
+        table.read_tasks(from, |table, from, queue, count| {
+            for _ in 0..count {
+                let part = Part { queue: queue.clone(), tasks: vec![from.value()?] };
+                table.tasks.import(part, Duration::ZERO);
+                table.tasks.page_out();
+                table.tasks.check_store()?;
+            }
+            Ok(())
+        })?;
+        Ok(table)
+    }
+
+    /// Reads what [`Frozen::stored`] has written, and verifies all tasks in the blocks of `store`.
+    /// Writes to it only if `may_write`, and only for a whole table.
+    pub fn read_stored(
+        from: impl Read,
+        store: &Arc<dyn BlockStore>,
+        may_write: bool,
+    ) -> io::Result<Table> {
+        let from = &mut Decoder::new(from);
+        from.fill()?;
+        let writable = may_write.then(|| Arc::clone(store));
+        if !from.buffer.starts_with(&INDEX_MARK) {
+            return Table::read(from, writable);
+        }
+        from.used = INDEX_MARK.len();
+        let mut table = Table::read_claims(from)?;
+        let retain = |BlockRow { index, seed, len }| {
+            (index, Block::retained(store, index, seed, len).into())
+        };
+        let blocks: BTreeMap<u32, Arc<Block>> =
+            from.value::<Vec<_>>()?.into_iter().map(retain).collect();
+        table.read_tasks(from, |table, from, queue, count| {
+            let mut ids = [0_u64; 3];
+            for _ in 0..count {
+                let Row::<Task> { events, place } = from.value()?;
+                ids = std::array::from_fn(|at| ids[at].wrapping_add_signed(events[at]));
+                let (task, place) = match place {
+                    RowPlace::Inline(task) => (task.clone(), Place::Memory(task.into())),
+                    RowPlace::Block { index, offset, len } => {
+                        let block = Arc::clone(blocks.get(&index).ok_or_else(damaged)?);
+                        let location = Location { block, offset, len };
+                        (location.read()?, Place::Block(location))
+                    }
+                };
+                let [created, reset, last] = ids;
+                table.tasks.restore_task(queue, &task, place, Events { created, reset, last });
+            }
+            Ok(())
+        })?;
+        writable.into_iter().for_each(|store| table.tasks.store_in(store, CACHE_BYTES));
+        Ok(table)
+    }
+
+    fn read_claims(from: &mut Decoder<impl Read>) -> io::Result<Table> {
+        let mut table: Table = from.value()?;
+        for lease in table.leases.values().filter(|lease| lease.state == ClaimState::Done) {
+            *table.done_by_node.entry(lease.holder.node).or_default() += 1;
+            table.done += 1;
+        }
+        let held = table.leases.values().filter(|lease| lease.state != ClaimState::Done);
+        table.by_fence = held.map(|lease| (lease.fence, lease.name.clone())).collect();
+        table.tasks.forget_removals(table.clock);
+        Ok(table)
+    }
+
+    /// Reads all that follows the claims. `read_queue` reads so many tasks of one queue.
+    fn read_tasks<R: Read>(
+        &mut self,
+        from: &mut Decoder<R>,
+        read_queue: impl Fn(&mut Table, &mut Decoder<R>, &Name, usize) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if !from.is_at_end()? {
+            self.is_version_2 = true;
+            for _ in 0..from.value::<usize>()? {
+                let (name, count) = from.value()?;
+                read_queue(self, from, &name, count)?;
+            }
+        }
+        if !from.is_at_end()? {
+            self.tasks.restore(from.value()?);
+        }
+        if !from.is_at_end()? {
+            self.tasks.events_mut().cursor = from.value()?;
+            for _ in 0..from.value::<usize>()? {
+                self.import_events(from.value()?);
+            }
+            self.tasks.set_budget(from.value()?);
+        }
+        self.tasks.check_store()
+    }
+}

@@ -1,0 +1,63 @@
+//! Finds a task by its id, and the members of a batch by its name. The index has only hashes, so
+//! its size does not depend on the length of the ids.
+
+use std::sync::Arc;
+
+use super::queue::Queue;
+use crate::protocol::tasks::Task;
+
+/// 96 bits of the hash of a name. Nobody can find two names with the same.
+pub(super) type NameHash = [u32; 3];
+
+/// The members of a batch are neighbours in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct IdKey {
+    /// That of the batch, or of the id if the task belongs to none.
+    name: NameHash,
+    /// For a member, a short hash of its id, which is never 0. For other tasks, 0.
+    member: u32,
+    number: u64,
+}
+
+/// The name of the batch to which the task with this id belongs.
+pub fn batch_name(id: &str) -> Option<&str> {
+    let (name, number) = id.rsplit_once('-')?;
+    (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(name)
+}
+
+pub(super) fn hash_of(name: &str) -> NameHash {
+    let hash = blake3::hash(name.as_bytes());
+    std::array::from_fn(|word| {
+        u32::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[4 * word + at]))
+    })
+}
+
+impl IdKey {
+    pub(super) fn new(id: &str, number: u64) -> Self {
+        match batch_name(id) {
+            Some(batch) => IdKey { name: hash_of(batch), member: hash_of(id)[0].max(1), number },
+            None => IdKey { name: hash_of(id), member: 0, number },
+        }
+    }
+}
+
+impl Queue {
+    /// The task with this id, also if it is hidden.
+    pub fn find(&self, id: &str) -> Option<Arc<Task>> {
+        let first = IdKey::new(id, 0);
+        let keys = self.by_id.keys_in(first..=IdKey { number: u64::MAX, ..first });
+        self.numbered(keys.map(|key| key.number)).find(|task| task.spec.id == id)
+    }
+
+    /// The task with this id, unless its author is excluded.
+    pub fn find_shown(&self, id: &str) -> Option<Arc<Task>> {
+        self.find(id).filter(|task| !task.is_hidden())
+    }
+
+    /// The numbers of the members of a batch, in no order.
+    pub(super) fn members(&self, batch: &str) -> impl Iterator<Item = u64> + use<'_> {
+        let name = hash_of(batch);
+        let last = IdKey { name, member: u32::MAX, number: u64::MAX };
+        self.by_id.keys_in(IdKey { name, member: 1, number: 0 }..=last).map(|key| key.number)
+    }
+}
