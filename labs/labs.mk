@@ -1,7 +1,7 @@
 # The targets of the labs. The Makefile includes this file, so run them from the repository's root.
 
 .PHONY: faults faults-rules networks cluster agents agents-lab s3-lab unit-check bench-peers bench-clients \
-	bench-queues bench-work bench-files bench-room bench-checker bench-turnover release-binary \
+	bench-queues bench-work bench-files bench-room bench-checker bench-turnover bench-large release-binary \
 	survival bad-line at-rest partition-time failover-time calibration bench-operations bench-churn
 
 # The labs run BINARY. Without it, tests build and run a debug binary, and benchmarks a release one.
@@ -113,6 +113,9 @@ bench-room: release-binary clients-python ## Measures three nodes with 11,100 an
 
 bench-checker: release-binary clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).checker $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-large: release-binary clients-python ## Holds a million tasks, and does 200,000 with results of 3 KB; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).large $(BENCH_BINARY) $(BENCH_ARGS)
 
 bench-turnover: release-binary clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).turnover $(BENCH_BINARY) $(BENCH_ARGS)

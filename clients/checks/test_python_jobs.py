@@ -177,3 +177,41 @@ def test_a_file_under_the_name_of_a_long_body_or_result_does_not_replace_it(mesh
     assert drain(mesh) == ["a"]
     mesh.put_file(mesh.tasks("q")[0].result_file, b"swapped")
     assert mesh.results("q") == {"a": "b" * 5_000}
+
+
+def test_results_come_as_a_stream_that_can_be_resumed(mesh):
+    long = "x" * 100_000
+    mesh.add_tasks("q", [NewTask("late", priority=-1), long, "b"], batch="b")
+    with mesh.follow_results("q", batch="b", as_finished=True) as results:
+        with mesh.take("q") as task:
+            task.result = task.body
+        first = next(results)
+    assert (first.id, first.result) == ("b-2", long)
+    drain(mesh)
+    with mesh.follow_results("q", batch="b", after=first.cursor) as results:
+        assert [it.result for it in results] == ["b", "late"]
+    with mesh.follow_results("q") as results:
+        assert [it.id for it in results] == ["b-1", "b-2", "b-3"]
+
+
+def test_a_stream_of_results_tells_of_those_that_were_cleared(mesh):
+    mesh.add_tasks("q", ["a", NewTask("b", delay="1h")], batch="b")
+    drain(mesh)
+    mesh.clear_queue("q")
+    mesh.cancel_task("q", "b-2")
+    with mesh.follow_results("q", batch="b") as results:
+        assert next(results).state == "cancelled"
+        with pytest.raises(Incomplete):
+            next(results)
+
+
+def test_a_cursor_skips_nothing_in_a_queue_that_was_cleared_and_filled_again(mesh):
+    cursor = None
+    for bodies in ["a", "b"], ["c", "d", "e"]:
+        mesh.add_tasks("q", bodies, batch="b")
+        drain(mesh)
+        with mesh.follow_results("q", after=cursor) as results:
+            tasks = list(results)
+        assert [it.result for it in tasks] == bodies
+        cursor = tasks[-1].cursor
+        mesh.clear_queue("q")

@@ -154,7 +154,8 @@ export class QueueReader {
     }
 
     async wait(): Promise<Queue> {
-        let counts = await this.#counts();
+        const first = await this.#counts();
+        let counts = first;
         if (total(counts) === 0) {
             this.client.warn(
                 `the queue ${this.queue} has no tasks, so there is nothing to wait for`,
@@ -169,6 +170,8 @@ export class QueueReader {
             const lost = expected - total(counts) - forgottenSince(before, counts);
             if (lost > 0) throw this.#vanished(lost);
         }
+        const forgotten = forgottenSince(first, counts);
+        if (forgotten) this.client.warn(`${this.queue} has forgotten ${forgotten} finished tasks meanwhile`);
         return counts;
     }
 

@@ -2,7 +2,7 @@
 
 import { LONG_POLL, type Client, type Query } from "./client.js";
 import { escape, type Wire } from "./data.js";
-import { Incomplete } from "./errors.js";
+import { Incomplete, MeshError } from "./errors.js";
 import { toTask, type Task } from "./models.js";
 import { load } from "./payloads.js";
 import { Reader } from "./streams.js";
@@ -89,10 +89,12 @@ export class ResultFollower extends Reader<FinishedTask> {
             const details = { results: new Map(), missing: new Map(), forgotten: missed };
             throw new Incomplete("incomplete", summary, help, details);
         }
+        if (this.#count === 0 && !this.#isResumed) {
+            const help = "add them first; finished tasks are forgotten after seven days or for room";
+            throw new MeshError("not_found", `the queue ${queue} has no such tasks`, help);
+        }
         if (forgotten && (this.#isResumed || isBatch)) {
             this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps unread ones`);
-        } else if (this.#count === 0 && !this.#isResumed) {
-            this.client.warn(`the queue ${queue} has no such tasks, so there are no results`);
         }
     }
 

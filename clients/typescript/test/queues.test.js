@@ -279,3 +279,18 @@ scenario("a worker with authors takes only their tasks", 2, async ({ ada, bob })
     assert.deepEqual([theirs.state, theirs.signed_by], ["waiting", (await other.status()).node]);
     assert.equal(ours.signed_by, ours.result_signed_by);
 });
+
+scenario("results come as a stream that can be resumed", 1, async ({ mesh }) => {
+    await mesh.addTasks("q", [new NewTask("late", { priority: -1 }), "a", "b"], { batch: "b" });
+    const results = await mesh.followResults("q", { batch: "b", asFinished: true });
+    const coming = next(results);
+    await drain(mesh);
+    const first = await coming;
+    await results.close();
+    assert.deepEqual([first.id, first.result], ["b-2", "a"]);
+    const rest = await all(await mesh.followResults("q", { batch: "b", after: first.cursor }));
+    assert.deepEqual(
+        rest.map((it) => it.result),
+        ["b", "late"],
+    );
+});

@@ -209,3 +209,53 @@ fn a_worker_that_was_killed_is_not_listed_while_its_lease_lasts() {
     await_count(&ada, "held", 1);
     folder.write("gate", "");
 }
+
+#[test]
+fn results_are_printed_as_they_finish_or_in_order_while_the_job_runs() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "--lines", "slow\nfast"]);
+    let follow = |flag| fed(ada.command(&["task", "results", "q", flag]), b"");
+    let (mut as_finished, in_order) = (follow("--as-finished"), follow("--follow"));
+    let script = format!("b=$(cat); [ $b = fast ] || {{ {}; }}; printf %s $b", gate(&folder));
+    let _worker = worker(&ada, &["-j", "2"], &script);
+    assert_eq!(next_bytes(&mut as_finished, 4), "fast");
+    folder.write("gate", "");
+    for (process, rest) in [(as_finished, "slow"), (in_order, "slowfast")] {
+        let output = process.finish();
+        assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), rest.into()));
+    }
+}
+
+#[test]
+fn a_long_text_is_shown_by_its_start_and_listed_with_its_copies() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", &"Summarise this. ".repeat(400), "--id", "a"]);
+    for shown in [ada.tell(&["task", "list", "q"]), ada.tell(&["task", "show", "q", "a"])] {
+        assert!(shown.contains("Summarise this.") && !shown.contains("tasks/q/"), "{shown}");
+    }
+    let holders = &ada.json(&["file", "list", "tasks/"])[0]["holders"];
+    assert_eq!(*holders, json!([ada.json(&["status"])["name"]]));
+}
+
+#[test]
+fn a_budget_warns_before_it_forgets_results_and_is_lowered_only_with_force() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "budget", "--tasks", "720"]);
+    for _ in 0..7 {
+        ada.tell(&["task", "add", "q", "--lines", &numbers(100)]);
+        ada.tell(&["task", "cancel", "q", "--all"]);
+    }
+    until("a warning", || {
+        let said = text(&ada.ask(&["task", "add", "q", "x", "--id", "a"]).stderr);
+        said.contains("the oldest results are forgotten").then_some(())
+    });
+    assert!(!ada.ask(&["task", "budget", "--tasks", "600"]).status.success());
+    assert_eq!(ada.json(&["task", "budget"])["used_tasks"], 701);
+    ada.tell(&["task", "budget", "--tasks", "600", "--force"]);
+    until("room", || (ada.json(&["task", "budget"])["used_tasks"].as_u64()? <= 600).then_some(()));
+    let said = text(&ada.ask(&["task", "results", "q"]).stderr);
+    assert!(said.contains("no longer") || said.contains("forgotten"), "{said}");
+}

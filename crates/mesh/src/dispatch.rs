@@ -29,7 +29,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
 use crate::protocol::{Answer, PAGE, Query, Request, Rpc};
 use crate::refusals::RefusalLog;
-use crate::task_storage::live::LiveLogs;
+use crate::task_storage::live::{AttemptKey, LiveLogs};
 use crate::{discovery, life, survey};
 
 /// The most requests that wait until they are handled.
@@ -124,6 +124,8 @@ fn permits_for(request: &Request) -> u32 {
     permits.max(1) as u32
 }
 
+type Answered = Result<Answer, RefusalCause>;
+
 /// The parts of a node that answer.
 #[derive(Clone)]
 pub(crate) struct Dispatcher {
@@ -193,9 +195,28 @@ impl Dispatcher {
         }
     }
 
-    async fn answer(&self, from: &Caller, request: Request) -> Result<Answer, RefusalCause> {
+    fn live_log(&self, from: &Caller, attempt: AttemptKey, offsets: [u64; 2]) -> Answered {
+        check_region(from, &attempt.0.region)?;
+        let logs = self.live_logs.read(&attempt, offsets);
+        Ok(Answer::LiveLog(logs.ok_or(RefusalCause::NotHere("that running attempt"))?.into()))
+    }
+
+    async fn wait_for_log(&self, from: &Caller, attempt: AttemptKey, at: [u64; 2]) -> Answered {
+        check_region(from, &attempt.0.region)?;
+        // Without output, the asker repeats its request.
+        let _ = timeout(LONG_POLL, self.live_logs.until_written(&attempt, at)).await;
+        Ok(Answer::Yes)
+    }
+
+    fn holds_blobs(&self, from: &Caller, region: &str, blobs: &[([u8; 32], u64)]) -> Answered {
+        check_region(from, region)?;
+        let monitor = self.monitor.upgrade().ok_or(Stopped)?;
+        Ok(Answer::Held(monitor.blobs.holds_task_contents(region, blobs)))
+    }
+
+    async fn answer(&self, from: &Caller, request: Request) -> Answered {
         use RefusalCause::NotHere;
-        let Dispatcher { handle, leaders, agents, live_logs, monitor } = self;
+        let Dispatcher { handle, leaders, agents, monitor, .. } = self;
         let Leaders { voters, recoveries, .. } = &**leaders;
         let asker = from.node;
         match request {
@@ -234,22 +255,13 @@ impl Dispatcher {
                 Some(true) => Ok(Answer::Yes),
                 Some(false) | None => Err(RefusalCause::MayKnowGroup),
             },
-            Request::WaitForLog { queue, fence, offsets } => {
-                check_region(from, &queue.region)?;
-                // Without output, the asker repeats its request.
-                let _ = timeout(LONG_POLL, live_logs.until_written(&(queue, fence), offsets)).await;
-                Ok(Answer::Yes)
-            }
-            Request::HoldsBlobs { region, blobs } => {
-                check_region(from, &region)?;
-                let monitor = monitor.upgrade().ok_or(Stopped)?;
-                Ok(Answer::Held(monitor.blobs.holds_task_contents(&region, &blobs)))
-            }
             Request::LiveLog { queue, fence, offsets } => {
-                check_region(from, &queue.region)?;
-                let logs = live_logs.read(&(queue, fence), offsets);
-                Ok(Answer::LiveLog(logs.ok_or(NotHere("that running attempt"))?.into()))
+                self.live_log(from, (queue, fence), offsets)
             }
+            Request::WaitForLog { queue, fence, offsets } => {
+                self.wait_for_log(from, (queue, fence), offsets).await
+            }
+            Request::HoldsBlobs { region, blobs } => self.holds_blobs(from, &region, &blobs),
             Request::Usage => {
                 let usage = monitor.upgrade().ok_or(Stopped)?.usage(handle).await;
                 Ok(Answer::Usage(usage.ok_or(Stopped)?))

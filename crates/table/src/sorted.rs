@@ -6,6 +6,8 @@ use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
+type Chunk<K, V> = Arc<Vec<(K, V)>>;
+
 /// The most entries of a chunk, and by how many its capacity grows.
 const CHUNK: usize = 256;
 const GROWTH: usize = 16;
@@ -13,7 +15,7 @@ const GROWTH: usize = 16;
 #[derive(Clone)]
 pub(crate) struct SortedMap<K, V> {
     /// Each with its first key. None is empty.
-    chunks: Vec<(K, Arc<Vec<(K, V)>>)>,
+    chunks: Vec<(K, Chunk<K, V>)>,
     len: usize,
 }
 

@@ -38,10 +38,12 @@ lasting:
   secret: ""
   # aggregator or coordinator, in a hierarchy.
   level: ""
-  # Kubernetes does not let an upgrade change these two. A backup needs a copy of all files on the
-  # volume. So if `config` or `extraEnv` has a setting of `backup`, files get 40 % of it, and at most
+  # Kubernetes does not let an upgrade change these two. Without a size, an installation keeps the
+  # one that it has, and a new one gets 64Gi, which fits the default budgets of tasks and files.
+  # A backup needs a copy of all files on the volume.
+  # So if `config` or `extraEnv` has a setting of `backup`, files get 40 % of it, and at most
   # 10 GiB, unless `config.storage.file_quota_mib` is set.
-  storage: {size: 10Gi, className: ""}
+  storage: {size: "", className: ""}
   # Sections and variables for these nodes only, such as those of backups.
   config: {}
   extraEnv: []

@@ -303,7 +303,7 @@ def _vanished(queue: str, count: int) -> MeshError:
 
 
 async def wait(client: Client, queue: str) -> Queue:
-    counts = await _counts(client, queue)
+    first = counts = await _counts(client, queue)
     if not _total(counts):
         logger.warning("the queue %s has no tasks, so there is nothing to wait for", queue)
     while open := counts.waiting + counts.held:
@@ -315,6 +315,8 @@ async def wait(client: Client, queue: str) -> Queue:
             expected = _total(before)
         if (lost := expected - _total(counts) - max(0, counts.forgotten - before.forgotten)) > 0:
             raise _vanished(queue, lost)
+    if (forgotten := counts.forgotten - first.forgotten) > 0:
+        logger.warning("%s has forgotten %d finished tasks meanwhile", queue, forgotten)
     return counts
 
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 from . import _payloads
 from ._client import Client, Json, escape, insist, logger
-from ._errors import Incomplete
+from ._errors import Incomplete, MeshError
 from ._queues import STATES, result_page
 from .models import FinishedTask
 
@@ -66,7 +66,8 @@ class Follower(AsyncIterator[FinishedTask]):
             message = f"{missed} tasks of {queue} were forgotten or cleared before they were read"
             help = "add them again, and raise `knhk-mesh task budget` if it is used up"
             raise Incomplete("incomplete", message, help, results={}, missing={}, forgotten=missed)
+        if not (self._count or self._is_resumed):
+            help = "add them first; finished tasks are forgotten after seven days or for room"
+            raise MeshError("not_found", f"the queue {queue} has no such tasks", help)
         if forgotten and (self._is_resumed or self._batch is not None):
             logger.warning("%s has forgotten %d tasks, perhaps unread ones", queue, forgotten)
-        elif not (self._count or self._is_resumed):
-            logger.warning("the queue %s has no such tasks, so there are no results", queue)

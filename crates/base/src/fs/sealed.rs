@@ -48,8 +48,8 @@ pub fn seal_stream(format: u32, mut content: impl Read, mut to: impl Write) -> i
     to.write_all(&hasher.finalize())
 }
 
-/// Verifies the envelope of a long content that has the format version `known`. Returns up to 64 KiB
-/// of its start.
+/// Verifies the envelope of a long content that has the format version `known`. Returns up to 64
+/// KiB of its start.
 pub fn check_stream(mut from: impl Read, known: u32) -> io::Result<Result<Vec<u8>, Unreadable>> {
     let mut hasher = Sha256::new();
     let mut start = Vec::new();

@@ -69,6 +69,7 @@ operation! {
 async fn set_budget(SetBudget { change }: SetBudget, call: Call) -> Result<Budget, Error> {
     let old = with_advice(&call, call.node.task_budget().await).await?;
     let (bytes, tasks) = (change.bytes.unwrap_or(old.bytes), change.tasks.unwrap_or(old.tasks));
+    with_advice(&call, knhk_mesh::tasks::Budget::check(bytes, tasks)).await?;
     let is_short = |new: u64, limit: u64, used: u64| new < limit && new < used;
     let forgets =
         is_short(bytes, old.bytes, old.used_bytes) || is_short(tasks, old.tasks, old.used_tasks);

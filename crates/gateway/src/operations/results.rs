@@ -12,6 +12,8 @@ use crate::error::Error;
 use crate::operation::{Call, Needs, operation};
 use crate::types::NAME;
 
+const CURSOR: &str = "^[0-9]{1,19}-[0-9]{1,19}(-[0-9]{1,20})?$";
+
 /// A task that is done, failed or cancelled.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
@@ -48,8 +50,8 @@ operation! {
             /// Whether tasks come as they finish, and not in the order in which they were added.
             /// One that is retried after it has failed then comes again.
             as_finished: bool,
-            /// A cursor from an earlier answer. It includes the order.
-            after: Option<String> = json!({ "pattern": "^[0-9]{1,19}(-[0-9]{1,19}-[0-9]{1,20})?$" }),
+            /// A cursor from an earlier answer for this queue. It includes the order.
+            after: Option<String> = json!({ "pattern": CURSOR }),
             /// How long to wait (default 30 s). On loopback, `Prefer: wait` has to allow it too.
             wait_ms: Option<u64>,
         },

@@ -372,6 +372,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::of_exclusions())
         .chain(super::task_vectors::of_inspection())
         .chain(super::merge_vectors::all())
+        .chain(super::result_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
         .chain(of_renewals())

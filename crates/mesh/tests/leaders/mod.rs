@@ -5,6 +5,7 @@ mod cluster;
 mod copies;
 mod exclusion;
 mod histories;
+mod large_tables;
 mod merge;
 mod prefetch;
 mod recovery;
@@ -13,6 +14,7 @@ mod rollback;
 mod slow;
 mod tasks;
 mod voters;
+mod waiting;
 
 use std::time::Duration;
 

@@ -32,6 +32,8 @@ pub enum ResultCursor {
     Added {
         /// The number of the last task that was read.
         number: u64,
+        /// When it was added. A queue that is cleared and filled again repeats its numbers.
+        added_ms: u64,
     },
     /// In the order in which they finished.
     Finished {

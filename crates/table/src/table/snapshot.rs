@@ -167,6 +167,9 @@ impl Frozen {
     }
 }
 
+/// The claims are one value, and this is above their maximum number with the longest names.
+const MAX_VALUE_BYTES: usize = 512 << 20;
+
 /// Reads values in postcard from a stream.
 pub struct Decoder<R> {
     from: R,
@@ -211,7 +214,8 @@ impl<R: Read> Decoder<R> {
                 }
                 Err(error) => error,
             };
-            if error != postcard::Error::DeserializeUnexpectedEnd || !self.fill()? {
+            let may_grow = self.buffer.len() - self.used < MAX_VALUE_BYTES;
+            if error != postcard::Error::DeserializeUnexpectedEnd || !may_grow || !self.fill()? {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }

@@ -174,7 +174,9 @@ impl Table {
     /// The same for a group that replaces this one, and continues its events from the id `random`.
     pub fn successor_commands(&self, region: Option<&str>, epoch: u16, random: u64) -> Commands {
         if self.version() < 4 {
-            return self.export_commands(region, epoch);
+            // The tasks of a backup may have more results than version 3 would keep.
+            let begin = self.tasks.needs_budget().then_some(Command::Begin { random });
+            return self.commands_with(region, epoch, begin.into_iter());
         }
         let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |it| of == it);
         let events = (self.tasks.range_chunks().into_iter())

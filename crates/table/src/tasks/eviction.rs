@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::queue::Queue;
-use super::shares::Unit;
+use super::shares::{FINISHED_BYTES_3, Unit};
 use super::timers::{Due, Timer, nanos};
 use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
 use crate::protocol::Name;
@@ -59,6 +59,11 @@ impl Tasks {
         let (used, capacity) = (self.totals.all_finished(), self.totals.finished_capacity());
         let exceeded = Unit::ALL.into_iter().find(|unit| unit.of(used) > unit.of(capacity));
         exceeded.filter(|_| self.events().is_on())
+    }
+
+    /// Whether it has more finished tasks than a table before version 4 can have.
+    pub(crate) fn needs_budget(&self) -> bool {
+        self.totals.all_finished().bytes > FINISHED_BYTES_3
     }
 
     /// Whether further batches have to forget finished tasks, as after a cut of the budget.

@@ -67,9 +67,14 @@ impl Queue {
         };
         // Each cursor with the number of its task, if that may be wanted.
         let steps: Box<dyn Iterator<Item = (ResultCursor, Option<u64>)>> = match query.after {
-            ResultCursor::Added { number } => {
-                let numbers = self.tasks.numbers((Excluded(number), Unbounded));
-                Box::new(numbers.map(|number| (ResultCursor::Added { number }, Some(number))))
+            ResultCursor::Added { number, added_ms } => {
+                let added = |number| self.tasks.get(number).map_or(0, |it| it.details.added_ms);
+                let last = self.tasks.numbers(..=number).next_back();
+                let is_refilled = last.is_some_and(|last| added(last) > added_ms);
+                let after = if is_refilled { 0 } else { number };
+                Box::new(self.tasks.numbers((Excluded(after), Unbounded)).map(move |number| {
+                    (ResultCursor::Added { number, added_ms: added(number) }, Some(number))
+                }))
             }
             ResultCursor::Finished { time, number } => {
                 let timers = self.finished_after(Due { nanos: time.nanos, number });

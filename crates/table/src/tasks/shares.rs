@@ -15,7 +15,7 @@ use crate::sorted::SortedMap;
 
 /// The capacity for finished tasks in version 2, and in version 3, where they have a history.
 pub(super) const FINISHED_BYTES: u64 = 64 << 20;
-const FINISHED_BYTES_3: u64 = 128 << 20;
+pub(super) const FINISHED_BYTES_3: u64 = 128 << 20;
 /// The capacity for unfinished tasks: of the group in version 2, and of each node in version 3.
 const OPEN_BYTES: u64 = 128 << 20;
 /// These versions do not limit the number of tasks.

@@ -6,13 +6,23 @@ app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
 app.kubernetes.io/component: {{ .kind }}
 {{- end }}
 
+{{- define "knhk-mesh.volumeSize" -}}
+{{- $size := .Values.lasting.storage.size }}
+{{- if not $size }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $size = (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+{{- end }}
+{{- end }}
+{{- $size | default "64Gi" }}
+{{- end }}
+
 {{- define "knhk-mesh.config" -}}
 {{- $config := mergeOverwrite (deepCopy .root.Values.config) (deepCopy (get .root.Values .kind).config) }}
 {{- $storage := $config.storage | default dict }}
 {{- $variables := list .root.Values.extraEnv .root.Values.lasting.extraEnv | toJson }}
 {{- $backsUp := or $config.backup (contains "KNHK_MESH_BACKUP__" $variables) }}
 {{- if and (eq .kind "lasting") $backsUp (not (hasKey $storage "file_quota_mib")) }}
-{{- $size := toString .root.Values.lasting.storage.size }}
+{{- $size := include "knhk-mesh.volumeSize" .root }}
 {{- $units := dict "Mi" 1.0 "Gi" 1024.0 "Ti" 1048576.0 "M" 0.953 "G" 953.0 "T" 953674.0 }}
 {{- with get $units (regexFind "[A-Za-z]+$" $size) }}
 {{- $quota := mulf (regexFind "^[0-9.]+" $size) . 0.4 | int | min 10240 }}

@@ -41,7 +41,7 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.lasting.storage.size }}
+            storage: {{ include "knhk-mesh.volumeSize" . }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

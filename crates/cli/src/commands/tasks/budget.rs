@@ -34,7 +34,7 @@ pub(crate) struct Options {
     at: InScope,
 }
 
-fn in_words(budget: &Budget) -> String {
+fn in_words(budget: Budget) -> String {
     let row = |name: &str, used: u64, limit: u64, text: fn(u64) -> String| {
         [name.into(), text(used), text(limit), text(limit / 6)]
     };

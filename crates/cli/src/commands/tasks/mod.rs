@@ -87,8 +87,8 @@ pub(crate) enum Task {
     /// Print the results of all tasks, in the order in which these were added
     ///
     /// Nothing is printed between them. The exit code is 1 if a task is unfinished, has failed, was
-    /// cancelled, or was forgotten since the last `task clear`. With --follow, it prints each result
-    /// when it is there, and goes on through restarts and elections.
+    /// cancelled, or was forgotten since the last `task clear`. With --follow, it prints each
+    /// result when it is there, and goes on through restarts and elections.
     Results(results::Results),
     /// Make the local branch mesh/QUEUE/ID for each result of `task add --git`
     ///

@@ -131,10 +131,11 @@ pub(super) fn has_no_tasks(queue: &Queue) -> bool {
 }
 
 fn in_words(queue: &Queue) -> String {
-    let Queue { done, held, waiting, failed, cancelled, .. } = queue;
+    let Queue { done, held, waiting, failed, cancelled, forgotten, .. } = queue;
     let others =
         [(held, "held"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
-    let others = others.into_iter().filter(|(count, _)| **count > 0);
+    let others =
+        others.into_iter().chain([(forgotten, "forgotten")]).filter(|(count, _)| **count > 0);
     others.fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"))
 }
 

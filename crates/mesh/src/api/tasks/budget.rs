@@ -21,6 +21,14 @@ pub struct Budget {
     pub used_tasks: u64,
 }
 
+impl Budget {
+    /// Fails if [`Mesh::set_task_budget`] would refuse these limits as out of range.
+    #[doc(hidden)]
+    pub fn check(bytes: u64, tasks: u64) -> Result<(), TaskError> {
+        Ok(check_budget(Size { bytes, tasks })?)
+    }
+}
+
 impl Mesh {
     /// The budget of the group that has the queues of the handle's scope. Unfinished tasks may take
     /// two thirds of it, and those of one node in one queue a sixth. Finished tasks get the rest.

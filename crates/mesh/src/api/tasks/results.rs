@@ -20,7 +20,7 @@ pub struct Cursor(ResultCursor);
 
 impl Cursor {
     /// The start, for results in the order in which their tasks were added.
-    pub const IN_ORDER: Cursor = Cursor(ResultCursor::Added { number: 0 });
+    pub const IN_ORDER: Cursor = Cursor(ResultCursor::Added { number: 0, added_ms: 0 });
     /// The start, for results in the order in which they came. A task that is retried after it has
     /// failed comes again.
     pub const AS_FINISHED: Cursor =
@@ -38,7 +38,7 @@ impl Cursor {
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            ResultCursor::Added { number } => write!(f, "{number}"),
+            ResultCursor::Added { number, added_ms } => write!(f, "{number}-{added_ms}"),
             ResultCursor::Finished { time: LogTime { group, nanos }, number } => {
                 write!(f, "{number}-{nanos}-{group}")
             }
@@ -52,7 +52,7 @@ impl FromStr for Cursor {
     fn from_str(text: &str) -> Result<Self, ClaimError> {
         let numbers: Result<Vec<u64>, _> = text.splitn(3, '-').map(str::parse).collect();
         Ok(Cursor(match numbers.as_deref() {
-            Ok(&[number]) => ResultCursor::Added { number },
+            Ok(&[number, added_ms]) => ResultCursor::Added { number, added_ms },
             Ok(&[number, nanos, group]) => {
                 ResultCursor::Finished { time: LogTime { group, nanos }, number }
             }
@@ -76,8 +76,8 @@ pub struct Results {
 }
 
 impl Queue {
-    /// The finished tasks that follow `after`: all, or the members of `batch`. If there is none yet,
-    /// this waits up to `wait` for one. Cancel safe.
+    /// The finished tasks that follow `after`: all, or the members of `batch`. If there is none
+    /// yet, this waits up to `wait` for one. Cancel safe.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -101,8 +101,8 @@ impl Queue {
     /// ```
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade. A cursor
-    /// of [`Cursor::AS_FINISHED`] is invalid after a recovery of the leaders.
+    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade. A
+    /// cursor of [`Cursor::AS_FINISHED`] is invalid after a recovery of the leaders.
     pub async fn results(
         &self,
         batch: Option<&str>,

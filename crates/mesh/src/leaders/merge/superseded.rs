@@ -82,7 +82,10 @@ impl Superseded {
     /// Reads the files in `folder`. A damaged one is ignored, because a newer group exists.
     pub(crate) fn read(folder: &LogFolder) -> Self {
         let read = |scope, slot| {
-            let copy = read_file(&folder.path.join(file_name(scope, slot)), folder.blocks(scope));
+            let path = folder.path.join(file_name(scope, slot));
+            // If the disk has no room for its blocks, the copy is held in memory.
+            let copy =
+                read_file(&path, Some(folder.blocks(scope))).or_else(|_| read_file(&path, None));
             let copy = Arc::new(copy.or_warn("a superseded log of claims cannot be read")??);
             Some(Saved { copy, is_merged: false })
         };
@@ -164,7 +167,7 @@ impl Superseded {
 }
 
 /// Returns `None` if there is no such file. Its tasks go to `blocks`.
-fn read_file(path: &Path, blocks: &Arc<BlockFile>) -> io::Result<Option<LogCopy>> {
+fn read_file(path: &Path, blocks: Option<&Arc<BlockFile>>) -> io::Result<Option<LogCopy>> {
     let mut file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -179,7 +182,7 @@ fn read_file(path: &Path, blocks: &Arc<BlockFile>) -> io::Result<Option<LogCopy>
     let mut from = Decoder::new(file);
     Ok(Some(LogCopy {
         position: from.value()?,
-        table: Table::read(&mut from, Some(blocks.as_store()))?,
+        table: Table::read(&mut from, blocks.map(BlockFile::as_store))?,
     }))
 }
 

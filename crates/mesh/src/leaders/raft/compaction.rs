@@ -122,8 +122,8 @@ async fn purge(voter: &Voter) -> Result<(), Stopped> {
     }
 }
 
-/// The last entry that no member needs, if there is one. Returns `None` if nothing is to be kept for
-/// them, because the entries have grown larger than a snapshot.
+/// The last entry that no member needs, if there is one. Returns `None` if nothing is to be kept
+/// for them, because the entries have grown larger than a snapshot.
 fn last_unneeded(voter: &Voter) -> Option<Option<u64>> {
     let is_smaller = {
         let state = voter.log.state();

@@ -50,7 +50,8 @@ fn a_subscription_hears_of_each_task_once_and_of_a_gap_if_one_is_gone() {
 #[test]
 fn a_stream_goes_on_at_another_voter_in_order_or_as_tasks_finish() {
     let mut bench = with_tasks();
-    let (mut in_order, mut as_finished) = (ResultCursor::Added { number: 0 }, AS_FINISHED);
+    let (mut in_order, mut as_finished) =
+        (ResultCursor::Added { number: 0, added_ms: 0 }, AS_FINISHED);
     bench.act("a-3", Cancel);
     bench.finish_next("q");
     assert_eq!(bench.read(Some("a"), &mut in_order), ("a-1".into(), 1));

@@ -88,7 +88,8 @@ impl State {
 }
 
 impl Log {
-    /// Moves the entries up to `last`, which are applied, from memory to blocks. Blocks on the disk.
+    /// Moves the entries up to `last`, which are applied, from memory to blocks. Blocks on the
+    /// disk.
     pub(crate) fn archive_until(&self, last: u64) -> io::Result<()> {
         let Some(file) = &self.blocks else { return Ok(()) };
         let entries = Vec::from_iter(self.state().entries.range(..=last).map(|(_, it)| it.clone()));

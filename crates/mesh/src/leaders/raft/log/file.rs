@@ -107,7 +107,8 @@ pub(crate) fn remove(folder: &LogFolder, scope: Scope) -> io::Result<()> {
     }
 }
 
-/// Opens or creates the file of `scope`. Returns when it was created and, if `reads`, what it holds.
+/// Opens or creates the file of `scope`. Returns when it was created and, if `reads`, what it
+/// holds.
 async fn open_file(
     folder: &LogFolder,
     scope: Scope,
@@ -122,7 +123,14 @@ async fn open_file(
         blocks.reopen();
         let reader = TableReader { path: &path, blocks: &blocks, may_write: true };
         let read = |copy: &Database| if reads { reader.read(copy) } else { Ok(None) };
-        let (file, kept) = database::open(&path, &path, FORMAT_KNOWN, read)?;
+        let had_blocks = blocks.path.try_exists().unwrap_or(true);
+        let opened = database::open(&path, &path, FORMAT_KNOWN, read);
+        if opened.is_err() && !had_blocks {
+            // A migration that has failed, perhaps for lack of space, leaves the folder as it was.
+            blocks.reopen();
+            let _ = std::fs::remove_file(&blocks.path);
+        }
+        let (file, kept) = opened?;
         // A migration happens in place, because a new file would count as a copy.
         let file = RowFile::open(file, &path, rows::log_of(&path))?;
         Ok((file, kept, path.metadata().map_err(unusable)?.created().ok()))

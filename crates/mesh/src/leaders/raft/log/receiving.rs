@@ -22,6 +22,8 @@ pub(super) struct Receiving {
     file: Weak<File>,
     /// How much of a snapshot had arrived when the room ran out, and when that was.
     refused: Option<(u64, Instant)>,
+    /// Whether the file has lost chunks, so that only a first one may follow.
+    is_emptied: bool,
 }
 
 impl Log {
@@ -45,11 +47,13 @@ impl Log {
         };
         if !fits {
             receiving.refused = recent.filter(|it| it.0 == size).or(Some((size, Instant::now())));
-            // The leader begins again with the first chunk.
+            receiving.is_emptied = true;
             let emptied = receiving.file.upgrade().map(|file| file.set_len(0));
             emptied.transpose().or_debug("a part of a snapshot stays on the disk");
+        } else if offset == 0 {
+            receiving.is_emptied = false;
         }
-        fits
+        !receiving.is_emptied
     }
 
     /// The least size of the table, if this log lacks it because it does not fit.

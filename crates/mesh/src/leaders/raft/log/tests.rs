@@ -95,3 +95,13 @@ async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
     let (copy, is_original) = Log::open(&folder, Scope::Region).await.unwrap().unwrap();
     assert_eq!(is_original, copy.owner.created.is_none());
 }
+
+#[tokio::test]
+async fn a_snapshot_that_did_not_fit_goes_on_only_from_its_first_chunk() {
+    let log = Log::create(None, group(), 7, Table::default()).await.unwrap();
+    assert!(log.admits_chunk(0) && !log.admits_chunk(u64::MAX));
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(3_600)).await;
+    assert!(!log.admits_chunk(1));
+    assert!(log.admits_chunk(0) && log.admits_chunk(1));
+}

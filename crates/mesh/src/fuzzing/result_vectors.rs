@@ -1,0 +1,65 @@
+//! The samples of budgets, options, long polls and results for `vectors.rs`.
+
+use std::time::Duration;
+
+use knhk_mesh_table::Table;
+
+use super::vectors::{Samples, batch, holder, name};
+use crate::protocol::quotas::Size;
+use crate::protocol::results::{LogTime, ResultCursor, ResultQuery};
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskQuery, TaskRequest, TaskSpec, TaskState};
+use crate::protocol::{Answer, Batch, Command, Query, Request, encode};
+
+fn commands() -> Vec<Command> {
+    let request = |op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op });
+    let mut spec = TaskSpec {
+        options: Default::default(),
+        id: "a-1".into(),
+        body: "b".into(),
+        after: Vec::new(),
+        max_attempts: 1,
+        limit: Duration::from_secs(30),
+        trace: None,
+    };
+    spec.options.set(2, &7_u8);
+    let cancel = TaskOp::Act { id: "a-1".into(), action: TaskAction::Cancel };
+    vec![Command::Begin { random: 800 }, request(TaskOp::Add(vec![spec])), request(cancel)]
+}
+
+pub(super) fn all() -> [(&'static str, Samples); 4] {
+    let mut table = Table::default();
+    table.is_open = true;
+    table.apply(&Batch { after: 0, elapsed: Duration::from_secs(1), commands: commands().into() });
+    let leader = |query| encode(&Request::Leader { region: "eu".into(), query });
+    let query = |query| leader(Query::ReadQueue { name: name("q"), query });
+    let reply =
+        |query| encode(&Answer::TaskReply(table.task_query(&name("q"), &query, Duration::ZERO)));
+    let finished = TaskQuery::Finished { after: Some(LogTime { group: 1, nanos: 2 }) };
+    let after = ResultCursor::Finished { time: LogTime { group: 1, nanos: 2 }, number: 3 };
+    let results = TaskQuery::Results(ResultQuery { batch: Some("a".into()), after }.into());
+    let attempt = TaskQuery::Attempt { id: "a".into(), fence: 1, state: TaskState::Held };
+    let budget = Size { bytes: 1 << 20, tasks: 600 };
+    let blobs = vec![([1; 32], 2)];
+    let requests = vec![
+        ("finished", query(finished.clone())),
+        ("results", query(results.clone())),
+        ("attempt", query(attempt)),
+        ("set_budget", leader(Query::SetBudget { name: name(""), budget })),
+        (
+            "wait_for_log",
+            encode(&Request::WaitForLog { queue: name("q"), fence: 1, offsets: [2, 3] }),
+        ),
+        ("holds_blobs", encode(&Request::HoldsBlobs { region: "eu".into(), blobs })),
+    ];
+    let answers = vec![
+        ("finished", reply(finished)),
+        ("results", reply(results)),
+        ("held", encode(&Answer::Held(vec![true, false]))),
+    ];
+    let entries = vec![
+        ("options", encode(&batch(commands()))),
+        ("budget", encode(&batch(vec![Command::Budget(budget)]))),
+    ];
+    let tables = vec![("options", table.freeze().encode())];
+    [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
+}

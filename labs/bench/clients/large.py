@@ -1,0 +1,151 @@
+"""Runs jobs that do not fit into memory, and prints the peak memory of each node. It needs Linux.
+
+backlog  A million tasks of 100 bytes wait, while a learner joins and a backup is made.
+results  200,000 tasks of 2 KB get results of 3 KB on three nodes, whose leader is killed once.
+"""
+
+import argparse
+import asyncio
+import json
+import statistics
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import knhk_mesh
+from knhk_mesh import sync
+
+from labs.harness.node import memory_mb
+from labs.harness.waiting import require
+
+from .servers import TIMEOUT, LoopbackNode, await_voters
+from .turnover import disk_mb
+
+QUEUE = "large"
+WORKERS_PER_NODE = 32
+BEGAN = time.monotonic()
+
+
+def report(step: str, nodes: list[LoopbackNode], **figures: object) -> None:
+    row = {
+        "step": step,
+        "seconds": round(time.monotonic() - BEGAN, 1),
+        "peak_mb": [round(memory_mb(node.process.pid, "VmHWM")) for node in nodes],
+        "disk_mb": [disk_mb(node.folder) for node in nodes],
+    }
+    print(json.dumps(row | figures), flush=True)
+
+
+def bodies(numbers: range, size: int) -> Iterator[str]:
+    return (f"{number:0{size}}" for number in numbers)
+
+
+def cycle_ms(mesh: sync.Mesh) -> float:
+    """The median time to take and finish one task."""
+    times = []
+    for _ in range(500):
+        began = time.perf_counter()
+        with mesh.take(QUEUE) as task:
+            task.result = "done"
+        times.append(time.perf_counter() - began)
+    return round(1000 * statistics.median(times), 3)
+
+
+def backlog(nodes: list[LoopbackNode], count: int) -> None:
+    voter, learner, _ = nodes
+    invitation = voter.start("up", *voter.options)["invitation"]
+    with sync.connect("author", data_dir=voter.folder) as mesh:
+        mesh.add_tasks(QUEUE, bodies(range(1_500), 100))
+        few = cycle_ms(mesh)
+        mesh.add_tasks(QUEUE, bodies(range(count - 500), 100))
+        report("added", [voter], cycle_ms_with_1000=few, cycle_ms=cycle_ms(mesh))
+    learner.start("join", invitation, *learner.options)
+    voter.run("backup", str(voter.folder.with_name("backup")), "--timeout", "10m")
+
+    def has_caught_up() -> bool:
+        status = json.loads(voter.run("status", "-o", "json").stdout)
+        return learner.folder.name in status["copies"][0]["current"]
+
+    require("the learner is current", has_caught_up, TIMEOUT)
+    report("learner and backup", [voter, learner])
+    voter.process.kill()
+    voter.process.wait()
+    voter.start("up")
+    with sync.connect("worker", data_dir=voter.folder) as mesh:
+        cycle_ms(mesh)
+    report("restarted", [voter, learner])
+
+
+def result_of(body: str) -> str:
+    return body + body[-1_000:]
+
+
+async def work(folder: Path, done: list[int]) -> None:
+    async def worker(mesh: knhk_mesh.Mesh) -> None:
+        try:
+            while True:
+                async with mesh.take(QUEUE, until_empty=True) as task:
+                    task.result = result_of(str(task.body))
+                done[0] += 1
+        except knhk_mesh.Empty:
+            pass
+
+    async with knhk_mesh.connect("worker", data_dir=folder) as mesh:
+        await asyncio.gather(*(worker(mesh) for _ in range(WORKERS_PER_NODE)))
+
+
+async def work_through_failover(nodes: list[LoopbackNode], count: int) -> None:
+    name = json.loads(nodes[0].run("leaders", "-o", "json").stdout)[0]["leader"]
+    leader = next(node for node in nodes if node.folder.name == name)
+    done = [0]
+    workers = asyncio.gather(*(work(node.folder, done) for node in nodes if node is not leader))
+    while done[0] < count // 2 and not workers.done():
+        await asyncio.sleep(0.1)
+    report("before the leader is killed", nodes, leader=name)
+    leader.process.kill()
+    await asyncio.sleep(3)
+    await asyncio.to_thread(leader.start, "up")
+    await workers
+
+
+def results(nodes: list[LoopbackNode], count: int) -> None:
+    invitation = nodes[0].start("up", *nodes[0].options)["invitation"]
+    for node in nodes[1:]:
+        node.start("join", invitation, *node.options)
+    await_voters(nodes[0], len(nodes))
+    with sync.connect("author", data_dir=nodes[1].folder) as mesh:
+        mesh.add_tasks(QUEUE, bodies(range(count), 2_000), batch="job")
+    report("added", nodes)
+    asyncio.run(work_through_failover(nodes, count))
+    report("done", nodes)
+    with sync.connect("author", data_dir=nodes[1].folder) as mesh:
+        with mesh.follow_results(QUEUE, batch="job") as finished:
+            pairs = zip(finished, bodies(range(count), 2_000), strict=True)
+            wrong = sum(task.result != result_of(body) for task, body in pairs)
+        report("read", nodes, wrong=wrong)
+    nodes[1].run("task", "clear", QUEUE, "--timeout", "5m")
+    require("the disks are free", lambda: all(disk_mb(it.folder) < 100 for it in nodes), 120)
+    report("cleared", nodes)
+    if wrong:
+        raise SystemExit(f"{wrong} results were wrong")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("binary", help="a release build of knhk-mesh")
+    parser.add_argument("--only", choices=["backlog", "results"])
+    parser.add_argument("--scale", type=float, default=1, help="a factor for the numbers of tasks")
+    args = parser.parse_args()
+    for job, count in (backlog, 1_000_000), (results, 200_000):
+        if args.only in (None, job.__name__):
+            with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+                nodes = [LoopbackNode(stack, args.binary, Path(name) / f"n{n}") for n in range(3)]
+                job(nodes, round(count * args.scale))
+
+
+if __name__ == "__main__":
+    main()
