@@ -18,7 +18,9 @@ export const MAX_BODY = 512 << 10;
  */
 const MAX_REQUESTS = 384;
 /** How long the node holds a long poll for tasks, which is its default. */
-export const LONG_POLL = 30_000;
+const LONG_POLL = 30_000;
+/** Waits for tasks must not hold up takes, so they have a share too. Beyond it, they poll. */
+const MAX_WAITS = 128;
 /** The errors of a node that has just started. The request has had no effect. */
 const STARTING = ["partitioned", "no_leaders"];
 
@@ -38,6 +40,8 @@ export interface Request extends Abortable {
     waiting?: number;
     /** The request is not retried, and does not queue behind others. */
     once?: boolean;
+    /** It waits for tasks: it does not queue, and is repeated for the whole time to reconnect. */
+    isWait?: boolean;
     onEvent?: OnEvent;
     lastEventId?: string;
 }
@@ -100,6 +104,7 @@ export class Client {
     #reconnectedAt = -Infinity;
     #hasConnected = false;
     #writes = 0;
+    #openWaits = 0;
 
     constructor(
         readonly settings: Settings,
@@ -145,11 +150,11 @@ export class Client {
 
     /** Sends a request until it succeeds or must not be repeated. */
     async send(method: string, path: string, request: Request = {}): Promise<Call> {
-        const { signal, waiting = 0, once, onEvent } = request;
+        const { signal, waiting = 0, once, onEvent, isWait } = request;
         const head = this.#head(method, path, request);
         const body = request.body ?? (request.json ? toJson(request.json) : "");
         checkSize(head, body);
-        const permits = once || onEvent ? undefined : waiting ? this.#long : this.#short;
+        const permits = once || onEvent || isWait ? undefined : waiting ? this.#long : this.#short;
         const turn = permits?.acquire(signal);
         if (turn) await turn;
         try {
@@ -182,7 +187,8 @@ export class Client {
                 error ??= unreachable("the connection has ended");
                 failedAt ??= now();
                 const retryTime = mayRepeat && !once ? this.#retryTime(error) : 0;
-                if (now() - failedAt >= Math.min(retryTime, waiting || Infinity)) throw error;
+                if (now() - failedAt >= Math.min(retryTime, (!isWait && waiting) || Infinity))
+                    throw error;
                 await sleep(pause, signal);
             }
         } finally {
@@ -219,11 +225,31 @@ export class Client {
         }
     }
 
+    /** Sends a long poll for tasks, and repeats it while the leaders are absent. */
+    wait<T>(path: string, query: Query, signal?: AbortSignal): Promise<T> {
+        return this.untilAnswered(async () => {
+            if (this.#openWaits >= MAX_WAITS) {
+                await sleep(RETRY, signal);
+                return this.ask<T>("GET", path, { query: { ...query, wait_ms: 0 }, signal });
+            }
+            this.#openWaits++;
+            try {
+                return await this.ask<T>("GET", path, {
+                    query,
+                    waiting: LONG_POLL,
+                    isWait: true,
+                    signal,
+                });
+            } finally {
+                this.#openWaits--;
+            }
+        }, signal);
+    }
+
     /** Waits for a change at `path`. An older node is polled, with only the parameters `plain`. */
     async longPoll<T>(path: string, plain: Query, query: Query, signal?: AbortSignal): Promise<T> {
-        const request = { query: { ...plain, ...query }, waiting: LONG_POLL, signal };
         try {
-            return await this.untilAnswered(() => this.ask("GET", `waits/${path}`, request), signal);
+            return await this.wait(`waits/${path}`, { ...plain, ...query }, signal);
         } catch (error) {
             if (!hasCode(error, "no_such_path")) throw error;
         }

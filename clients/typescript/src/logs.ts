@@ -160,7 +160,8 @@ export class Follower extends Reader<LogChunk> {
             const task = await client.untilAnswered(get, signal);
             const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
             if (later) this.#attempt = begin(later.fence);
-            else if (task.state === "waiting" || task.state === "held") await client.longPoll(path, {}, { fence }, signal);
+            else if (task.state === "waiting" || task.state === "held")
+                await client.longPoll(path, {}, { fence }, signal);
             else return undefined;
         }
         return this.#chunks.shift();

@@ -171,7 +171,8 @@ export class QueueReader {
             if (lost > 0) throw this.#vanished(lost);
         }
         const forgotten = forgottenSince(first, counts);
-        if (forgotten) this.client.warn(`${this.queue} has forgotten ${forgotten} finished tasks meanwhile`);
+        if (forgotten)
+            this.client.warn(`${this.queue} has forgotten ${forgotten} finished tasks meanwhile`);
         return counts;
     }
 

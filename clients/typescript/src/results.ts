@@ -1,6 +1,6 @@
 // The finished tasks of a queue as a stream.
 
-import { LONG_POLL, type Client, type Query } from "./client.js";
+import type { Client, Query } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { Incomplete, MeshError } from "./errors.js";
 import { toTask, type Task } from "./models.js";
@@ -27,8 +27,7 @@ export function resultPage(
     query: Query,
     signal: AbortSignal | undefined,
 ): Promise<Wire["Results"]> {
-    const request = { query, waiting: LONG_POLL, signal };
-    return client.untilAnswered(() => client.ask("GET", `results/${escape(queue)}`, request), signal);
+    return client.wait(`results/${escape(queue)}`, query, signal);
 }
 
 /** Reads until no task is unfinished. */
@@ -82,7 +81,8 @@ export class ResultFollower extends Reader<FinishedTask> {
     #checkComplete({ done, failed, cancelled, forgotten = 0 }: Wire["Queue"]): void {
         const { queue } = this;
         const isBatch = this.#query.batch !== undefined;
-        const missed = (isBatch ? this.#batchSize : done + failed + cancelled + forgotten) - this.#count;
+        const missed =
+            (isBatch ? this.#batchSize : done + failed + cancelled + forgotten) - this.#count;
         if (missed > 0 && !this.#isResumed) {
             const summary = `${missed} tasks of ${queue} were forgotten or cleared before they were read`;
             const help = "add them again, and raise `knhk-mesh task budget` if it is used up";
@@ -90,7 +90,8 @@ export class ResultFollower extends Reader<FinishedTask> {
             throw new Incomplete("incomplete", summary, help, details);
         }
         if (this.#count === 0 && !this.#isResumed) {
-            const help = "add them first; finished tasks are forgotten after seven days or for room";
+            const help =
+                "add them first; finished tasks are forgotten after seven days or for room";
             throw new MeshError("not_found", `the queue ${queue} has no such tasks`, help);
         }
         if (forgotten && (this.#isResumed || isBatch)) {

@@ -99,15 +99,21 @@ export interface components {
         Content: number | components["schemas"]["Data"] | components["schemas"]["Data"][];
         /** @description The machines that store the claims and tasks of the mesh or of a region. */
         Copies: {
-            /** @description The names of the learners that are catching up, or have just fallen asleep. */
+            /** @description The names of the other voters and learners. */
             behind: string[];
-            /** @description The names of the voters, and then of the learners for which acknowledgements wait. */
+            /**
+             * @description The names of the voters, and then of the learners, that have everything, with the long
+             *     bodies and results. It is empty while no leader confirms that.
+             */
             current: string[];
             /** @description The result of the last `leaders recover` at this node since its start. */
             recovery: components["schemas"]["Recovery"] | null;
             /** @description The region; null for the mesh. */
             region: string | null;
-            /** @description Why there is only one copy, if another member may keep a second. */
+            /**
+             * @description Why there is only one copy although another member may keep a second, or why the copies are
+             *     not confirmed or compared.
+             */
             warning: string | null;
         };
         /** @description A new agent token. */
@@ -212,6 +218,13 @@ export interface components {
              * @description Its size in bytes.
              */
             size: number;
+        };
+        /** @description A task that is done, failed or cancelled. */
+        Finished: {
+            /** @description The `after` for the tasks that follow it. */
+            cursor: string;
+            /** @description The task, without its history. */
+            task: components["schemas"]["Task"];
         };
         /** @description The agents that match. */
         Found: {
@@ -645,6 +658,11 @@ export interface components {
             tasks: number;
             /** @description The names of the voters and learners that offered no copy, and may have a newer one. */
             unreached: string[];
+            /**
+             * @description Whether there are such nodes, and no other member has offered a copy either.
+             * @default false
+             */
+            was_alone: boolean;
         };
         /** @description Numbers of refused links and messages since the start, by reason. */
         Refusals: {
@@ -712,6 +730,17 @@ export interface components {
              * @description The fence of the frozen or denied node that still held it, and may still be working.
              */
             revoked_fence?: number | bigint | null;
+        };
+        /** @description The next finished tasks of a queue. */
+        Results: {
+            /** @description Whether no task of the queue or the batch is unfinished, and all others have been read. */
+            last: boolean;
+            /** @description The `after` of the next request. */
+            next: string;
+            /** @description The whole queue. If it has `forgotten`, results may be missing. */
+            queue: components["schemas"]["Queue"];
+            /** @description There may be none although more follow. */
+            results: components["schemas"]["Finished"][];
         };
         /** @description Statistics of the last 128 round-trip times of a link. */
         Rtt: {

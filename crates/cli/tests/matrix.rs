@@ -150,7 +150,7 @@ const ROWS: &[Row] = &[
     row(
         "task-budget",
         "task budget --data-dir A",
-        "used_tasks",
+        "bytes tasks used_bytes used_tasks",
         "task budget --size-mib 0 --force --data-dir A",
         2,
         "usage",

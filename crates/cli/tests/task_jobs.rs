@@ -138,6 +138,10 @@ fn a_run_fails_if_its_tasks_vanish() {
     let running = run(&ada, &["--id", "a"], "x\ny\n");
     await_count(&ada, "waiting", 2);
     running.signal(Signal::STOP);
+    // Its long poll would otherwise get the cancellations.
+    ada.kill();
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    until("a leader", || ada.ask(&["task", "list"]).status.success().then_some(()));
     ada.tell(&["task", "cancel", "q", "--batch", "a"]);
     ada.tell(&["task", "clear", "q"]);
     // These get the same numbers.

@@ -195,9 +195,9 @@ impl Dispatcher {
         }
     }
 
-    fn live_log(&self, from: &Caller, attempt: AttemptKey, offsets: [u64; 2]) -> Answered {
+    fn live_log(&self, from: &Caller, attempt: &AttemptKey, offsets: [u64; 2]) -> Answered {
         check_region(from, &attempt.0.region)?;
-        let logs = self.live_logs.read(&attempt, offsets);
+        let logs = self.live_logs.read(attempt, offsets);
         Ok(Answer::LiveLog(logs.ok_or(RefusalCause::NotHere("that running attempt"))?.into()))
     }
 
@@ -256,7 +256,7 @@ impl Dispatcher {
                 Some(false) | None => Err(RefusalCause::MayKnowGroup),
             },
             Request::LiveLog { queue, fence, offsets } => {
-                self.live_log(from, (queue, fence), offsets)
+                self.live_log(from, &(queue, fence), offsets)
             }
             Request::WaitForLog { queue, fence, offsets } => {
                 self.wait_for_log(from, (queue, fence), offsets).await

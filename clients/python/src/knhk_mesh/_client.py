@@ -35,6 +35,8 @@ MAX_HEAD, MAX_BODY = 8_000, 512 << 10
 # A node takes 1,024 requests of one connection at a time. Short requests and long polls each get
 # a share, and queue here beyond it. The rest is for streams and renewals, which must not wait.
 MAX_SHORT_REQUESTS, MAX_LONG_POLLS = 384, 384
+# Waits for tasks must not hold up takes, so they have a share too. Beyond it, they poll.
+MAX_WAITS = 128
 # The errors of a node that is stopping.
 STOPPING = {"unreachable", "left"}
 # The errors of a node that has just started. The request has had no effect.
@@ -105,6 +107,7 @@ class Client:
         self._connecting = asyncio.Lock()
         self._permits = Permits(MAX_SHORT_REQUESTS)
         self._long_poll_permits = Permits(MAX_LONG_POLLS)
+        self._open_waits = 0
         self._waiting = Waiting()
         self._connected_at = -math.inf
         self.is_closed = False
@@ -253,6 +256,18 @@ class Client:
         permits = (self._long_poll_permits if waiting else self._permits) if patient else None
         return self._call(head, body, parse, None, repeat, waiting, patient, permits)
 
+    async def wait(self, path: str, **query: Json) -> Json:
+        """Sends a long poll for tasks, which is repeated for the whole time to reconnect."""
+        if self._open_waits >= MAX_WAITS:
+            await asyncio.sleep(RETRY)
+            return await self.ask("GET", path, wait_ms=0, **query)
+        head = f"{self.head('GET', path, query)}\nprefer: wait={LONG_POLL}"
+        self._open_waits += 1
+        try:
+            return await self._call(head, b"", from_json, None, "always", LONG_POLL, True, None)
+        finally:
+            self._open_waits -= 1
+
     async def open_stream(self, head: str, on_event: OnEvent, *, patient: bool = True) -> Call:
         call: Call = await self._call(head, b"", None, on_event, "always", 0, patient, None)
         return call
@@ -307,7 +322,9 @@ class Client:
                 failed_at = failed_at or time.monotonic()
                 may_retry = patient and (is_safe or not may_have_run)
                 retry_time = self._retry_time(error) if may_retry else 0
-                if time.monotonic() - failed_at >= min(retry_time, waiting or math.inf):
+                if time.monotonic() - failed_at >= min(
+                    retry_time, (permits and waiting) or math.inf
+                ):
                     raise error
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, 0.1)
@@ -360,9 +377,7 @@ async def outlast(request: Callable[[], Awaitable[T]]) -> T:
 async def long_poll(client: Client, path: str, plain: dict[str, Json], **query: Json) -> Json:
     """Waits for a change at `path`. An older node is polled, with only the parameters `plain`."""
     try:
-        return await outlast(
-            lambda: client.ask("GET", f"waits/{path}", waiting=LONG_POLL, **plain, **query)
-        )
+        return await outlast(lambda: client.wait(f"waits/{path}", **plain, **query))
     except MeshError as error:
         if error.code != "no_such_path":
             raise

@@ -14,7 +14,6 @@ from pydantic_core import to_json
 
 from . import _payloads
 from ._client import (
-    LONG_POLL,
     NEWER,
     RETRY,
     TIMEOUT,
@@ -323,7 +322,7 @@ async def wait(client: Client, queue: str) -> Queue:
 async def result_page(client: Client, queue: str, **query: Json) -> Json:
     """Waits for the next finished tasks, also while the leaders are absent."""
     path = f"results/{escape(queue)}"
-    return await outlast(lambda: client.ask("GET", path, waiting=LONG_POLL, **query))
+    return await outlast(lambda: client.wait(path, **query))
 
 
 async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -> set[str] | None:

@@ -60,8 +60,8 @@ fn the_quota_of_files_leaves_room_for_a_backup_unless_it_is_given() {
     let given = json!({ "storage": { "file_quota_mib": 0 } });
     for (values, quota) in [
         (json!({}), None),
-        (json!({ "config": config }), Some(4_096)),
-        (json!({ "lasting": { "extraEnv": variables } }), Some(4_096)),
+        (json!({ "config": config }), Some(10_240)),
+        (json!({ "lasting": { "extraEnv": variables } }), Some(10_240)),
         (sized("1.5Gi"), Some(614)),
         (sized("1Ti"), Some(10_240)),
         (json!({ "config": given, "lasting": { "config": config } }), Some(0)),

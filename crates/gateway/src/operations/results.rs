@@ -28,7 +28,7 @@ pub struct Finished {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Results {
-    /// There are none if the wait has ended first.
+    /// There may be none although more follow.
     pub results: Vec<Finished>,
     /// The `after` of the next request.
     pub next: String,

@@ -169,6 +169,8 @@ async fn unfinished_tasks_warn_at_their_author_and_at_the_leader() {
     ada.init_leaders(None).await.unwrap();
     let bob = on(&hub, 2).name("bob").seed(ada.local_addr()).join().await.unwrap();
     eventually(|| async { bob.workers().await.is_ok() }).await;
+    // A sixth of it is for one queue.
+    ada.set_task_budget(384 << 20, 1 << 20).await.unwrap();
     let tasks = |count| Vec::from_iter((0..count).map(|_| NewTask::new(vec![7; 4_000])));
     bob.queue("q").add_all(tasks(12_000)).await.unwrap();
     sleep(Duration::from_secs(1)).await;

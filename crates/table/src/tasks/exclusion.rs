@@ -116,6 +116,8 @@ impl QueueMut<'_> {
         // The sweep may have cancelled one of its dependencies first.
         let was_open = !task.state().is_finished() || task.details.blocked_by.is_some();
         if !task.state().is_finished() {
+            // For its waiters, the task is gone.
+            self.queue.removals.note(&task, self.clock);
             self.set_state(number, Cancelled, None);
         }
         self.change(number, |task| {

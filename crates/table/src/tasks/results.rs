@@ -39,6 +39,28 @@ impl Removals {
 }
 
 impl Queue {
+    fn added_ms(&self, number: u64) -> u64 {
+        self.tasks.get(number).map_or(0, |task| task.details.added_ms)
+    }
+
+    /// Up to which number a reader has all tasks, if its last one had `number` and `added_ms`. Tasks
+    /// that were added later may have got the numbers of cleared ones.
+    fn last_number_read(&self, number: u64, added_ms: u64) -> u64 {
+        let is_read = |number| {
+            let last = self.tasks.numbers(..=number).next_back();
+            last.is_none_or(|last| self.added_ms(last) <= added_ms)
+        };
+        if is_read(number) {
+            return number;
+        }
+        let (mut read, mut unread) = (0, number);
+        while unread - read > 1 {
+            let middle = read.midpoint(unread);
+            if is_read(middle) { read = middle } else { unread = middle }
+        }
+        read
+    }
+
     /// The timers of the finished tasks that follow `after`, in their order, each with the tag of
     /// its batch.
     fn finished_after(&self, after: Due) -> impl Iterator<Item = (Due, u32)> {
@@ -68,12 +90,9 @@ impl Queue {
         // Each cursor with the number of its task, if that may be wanted.
         let steps: Box<dyn Iterator<Item = (ResultCursor, Option<u64>)>> = match query.after {
             ResultCursor::Added { number, added_ms } => {
-                let added = |number| self.tasks.get(number).map_or(0, |it| it.details.added_ms);
-                let last = self.tasks.numbers(..=number).next_back();
-                let is_refilled = last.is_some_and(|last| added(last) > added_ms);
-                let after = if is_refilled { 0 } else { number };
+                let after = self.last_number_read(number, added_ms);
                 Box::new(self.tasks.numbers((Excluded(after), Unbounded)).map(move |number| {
-                    (ResultCursor::Added { number, added_ms: added(number) }, Some(number))
+                    (ResultCursor::Added { number, added_ms: self.added_ms(number) }, Some(number))
                 }))
             }
             ResultCursor::Finished { time, number } => {

@@ -13,6 +13,9 @@ use crate::leaders::validation::check_id;
 use crate::protocol::results::{LogTime, ResultCursor, ResultPage, ResultQuery};
 use crate::protocol::{ClaimError, typed};
 
+/// After so long among the tasks of other batches, a call returns an empty page.
+const MAX_SKIPPING: Duration = Duration::from_secs(1);
+
 /// A position in the results of a queue. It stays valid across restarts and elections, and has a
 /// text form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +68,8 @@ impl FromStr for Cursor {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Results {
-    /// Those that are done, failed or cancelled, each with the cursor that follows it.
+    /// Those that are done, failed or cancelled, each with the cursor that follows it. There may
+    /// be none although more follow.
     pub tasks: Vec<(Cursor, TaskInfo)>,
     /// Where the next call goes on.
     pub next: Cursor,
@@ -121,14 +125,16 @@ impl Queue {
                            is another one; read the results from the start";
                 return Err(ClaimError::Invalid(why).into());
             }
-            let goes_on = has_more && next != after.0;
+            let has_advanced = has_more && next != after.0;
             after = Cursor(next);
             let is_last = !has_more && unfinished == 0;
             let left = wait.saturating_sub(began.elapsed());
-            if tasks.is_empty()
-                && !is_last
-                && (goes_on || timeout(left, listener.woken()).await.is_ok())
-            {
+            let goes_on = match (tasks.is_empty() && !is_last, has_advanced) {
+                (false, _) => false,
+                (true, true) => began.elapsed() < MAX_SKIPPING,
+                (true, false) => timeout(left, listener.woken()).await.is_ok(),
+            };
+            if goes_on {
                 continue;
             }
             counts.forgotten = forgotten;

@@ -223,11 +223,13 @@ proptest! {
         let left = merge(&mut merged, &copy);
         let tasks = tasks_in(&merged.0);
         let done = done_in(&merged.0);
+        // Each batch advances the clock, also that of the merge.
+        winner.bench.pass(Duration::ZERO);
         check_tasks(&winner, &loser, &tasks, &left);
         check_claims(&winner, &loser, &done);
         prop_assert!(merged.0.last_fence() >= copy.last_fence().max(winner.bench.0.last_fence()));
 
-        // Each batch advances the clock, so the table is compared with one after an empty batch.
+
         let mut idle = Bench(merged.0.clone());
         idle.pass(Duration::ZERO);
         prop_assert_eq!(&merge(&mut merged, &copy), &left);
