@@ -122,7 +122,7 @@ def page(browser):
     context = browser.new_context(viewport={"width": 1400, "height": 900})
     context.set_default_timeout(PATIENCE * 1000)
     page, errors = context.new_page(), []
-    page.on("console", lambda line: line.type == "error" and errors.append(line.text))
+    page.on("console", lambda it: it.type == "error" and errors.append(f"{it.text} {it.location}"))
     page.on("pageerror", lambda error: errors.append(str(error)))
     yield page
     context.close()

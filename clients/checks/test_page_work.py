@@ -16,6 +16,7 @@ import pytest
 from conftest import PATIENCE
 from page_tools import PHONE, check_looks, go, shows
 from playwright.sync_api import expect
+from test_python import eventually
 
 MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 
@@ -77,6 +78,8 @@ def press(page, name, within="main"):
 
 
 def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(ada, bob, page, axe):
+    # A node that has just joined may refuse this, which the browser would log as an error.
+    eventually(lambda: bob.run("task", "workers", check=False).returncode == 0)
     page.goto(bob.json("page")["url"])
     shows(page, "#queues", "knhk-mesh task add")
     page.evaluate("window.wasNotReloaded = true")

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 from conftest import PATIENCE
 from knhk_mesh import Done, Empty, Lost, MeshError, NewTask, Taken, connect, sync
+from knhk_mesh._client import Client
 
 
 def test_workers_on_two_nodes_divide_tasks_in_the_order_of_their_dependencies(ada, bob):
@@ -74,12 +75,21 @@ def test_long_bodies_and_results_reach_another_node_as_files(ada, bob):
         assert lead.tasks("q")[0].result_file.startswith("tasks/q/result-")
 
 
+def before_long_poll(monkeypatch, action):
+    """Runs `action` to its end when a wait has read the queue, and is about to wait."""
+    wait = Client.wait
+
+    def hook(client, path, **query):
+        monkeypatch.setattr(Client, "wait", wait)
+        action()
+        return wait(client, path, **query)
+
+    monkeypatch.setattr(Client, "wait", hook)
+
+
 @pytest.mark.parametrize("batch", [None, "b"])
 def test_a_wait_fails_if_its_tasks_vanish(ada, monkeypatch, batch):
-    sleep = asyncio.sleep
-
-    async def clear_between_polls(seconds):
-        monkeypatch.setattr(asyncio, "sleep", sleep)
+    def clear():
         ada.run("task", "cancel", "q", "--all")
         ada.run("task", "clear", "q")
         # The batch still exists, and has no open task.
@@ -89,7 +99,7 @@ def test_a_wait_fails_if_its_tasks_vanish(ada, monkeypatch, batch):
     async def main():
         async with connect(data_dir=ada.data_dir) as mesh:
             await mesh.add_tasks("q", ["x", "y"], batch="b")
-            monkeypatch.setattr(asyncio, "sleep", clear_between_polls)
+            before_long_poll(monkeypatch, clear)
             with pytest.raises(MeshError, match="vanished"):
                 await mesh.wait_for_tasks("q", batch=batch)
 
@@ -102,19 +112,17 @@ def test_a_wait_outlasts_the_absence_of_the_leaders(machines, monkeypatch, caplo
     invitation = cloud.json("invite")["invitation"]
     ada.run("join", invitation, "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
     ada.run("task", "add", "q", "x", "--timeout", "1m")
-    sleep = asyncio.sleep
 
-    async def stop_between_polls(seconds):
-        monkeypatch.setattr(asyncio, "sleep", sleep)
+    def stop():
         monkeypatch.setattr("knhk_mesh._client.TIMEOUT", 3)
         cloud.run("down")
 
     async def main():
         async with connect(data_dir=ada.data_dir) as mesh:
-            monkeypatch.setattr(asyncio, "sleep", stop_between_polls)
+            before_long_poll(monkeypatch, stop)
             waiting = asyncio.create_task(mesh.wait_for_tasks("q"))
             while "waiting: " not in caplog.text and not waiting.done():
-                await sleep(0.1)
+                await asyncio.sleep(0.1)
             # A wait that begins without leaders fails.
             with pytest.raises(MeshError):
                 await mesh.wait_for_tasks("q")

@@ -188,7 +188,7 @@ export class QueueReader {
             }
         } catch (error) {
             // The node or the leaders are older, or a recovery has replaced the leaders.
-            if (hasCode(error, "no_such_path", "conflict", "usage")) return false;
+            if (hasCode(error, "no_such_path", "conflict")) return false;
             throw error;
         }
     }

@@ -1,18 +1,16 @@
 // A wait for tasks while those vanish, or while the leaders are absent.
 
 import { execFileSync } from "node:child_process";
+import { Client } from "../dist/client.js";
 import { assert, BINARY, eventually, fails, scenario } from "./fixtures.js";
 
-/** Runs commands to their end when a wait first pauses between its polls. */
-function betweenPolls(t, { env }, ...commands) {
-    const real = globalThis.setTimeout;
-    const { mock } = t.mock.method(globalThis, "setTimeout", (work, time) => {
-        if (time === 200) {
-            mock.restore();
-            for (const line of commands)
-                execFileSync(BINARY, line.split(" "), { env, stdio: "ignore" });
-        }
-        return real(work, time);
+/** Runs commands to their end when a wait has read the queue, and is about to wait. */
+function beforeLongPoll(t, { env }, ...commands) {
+    const { mock } = t.mock.method(Client.prototype, "wait", function (...words) {
+        mock.restore();
+        for (const line of commands)
+            execFileSync(BINARY, line.split(" "), { env, stdio: "ignore" });
+        return this.wait(...words);
     });
 }
 
@@ -23,7 +21,7 @@ for (const batch of [undefined, "b"]) {
         async ({ t, ada, mesh }) => {
             await mesh.addTasks("q", ["x", "y"], { batch: "b" });
             // The batch still exists then, and has no open task.
-            betweenPolls(
+            beforeLongPoll(
                 t,
                 ada,
                 "task cancel q --all",
@@ -41,7 +39,7 @@ scenario("a wait outlasts the absence of the leaders", 0, async ({ t, machine })
     const ada = await machine().join((await cloud.json("invite")).invitation, "ada");
     const mesh = await ada.connect();
     await mesh.addTask("q", "x");
-    betweenPolls(t, cloud, "down");
+    beforeLongPoll(t, cloud, "down");
     const waiting = mesh.waitForTasks("q");
     await eventually(async () => (await cloud.attempt("status")).stdout === "");
     // A wait that begins without leaders fails.

@@ -65,7 +65,7 @@ pub struct Contents {
 
 impl Contents {
     #[doc(hidden)]
-    pub fn new(node: NodeId, mesh: MeshId, own: Summary, note: NoteHead, keys: bool) -> Self {
+    pub fn new(node: NodeId, mesh: MeshId, own: Summary, note: &NoteHead, keys: bool) -> Self {
         Contents {
             node,
             mesh,
@@ -205,7 +205,7 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
             return Err(file::damaged(from, &"it was never used"));
         };
         let own = Summary { records: found.records.len() as u64, incarnation };
-        Ok(Contents::new(node, mesh, own, check_note(copy, from)?, packed.has_keys()))
+        Ok(Contents::new(node, mesh, own, &check_note(copy, from)?, packed.has_keys()))
     };
     if let Some(head) = head {
         let backup = std::fs::File::open(from);

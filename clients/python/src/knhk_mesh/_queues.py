@@ -337,7 +337,7 @@ async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -
             after = page["next"]
     except MeshError as error:
         # The node or the leaders are older, or a recovery has replaced the leaders.
-        if error.code not in ("no_such_path", "conflict", "usage"):
+        if error.code not in ("no_such_path", "conflict"):
             raise
         return None
 

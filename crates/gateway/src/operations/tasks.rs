@@ -256,6 +256,7 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::NoLog(_) => {
             (Code::Unavailable, "`knhk-mesh task show QUEUE ID` lists the attempts")
         }
+        TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::TooManyLogs => (Code::Busy, "run fewer tasks at a time at this node"),
         _ => (Code::Failed, "see the message and the log of the node"),
     };

@@ -81,7 +81,7 @@ impl Mesh {
             let node = self.node_id();
             let mesh = self.mesh_id();
 
-            let contents = Contents::new(node, mesh, summary, note.head(), keys == Keys::Included);
+            let contents = Contents::new(node, mesh, summary, &note.head(), keys == Keys::Included);
             let pack = move || {
                 let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
                 files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;

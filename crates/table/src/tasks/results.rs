@@ -43,8 +43,8 @@ impl Queue {
         self.tasks.get(number).map_or(0, |task| task.details.added_ms)
     }
 
-    /// Up to which number a reader has all tasks, if its last one had `number` and `added_ms`. Tasks
-    /// that were added later may have got the numbers of cleared ones.
+    /// Up to which number a reader has all tasks, if its last one had `number` and `added_ms`.
+    /// Tasks that were added later may have got the numbers of cleared ones.
     fn last_number_read(&self, number: u64, added_ms: u64) -> u64 {
         let is_read = |number| {
             let last = self.tasks.numbers(..=number).next_back();

@@ -121,9 +121,7 @@ impl Queue {
             let page = self.task_query(typed::results(query)).await?;
             let ResultPage { tasks, next, has_more, unfinished, mut counts, forgotten } = page;
             if after.group().is_some_and(|group| Cursor(next).group() != Some(group)) {
-                let why = "the leaders have been replaced since this cursor was made, so the order \
-                           is another one; read the results from the start";
-                return Err(ClaimError::Invalid(why).into());
+                return Err(TaskError::StaleCursor);
             }
             let has_advanced = has_more && next != after.0;
             after = Cursor(next);

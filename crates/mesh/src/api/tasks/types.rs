@@ -314,6 +314,9 @@ pub enum TaskError {
     /// The queue is empty, but a recovery of the leaders has lost at least so many of its tasks.
     #[error("the queue is empty, but at least {0} of its tasks were lost with the former leaders")]
     Vanished(u64),
+    /// A cursor in the order of finishing is of leaders that a recovery has replaced.
+    #[error("the leaders have been replaced since this cursor was made, so the order is another")]
+    StaleCursor,
     /// The disk of the leader is nearly full. No task was dropped.
     #[error("the disk of the leader is nearly full, so it takes no new tasks")]
     DiskFull,

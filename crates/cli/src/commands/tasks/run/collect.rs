@@ -118,7 +118,7 @@ impl<'a> Collector<'a> {
             let asked = link.call_until_answered(&job.bar, request.clone().wait_ms(millis(wait)));
             let page = match asked.await {
                 // The node or the leaders are older, or a recovery has replaced the leaders.
-                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict, Code::Usage]) => break,
+                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => break,
                 page => page?,
             };
             request.after = Some(page.next);
