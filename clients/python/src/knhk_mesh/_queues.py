@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 
 from pydantic_core import to_json
 
@@ -32,6 +31,8 @@ from .models import Data, Queue, Task
 
 # The limits of one request, whose tasks are added atomically.
 MAX_BATCH_TASKS, MAX_BATCH_BYTES = 256, 40_000
+# The bodies that are taken from an iterator before they are added.
+MAX_GROUP_BYTES = 8 << 20
 PAGE = 500
 # How many long bodies or results are transferred at a time.
 PARALLEL_TRANSFERS = 8
@@ -135,8 +136,15 @@ def numbered(tasks: Iterable[NewTask], batch: str) -> Iterator[NewTask]:
 
 def _groups(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
     """An iterator may be slow or endless, so it is checked and added in groups."""
-    rest = iter(tasks)
-    while group := list(islice(rest, MAX_BATCH_TASKS if is_lazy else None)):
+    group: list[NewTask] = []
+    size = 0
+    for task in tasks:
+        group.append(task)
+        size += len(task.body) if isinstance(task.body, str | bytes) else 0
+        if is_lazy and (len(group) == MAX_BATCH_TASKS or size >= MAX_GROUP_BYTES):
+            yield group
+            group, size = [], 0
+    if group:
         yield group
 
 
