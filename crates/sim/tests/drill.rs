@@ -58,6 +58,7 @@ fn above_64_members_the_smaller_side_stops_within_a_second_whenever_it_joined() 
         assert_eq!((writers.refusing, writers.wrong_side), (0, 0), "{all}");
         assert_eq!((figures.lost_writes, figures.unrecovered), (0, 0), "{all}");
         assert!(writers.wait_ms.p99 <= 2_000 && figures.recovery_ms.max <= 5_000, "{all}");
+        assert!((1..=figures.recovery_ms.max).contains(&writers.healthy_ms.max), "{all}");
     }
 }
 

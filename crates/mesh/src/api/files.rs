@@ -27,8 +27,9 @@ use crate::protocol::files::{Content, RANGE};
 use crate::storage::blob_store::{BlobWriter, FileError};
 use crate::task_storage;
 
-/// A new file goes to the disk in pieces of this many bytes.
-const PIECE: usize = 512 << 10;
+/// A new file goes to the disk in pieces of this many bytes. The allocator would return a larger
+/// buffer to the system after each file.
+const PIECE: usize = 256 << 10;
 
 /// A file, as the catalogue at this node describes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -313,11 +314,14 @@ impl FileWriter {
     ///
     /// # Errors
     /// Fails if the quota or the disk is full, or the disk fails.
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+    pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), FileError> {
         let mut intake = self.take()?;
-        for piece in bytes.chunks(PIECE) {
+        while !bytes.is_empty() {
+            let piece;
+            (piece, bytes) = bytes.split_at(bytes.len().min(PIECE - self.buffer.len()));
+            self.buffer.reserve_exact(PIECE - self.buffer.len());
             self.buffer.extend_from_slice(piece);
-            if self.buffer.len() >= PIECE {
+            if self.buffer.len() == PIECE {
                 intake = self.flush(intake).await?;
             }
         }
@@ -436,13 +440,21 @@ impl FileWriter {
         })
     }
 
-    fn flush(&mut self, intake: BlobWriter) -> BoxFuture<'_, Result<BlobWriter, FileError>> {
+    fn flush(&mut self, mut intake: BlobWriter) -> BoxFuture<'_, Result<BlobWriter, FileError>> {
         Box::pin(async move {
             let mut piece = std::mem::take(&mut self.buffer);
             let size = intake.size + piece.len() as u64;
-            let mut intake = self.reserve_space(intake, size).await?;
-            (intake, piece) =
-                blocking(move || intake.write(&piece).map(|()| (intake, piece))).await?;
+            loop {
+                let written;
+                (written, intake, piece) = blocking(move || {
+                    (intake.reserve(size).map(|()| intake.write(&piece)), intake, piece)
+                })
+                .await;
+                match written {
+                    Ok(written) => break written?,
+                    Err(_) => intake = self.reserve_space(intake, size).await?,
+                }
+            }
             piece.clear();
             self.buffer = piece;
             Ok(intake)

@@ -114,7 +114,7 @@ impl Blobs {
             missing.extend(found);
             progress.send_replace(Reply::Copying(done));
         }
-        let mut download = Download::new(Arc::clone(self), content, asker, missing.into_iter());
+        let mut download = Download::missing(Arc::clone(self), content, asker, missing);
         let begun = Instant::now();
         let before = done;
         // The deadline keeps a slow copy from blocking others. The partial copy stays for the next

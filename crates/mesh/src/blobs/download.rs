@@ -36,12 +36,13 @@ const MAX_HOLDERS_ASKED: usize = 16;
 /// How long a link is cached. Each lookup also keeps the node from replacing the link.
 const LINK_CACHE_TTL: Duration = Duration::from_secs(1);
 
+type Indexes = Box<dyn Iterator<Item = u32> + Send + Sync>;
 type Fetched = (Result<Range, FileError>, Duration);
 
 /// A download of some ranges of a content. Dropping it cancels its requests.
 pub(crate) struct Download {
     source: Arc<Source>,
-    indexes: Box<dyn Iterator<Item = u32> + Send + Sync>,
+    indexes: Indexes,
     running: VecDeque<JoinHandle<Fetched>>,
     read_ahead: usize,
 }
@@ -51,6 +52,8 @@ struct Source {
     content: Content,
     /// A node that may have the content without having announced it.
     hint: Option<NodeId>,
+    /// Whether the local store is known to lack the ranges.
+    is_missing: bool,
     state: Mutex<State>,
 }
 
@@ -75,9 +78,29 @@ impl Download {
         hint: Option<NodeId>,
         indexes: impl Iterator<Item = u32> + Send + Sync + 'static,
     ) -> Self {
+        Self::start(blobs, content, hint, false, Box::new(indexes))
+    }
+
+    /// Downloads the ranges that a local copy lacks.
+    pub(super) fn missing(
+        blobs: Arc<Blobs>,
+        content: Content,
+        hint: Option<NodeId>,
+        indexes: Vec<u32>,
+    ) -> Self {
+        Self::start(blobs, content, hint, true, Box::new(indexes.into_iter()))
+    }
+
+    fn start(
+        blobs: Arc<Blobs>,
+        content: Content,
+        hint: Option<NodeId>,
+        is_missing: bool,
+        indexes: Indexes,
+    ) -> Self {
         let state = Mutex::new(State { holders: Vec::new(), link: None, timeout: INITIAL_TIMEOUT });
-        let source = Arc::new(Source { blobs, content, hint, state });
-        Download { source, indexes: Box::new(indexes), running: VecDeque::new(), read_ahead: 2 }
+        let source = Arc::new(Source { blobs, content, hint, is_missing, state });
+        Download { source, indexes, running: VecDeque::new(), read_ahead: 2 }
     }
 
     /// Returns the next range, or `None` after the last. Must not be called after an error. If the
@@ -113,7 +136,9 @@ impl Source {
         let deadline = Instant::now() + GIVE_UP_AFTER;
         let mut round = 0;
         loop {
-            if let Some(range) = self.read_local(index).await {
+            if (round > 0 || !self.is_missing)
+                && let Some(range) = self.read_local(index).await
+            {
                 return Ok(range);
             }
             if round > 0 || self.state.lock().holders.is_empty() {

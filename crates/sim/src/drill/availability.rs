@@ -34,6 +34,8 @@ pub struct Availability {
     pub wait_ms: Measure,
     /// The mean bytes a second that a node sent during the cut, without the headers of QUIC.
     pub bytes_per_s: Measure,
+    /// From the end of the cut until all nodes are healthy, whether or not their state is equal.
+    pub healthy_ms: Measure,
 }
 
 /// The measurements of one run.
@@ -51,6 +53,7 @@ pub(super) struct Recorder {
     /// The bytes that each honest node had sent before the cut.
     sent: Vec<u64>,
     bytes_per_s: Vec<u64>,
+    pub(super) healthy_ms: Option<u64>,
 }
 
 impl Recorder {
@@ -114,6 +117,7 @@ impl Availability {
             wrong_side: sum(|run| run.wrong_side as usize),
             wait_ms: measure(|run| &run.waits_ms),
             bytes_per_s: measure(|run| &run.bytes_per_s),
+            healthy_ms: Measure::of(runs.iter().filter_map(|run| run.healthy_ms).collect()),
         }
     }
 }

@@ -481,13 +481,18 @@ impl<'a> Run<'a> {
     fn recover(&mut self, healed_at: Time) {
         while self.world.now() < healed_at + RECOVERY_TIMEOUT {
             self.world.run_until(self.world.now() + CHECK_EVERY, |_| false);
+            let passed = ms_since(&self.world, healed_at);
+            let healthy = |&i: &NodeIx| status(&self.world, i) == PartitionStatus::Healthy;
+            let is_healthy = self.minority.iter().chain(&self.majority).all(healthy);
+            if let Some(recorder) = &mut self.outcome.availability {
+                // A relapse starts the measurement again.
+                recorder.healthy_ms = is_healthy.then(|| recorder.healthy_ms.unwrap_or(passed));
+            }
             if !self.world.agrees() {
                 continue;
             }
-            let passed = ms_since(&self.world, healed_at);
             self.outcome.agreement_ms.get_or_insert(passed);
-            let healthy = |&i: &NodeIx| status(&self.world, i) == PartitionStatus::Healthy;
-            if self.minority.iter().chain(&self.majority).all(healthy) {
+            if is_healthy {
                 self.outcome.recovery_ms = Some(passed);
                 return;
             }

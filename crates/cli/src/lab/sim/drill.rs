@@ -226,6 +226,7 @@ fn text(Results { figures, availability }: &Results) -> String {
         line("wrong_side", format!("{} of {}", writers.wrong_side, writers.nodes));
         line("wait_ms", measure(writers.wait_ms));
         line("bytes_per_s", measure(writers.bytes_per_s));
+        line("healthy_ms", measure(writers.healthy_ms));
     }
     out
 }

@@ -59,7 +59,11 @@ impl FromStr for Cursor {
             Ok(&[number, nanos, group]) => {
                 ResultCursor::Finished { time: LogTime { group, nanos }, number }
             }
-            _ => return Err(ClaimError::Invalid("this is no cursor that came with a result")),
+            _ => {
+                return Err(ClaimError::Invalid(
+                    "the cursor is malformed; use one that came with a result",
+                ));
+            }
         }))
     }
 }

@@ -314,8 +314,8 @@ pub enum TaskError {
     /// The queue is empty, but a recovery of the leaders has lost at least so many of its tasks.
     #[error("the queue is empty, but at least {0} of its tasks were lost with the former leaders")]
     Vanished(u64),
-    /// A cursor in the order of finishing is of leaders that a recovery has replaced.
-    #[error("the leaders have been replaced since this cursor was made, so the order is another")]
+    /// The cursor began as [`Cursor::AS_FINISHED`](super::Cursor::AS_FINISHED) before a recovery.
+    #[error("the cursor is no longer valid, because a recovery has replaced the leaders")]
     StaleCursor,
     /// The disk of the leader is nearly full. No task was dropped.
     #[error("the disk of the leader is nearly full, so it takes no new tasks")]

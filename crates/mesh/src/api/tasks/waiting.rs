@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use knhk_mesh_core::identity::NodeId;
 use tokio::time::{sleep, timeout};
 
 use super::{BACKOFF, Counts, Log, Queue, TaskError, TaskInfo, TaskState};
@@ -14,7 +15,7 @@ use crate::protocol::{ClaimError, typed};
 
 /// The shortest time between two reports of a queue's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause after a long poll has failed, which it does at a node before protocol version 4.
+/// The pause after a long poll has failed, and the interval of polling before protocol version 4.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Queue {
@@ -127,12 +128,9 @@ impl Queue {
             }
             match task.node.filter(|_| task.state == TaskState::Held && task.fence == log.fence) {
                 Some(node) => {
-                    let request = typed::wait_for_log(self.name.clone(), log.fence, offsets);
-                    let written = self.mesh.inner.handle.ask(node.0, request, 2 * LONG_POLL);
-                    let changed = self.until_attempt_changes(&task);
                     tokio::select! {
-                        answer = written => if answer.is_err() { sleep(RETRY_DELAY).await },
-                        () = changed => {}
+                        () = self.until_written(node, log.fence, offsets) => {}
+                        () = self.until_attempt_changes(&task) => {}
                     }
                 }
                 None if log.fence == 0 => self.until_attempt_changes(&task).await,
@@ -142,8 +140,21 @@ impl Queue {
         }
     }
 
+    /// Returns when the attempt with `fence` at `node` may have output beyond `offsets`.
+    async fn until_written(&self, node: NodeId, fence: u64, offsets: [u64; 2]) {
+        let handle = &self.mesh.inner.handle;
+        let is_older = handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4);
+        let request = typed::wait_for_log(self.name.clone(), fence, offsets);
+        if is_older || handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Returns when the state or the attempt of `task` may have changed.
     async fn until_attempt_changes(&self, task: &TaskInfo) {
+        if self.mesh.handle().mesh_version().await < Some(4) {
+            return sleep(RETRY_DELAY).await;
+        }
         let query =
             TaskQuery::Attempt { id: task.id.clone(), fence: task.fence, state: task.state };
         let client = &self.mesh.inner.leaders.client;

@@ -110,13 +110,15 @@ fn poll_any(
 struct PartialBatch {
     stream: RecvStream,
     bytes: Vec<u8>,
+    /// How many of these bytes have arrived.
+    filled: usize,
     /// The length of header and body, once the header has arrived.
     length: Option<usize>,
 }
 
 impl PartialBatch {
     fn new(stream: RecvStream) -> Self {
-        PartialBatch { stream, bytes: Vec::new(), length: None }
+        PartialBatch { stream, bytes: Vec::new(), filled: 0, length: None }
     }
 
     fn poll(
@@ -125,21 +127,17 @@ impl PartialBatch {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, BatchError>> {
         loop {
-            let filled = self.bytes.len();
-            let step = self.read_size();
-            // Grow exactly, so that an unfinished stream holds little more memory than it sent.
-            self.bytes.reserve_exact(step);
-            self.bytes.resize(filled + step, 0);
-            let read = self.stream.poll_read(cx, &mut self.bytes[filled..]);
-            let count = match &read {
-                Poll::Ready(Ok(count)) => *count,
-                _ => 0,
-            };
-            self.bytes.truncate(filled + count);
-            match read {
+            if self.filled == self.bytes.len() {
+                let step = self.read_size();
+                // Grow exactly, so that an unfinished stream holds at most twice what it sent.
+                self.bytes.reserve_exact(step);
+                self.bytes.resize(self.filled + step, 0);
+            }
+            match self.stream.poll_read(cx, &mut self.bytes[self.filled..]) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(0)) => return Poll::Ready(self.finish()),
-                Poll::Ready(Ok(_)) => {
+                Poll::Ready(Ok(count)) => {
+                    self.filled += count;
                     if let Err(error) = self.check_length() {
                         return Poll::Ready(Err(error));
                     }
@@ -168,21 +166,22 @@ impl PartialBatch {
 
     fn check_length(&mut self) -> Result<(), BatchError> {
         if self.length.is_none()
-            && let Some(head) = self.bytes.first_chunk::<HEADER_BYTES>()
+            && let Some(head) = self.bytes[..self.filled].first_chunk::<HEADER_BYTES>()
         {
             self.length = Some(HEADER_BYTES + Header::parse(head)?.body_bytes);
         }
         match self.length {
-            Some(length) if self.bytes.len() > length => Err(BatchError::Trailing),
+            Some(length) if self.filled > length => Err(BatchError::Trailing),
             _ => Ok(()),
         }
     }
 
     fn finish(&mut self) -> Result<Option<Bytes>, BatchError> {
-        if self.length != Some(self.bytes.len()) {
+        if self.length != Some(self.filled) {
             return Err(BatchError::Truncated);
         }
         let mut bytes = std::mem::take(&mut self.bytes);
+        bytes.truncate(self.filled);
         // Messages are slices of this buffer and may be kept for long.
         bytes.shrink_to_fit();
         Ok(Some(bytes.into()))
