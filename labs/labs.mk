@@ -66,6 +66,16 @@ a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and t
 	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
 		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
 
+.PHONY: models
+MODELS_TOOLS ?= target/models
+$(MODELS_TOOLS)/installed: labs/models/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	touch $@
+
+models: release-binary $(MODELS_TOOLS)/installed ## Runs the jobs of docs/MODELS.md with a real model and a mock API; BINARY, BENCH_ARGS.
+	@$(MODELS_TOOLS)/bin/python -B -m labs.models $(BENCH_BINARY) $(BENCH_ARGS)
+
 s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
 	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3
 
@@ -114,7 +124,7 @@ bench-room: release-binary clients-python ## Measures three nodes with 11,100 an
 bench-checker: release-binary clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).checker $(BENCH_BINARY) $(BENCH_ARGS)
 
-bench-large: release-binary clients-python ## Holds a million tasks, and does 200,000 with results of 3 KB; BINARY, BENCH_ARGS.
+bench-large: release-binary clients-python ## Holds a million tasks, does 200,000 with results of 3 KB, and maps 300,000; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).large $(BENCH_BINARY) $(BENCH_ARGS)
 
 bench-turnover: release-binary clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.

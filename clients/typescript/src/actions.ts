@@ -10,8 +10,8 @@ export interface Action {
     path: string;
     query?: Query;
     json?: Record<string, unknown>;
-    /** The output of an attempt, which is sent first. */
-    logs?: Action[];
+    /** Requests that are sent first and may fail, such as the output of an attempt. */
+    before?: Action[];
     /** A result, which goes into `json`, or into a file if it is long. */
     result?: { queue: string; data: Name };
 }
@@ -25,7 +25,7 @@ export async function perform(client: Client, action: Action): Promise<string> {
         action.result = undefined;
     }
     try {
-        for (const log of action.logs ?? []) await perform(client, log);
+        for (const other of action.before ?? []) await perform(client, other);
     } catch (error) {
         // A log that the node refuses must not cost the result.
         if (hasCode(error, "unreachable")) throw error;

@@ -17,7 +17,7 @@ import { store } from "./payloads.js";
 import { ms, type Abortable, type Duration } from "./time.js";
 
 /** The limits of one request, whose tasks are added atomically. */
-const [MAX_BATCH_TASKS, MAX_BATCH_BYTES] = [256, 40_000];
+export const [MAX_BATCH_TASKS, MAX_BATCH_BYTES] = [256, 40_000];
 
 export interface TaskOptions {
     /** The earlier tasks or batches that have to be done first. */
@@ -30,9 +30,11 @@ export interface TaskOptions {
     priority?: number;
     /** How long it waits before it can be taken. */
     delay?: Duration;
+    /** How many tokens of a throttle each attempt takes. The default is 1. */
+    weight?: number;
 }
 
-export const TASK_OPTIONS = ["after", "attempts", "limit", "priority", "delay"] as const;
+export const TASK_OPTIONS = ["after", "attempts", "limit", "priority", "delay", "weight"] as const;
 const OWN_OPTIONS = ["id", ...TASK_OPTIONS];
 
 /** A task for `addTasks` with an id or options of its own. */
@@ -66,7 +68,7 @@ export interface AddTasksOptions extends TaskOptions, Abortable {
     batch?: string;
 }
 
-type Prepared = TaskOptions & { id?: string | undefined; body: Data };
+export type Prepared = TaskOptions & { id?: string | undefined; body: Data; type?: string };
 
 export function abbreviate(ids: string[]): string {
     return ids.slice(0, 3).join(", ") + (ids.length > 3 ? ` and ${ids.length - 3} more` : "");
@@ -87,6 +89,8 @@ async function toFields(
         limit_ms: ms(task.limit),
         priority: task.priority || undefined,
         delay_ms: ms(task.delay) || undefined,
+        weight: task.weight,
+        body_type: task.type,
         ...(await store(client, queue, "body", task.body, signal)),
     };
 }
@@ -160,6 +164,13 @@ export async function addMany(
     return added;
 }
 
+function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
+    const ids = answers.filter((it) => it.differs).map((it) => it.id);
+    if (ids.length === 0) return;
+    const summary = `the list is refused, because ${queue} has other bodies under ${abbreviate(ids)}`;
+    throw new MeshError("conflict", summary, "choose new ids, or clear the queue", { ids });
+}
+
 async function addGroup(
     client: Client,
     queue: string,
@@ -168,19 +179,34 @@ async function addGroup(
     signal?: AbortSignal,
 ): Promise<void> {
     const bodies = new Map<string, Data>();
+    for (const { id, body } of group) {
+        if (id === undefined) continue;
+        const other = bodies.get(id);
+        if (other !== undefined && !asBytes(other).equals(asBytes(body))) {
+            const summary = `the list has the id ${id} with two bodies, so nothing was added`;
+            throw new MeshError("conflict", summary, "give each task its own id", { ids: [id] });
+        }
+        bodies.set(id, body);
+    }
+    const parts = await toParts(client, queue, group, signal);
+    const checked = [];
+    for (const tasks of bodies.size > 0 ? parts : []) {
+        checked.push(...(await post(client, queue, { tasks, check: true }, signal)));
+    }
+    refuseDiffering(queue, checked);
+    for (const part of parts) added.push(...(await addPart(client, queue, part, signal)));
+}
+
+/** Uploads long bodies, and splits the tasks into requests that a node takes. */
+export async function toParts(
+    client: Client,
+    queue: string,
+    group: Prepared[],
+    signal?: AbortSignal,
+): Promise<object[][]> {
     const parts: object[][] = [];
     let size = Infinity;
     for (const task of group) {
-        if (task.id !== undefined) {
-            const other = bodies.get(task.id);
-            if (other !== undefined && !asBytes(other).equals(asBytes(task.body))) {
-                const summary = `the list has the id ${task.id} with two bodies, so nothing was added`;
-                throw new MeshError("conflict", summary, "give each task its own id", {
-                    ids: [task.id],
-                });
-            }
-            bodies.set(task.id, task.body);
-        }
         if (size >= MAX_BATCH_BYTES || parts.at(-1)?.length === MAX_BATCH_TASKS) {
             parts.push([]);
             size = 0;
@@ -189,21 +215,16 @@ async function addGroup(
         parts.at(-1)?.push(fields);
         size += JSON.stringify(fields).length;
     }
-    const checked = [];
-    for (const tasks of bodies.size > 0 ? parts : []) {
-        checked.push(...(await post(client, queue, { tasks, check: true }, signal)));
-    }
-    refuseDiffering(queue, checked);
-    for (const tasks of parts) {
-        const answers = await post(client, queue, { tasks }, signal);
-        refuseDiffering(queue, answers);
-        added.push(...answers.map((it) => it.id));
-    }
+    return parts;
 }
 
-function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
-    const ids = answers.filter((it) => it.differs).map((it) => it.id);
-    if (ids.length === 0) return;
-    const summary = `the list is refused, because ${queue} has other bodies under ${abbreviate(ids)}`;
-    throw new MeshError("conflict", summary, "choose new ids, or clear the queue", { ids });
+export async function addPart(
+    client: Client,
+    queue: string,
+    tasks: object[],
+    signal?: AbortSignal,
+): Promise<string[]> {
+    const answers = await post(client, queue, { tasks }, signal);
+    refuseDiffering(queue, answers);
+    return answers.map((it) => it.id);
 }

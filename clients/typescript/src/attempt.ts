@@ -8,14 +8,18 @@ import { inspect } from "node:util";
 import type { Action } from "./actions.js";
 import { decode, escape, nonce, requireList, serialize } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
+import { Ending, GiveUp, tail } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
 import { tellKeeper } from "./keeper.js";
 import { Lease, type Claim } from "./lease.js";
 import { Output, taskPath } from "./logs.js";
-import { load } from "./payloads.js";
+import type { Reply } from "./models.js";
+import { load, store } from "./payloads.js";
 import type { Session } from "./session.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
+import { inTraceOfTask } from "./trace.js";
+import { decodeValue, encodeValue } from "./values.js";
 
 /** How long one request waits for a task. */
 const WAIT = 60_000;
@@ -28,6 +32,8 @@ const [MIN_RUN, FREE_ABORTS] = [100, 2];
 const MAX_REMEMBERED = 1024;
 /** Tells this process apart from other workers of the same name. */
 const WORKER = nonce();
+/** The attempts of `work` end with the process, so they have an id of their own. */
+const LOOP_WORKER = nonce();
 
 const aborts = new Map<string, number>();
 /** When the pause of this worker ends, for each queue. */
@@ -35,8 +41,17 @@ const pauses = new Map<string, number>();
 
 /** A task that this program holds. */
 export interface Attempt extends Claim {
+    readonly queue: string;
     readonly id: string;
     readonly body: Data;
+    /** The body as it was given to `map` or `submit`: a text, bytes or a JSON value. */
+    readonly value: unknown;
+    /** The last value that an attempt has saved, or undefined. */
+    readonly checkpoint: unknown;
+    /** The questions of earlier attempts with their answers, the oldest first. */
+    readonly replies: readonly Reply[];
+    /** Saves a value that later attempts get as `checkpoint`. */
+    readonly saveCheckpoint: (value: Input) => Promise<void>;
     /** 1 for the first attempt. */
     readonly number: number;
     /** Who has signed the task: the name of a node, or `agent@node`. Null if it is unsigned. */
@@ -49,7 +64,10 @@ export interface Attempt extends Claim {
     readonly stderr: Writable;
 }
 
-/** Does a task. What it returns is the result, and what it throws fails the attempt. */
+/**
+ * Does a task. What it returns is the result, and what it throws fails the attempt.
+ * See also `RetryLater`, `GiveUp` and `NeedsInput`.
+ */
 export type Handler<T extends Input | void = Input | void> = (task: Attempt) => T | Promise<T>;
 
 export interface TakeOptions extends Abortable {
@@ -66,17 +84,22 @@ export interface TakeOptions extends Abortable {
 export const TAKE_OPTIONS = ["wait", "untilEmpty", "ttl", "authors"] as const;
 
 function describe(error: unknown): string {
-    const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
-    // The round trip replaces half of a surrogate pair.
-    return Buffer.from(text.slice(-1000)).toString();
+    return tail(error instanceof Error ? `${error.name}: ${error.message}` : inspect(error));
 }
 
 export class AttemptLease extends Lease implements Attempt {
+    queue: string;
     id = "";
     body: Data = "";
+    checkpoint: unknown;
+    replies: readonly Reply[] = [];
     number = 0;
     author: string | null = null;
     traceparent: string | null = null;
+    /** What the handler has thrown instead of a result. */
+    ending: Ending | undefined;
+    readonly #queues: readonly string[];
+    readonly #isLoop: boolean;
     readonly #wait: number;
     #task: Wire["Task"] | undefined;
     #path = "";
@@ -86,15 +109,26 @@ export class AttemptLease extends Lease implements Attempt {
     #ends = Infinity;
     #hasWarned = false;
 
-    /** `taking` ends the wait for a task, and not the work on it. */
+    /** `work` passes `taking`, which ends the wait for a task, and not the work on it. */
     constructor(
         session: Session,
-        private readonly queue: string,
+        queues: string | readonly string[],
         private readonly options: TakeOptions,
-        private readonly taking = options.signal,
+        private readonly taking?: AbortSignal,
     ) {
         super(session, ms(options.ttl ?? 30_000), options.signal);
         this.#wait = ms(options.wait ?? Infinity);
+        this.#isLoop = taking !== undefined;
+        this.#queues = typeof queues === "string" ? [queues] : queues;
+        const [first, ...others] = this.#queues;
+        if (first === undefined || others.some((it) => /^$|[,\n]/.test(it))) {
+            throw new MeshError(
+                "usage",
+                `${inspect(queues)} is no list of queues`,
+                "pass 1 to 16 names",
+            );
+        }
+        this.queue = first;
         requireList("authors", options.authors);
         if (options.authors && !(options.authors.length > 0 && options.authors.every(Boolean))) {
             throw new MeshError(
@@ -105,25 +139,63 @@ export class AttemptLease extends Lease implements Attempt {
         }
     }
 
-    run<T extends Input | void>(handler: Handler<T>): Promise<T> {
+    /** Rejects with `ending` once the node has it. */
+    async run<T extends Input | void>(handler: Handler<T>): Promise<T> {
         if (typeof handler !== "function")
             throw new TypeError("the second argument is the work to do");
-        const begin = (): T | Promise<T> => {
-            this.#began = now();
-            return handler(this);
-        };
-        const work = (): T | Promise<T> => {
-            if (this.#task?.body_file) return this.#loadBody(this.#task).then(begin);
-            this.body = decode(this.#task?.body ?? "");
-            return begin();
-        };
-        return this.hold(work, (result) => {
-            const data = result === undefined ? "" : serialize(result);
-            const finish = this.#action("finish");
-            finish.result = { queue: this.queue, data };
-            return finish;
-        });
+        const result = await this.hold(
+            () => this.#call(handler),
+            (it) => this.#completion(it),
+        );
+        if (this.ending) throw this.ending;
+        return result as T;
     }
+
+    async #call<T extends Input | void>(handler: Handler<T>): Promise<T | undefined> {
+        const task = this.#task;
+        if (task && (task.body_file ?? task.checkpoint_file ?? task.checkpoint) != null)
+            await this.#loadBody(task);
+        else this.body = decode(task?.body ?? "");
+        this.#began = now();
+        try {
+            return await inTraceOfTask(this.traceparent, () => handler(this));
+        } catch (error) {
+            if (!(error instanceof Ending)) throw error;
+            if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
+            if (error instanceof GiveUp)
+                this.stderr.write(`${inspect(error.cause ?? error.message)}\n`);
+            this.ending = error;
+        }
+    }
+
+    #completion(result: unknown): Action {
+        const action = this.#action("finish");
+        const json = action.json ?? {};
+        if (this.ending) return { ...action, json: { ...json, ...this.ending.fields } };
+        // Only a caller that sends a type expects one, and only its mesh is sure to know types.
+        const typed = this.#task?.body_type ? encodeValue(result) : undefined;
+        json.result_type = typed?.type;
+        action.result = {
+            queue: this.queue,
+            data: typed?.data ?? (result === undefined ? "" : serialize(result)),
+        };
+        return action;
+    }
+
+    get value(): unknown {
+        return decodeValue(this.body, this.#task?.body_type);
+    }
+
+    readonly saveCheckpoint = async (value: Input): Promise<void> => {
+        const [{ client, queue, fence, signal }, { data, type }] = [this, encodeValue(value)];
+        const json = {
+            fence,
+            checkpoint_type: type,
+            ...(await store(client, queue, "checkpoint", data, signal)),
+        };
+        await client.askRetrying("PUT", taskPath("checkpoints", queue, this.id), { json, signal });
+        this.checkpoint = value;
+    };
 
     get stdout(): Writable {
         return this.#openOutput().stdout;
@@ -141,7 +213,10 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     protected async take(): Promise<void> {
-        const { client, ttl, taking: signal } = this;
+        const { client, ttl, taking: signal = this.caller } = this;
+        const also = this.#queues.slice(1).join(",");
+        if (also) await client.requireProtocol(4, "workers of several queues", signal);
+        const endsWithProcess = this.#isLoop && (await client.protocol(signal)) >= 4;
         const { untilEmpty = false, authors } = this.options;
         const path = `attempts/${escape(this.queue)}`;
         const duty: TakeDuty = {
@@ -152,7 +227,9 @@ export class AttemptLease extends Lease implements Attempt {
             at: this.renewedAt,
             path,
             nonce: this.nonce,
-            worker: WORKER,
+            worker: this.#isLoop ? LOOP_WORKER : WORKER,
+            endsWithProcess,
+            also,
             untilEmpty,
             authors: authors?.join(",") ?? "",
         };
@@ -172,14 +249,21 @@ export class AttemptLease extends Lease implements Attempt {
                 await sleep(RETRY, signal);
                 continue;
             }
+            this.queue = taken.queue ?? this.queue;
             this.#warnOf(taken);
             if (taken.task) return this.#adopt(taken.task);
+            if (taken.questions?.length) {
+                const summary = `the tasks that are left in ${taken.questions[0]?.queue} need replies`;
+                throw new Empty("empty", summary, "see `details.questions`", {
+                    questions: taken.questions,
+                });
+            }
             if ((taken.empty && untilEmpty) || now() >= end) {
                 const why = taken.empty ? "waits or is held" : "is ready";
                 const whom = taken.paused ? " for this worker, which is paused" : "";
                 throw new Empty(
                     "empty",
-                    `no task of ${this.queue} ${why}${whom}`,
+                    `no task of ${this.#queues.join(", ")} ${why}${whom}`,
                     "add tasks, or wait longer",
                 );
             }
@@ -194,7 +278,8 @@ export class AttemptLease extends Lease implements Attempt {
         if (now() + paused.left_ms > (pauses.get(queue) ?? -Infinity) + 1000) {
             client.warn(
                 `this worker pauses for ${Math.ceil(paused.left_ms / 1000)} s, because ${paused.failures} ` +
-                    `tasks of ${queue} failed here in a row while other workers succeed; ` +
+                    `tasks of ${queue} failed here in a row` +
+                    `${paused.others_succeed ? " while other workers succeed" : ""}; ` +
                     `\`knhk-mesh task list ${queue}\` shows the errors`,
             );
         }
@@ -209,6 +294,7 @@ export class AttemptLease extends Lease implements Attempt {
         this.fence = task.fence;
         this.number = task.attempts;
         this.author = task.author;
+        this.replies = task.replies ?? [];
         this.traceparent = task.traceparent ?? null;
         this.renewedAt = moment();
         this.#ends = now() + task.limit_ms;
@@ -219,6 +305,8 @@ export class AttemptLease extends Lease implements Attempt {
         for (;;) {
             try {
                 this.body = (await load(this.client, task, "body", this.signal)) ?? "";
+                const saved = await load(this.client, task, "checkpoint", this.signal);
+                if (saved !== null) this.checkpoint = decodeValue(saved, task.checkpoint_type);
                 return;
             } catch (error) {
                 if (!hasCode(error, "unavailable", "unreachable")) throw error;
@@ -229,7 +317,7 @@ export class AttemptLease extends Lease implements Attempt {
 
     #action(action: "finish" | "release" | "fail", error?: string): Action {
         const json = { action, error, fence: this.fence, ttl_ms: this.ttl };
-        return { method: "POST", path: this.#path, json, logs: this.#output?.actions(true) };
+        return { method: "POST", path: this.#path, json, before: this.#output?.actions(true) };
     }
 
     protected renewal(): Duty {
@@ -239,8 +327,13 @@ export class AttemptLease extends Lease implements Attempt {
 
     protected release(): Action {
         if (!this.#task) {
-            const path = `attempts/${escape(this.queue)}`;
-            return { method: "DELETE", path, query: { nonce: this.nonce } };
+            const giveBack = (queue: string): Action => ({
+                method: "DELETE",
+                path: `attempts/${escape(queue)}`,
+                query: { nonce: this.nonce },
+            });
+            const others = this.#queues.filter((it) => it !== this.queue);
+            return { ...giveBack(this.queue), before: others.map(giveBack) };
         }
         return this.#action(this.#error === undefined ? "release" : "fail", this.#error);
     }
@@ -277,7 +370,7 @@ export class AttemptLease extends Lease implements Attempt {
         } else if (this.completion) {
             // A node without storage is not the fault of the task, which is released.
             if (hasCode(error, "lost", "quota_exceeded", "disk_full", "no_store")) return;
-            text = `the result cannot be stored: ${error instanceof MeshError ? error.summary : text}`;
+            text = `${this.ending?.name ?? "the result"} cannot be stored: ${error instanceof MeshError ? error.summary : text}`;
         } else if (this.caller?.aborted && error === this.caller.reason) {
             if (this.#began === Infinity) return;
             if (!(error instanceof Error && error.name === "TimeoutError")) {

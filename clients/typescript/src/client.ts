@@ -103,6 +103,7 @@ export class Client {
     #opening: Promise<Connection> | undefined;
     #reconnectedAt = -Infinity;
     #hasConnected = false;
+    #protocol: Promise<number> | undefined;
     #writes = 0;
     #openWaits = 0;
 
@@ -133,10 +134,25 @@ export class Client {
         this.closing.throwIfAborted();
         const connection = new Connection(this.settings.address, () => this.onDisconnect());
         this.#connection = connection;
+        this.#protocol = undefined;
         await connection.opened;
         if (this.#hasConnected) this.#reconnectedAt = now();
         this.#hasConnected = true;
         return connection;
+    }
+
+    /** The version of the node's interface. It is asked once for each connection. */
+    async protocol(signal?: AbortSignal): Promise<number> {
+        const asked = (this.#protocol ??= this.ask<{ protocol: number }>("GET", "status").then(
+            (it) => it.protocol,
+        ));
+        asked.catch(() => (this.#protocol = undefined));
+        return abortable(asked, signal);
+    }
+
+    async requireProtocol(version: number, feature: string, signal?: AbortSignal): Promise<void> {
+        if ((await this.protocol(signal)) >= version) return;
+        throw new MeshError("usage", `this node knows no ${feature}`, "upgrade it, and restart it");
     }
 
     target(path: string, query?: Query): string {
@@ -226,16 +242,21 @@ export class Client {
     }
 
     /** Sends a long poll for tasks, and repeats it while the leaders are absent. */
-    wait<T>(path: string, query: Query, signal?: AbortSignal): Promise<T> {
+    wait<T>(path: string, query: Query, signal?: AbortSignal, json?: object): Promise<T> {
+        const method = json ? "POST" : "GET";
         return this.untilAnswered(async () => {
             if (this.#openWaits >= MAX_WAITS) {
                 await sleep(RETRY, signal);
-                return this.ask<T>("GET", path, { query: { ...query, wait_ms: 0 }, signal });
+                const poll = json
+                    ? { json: { ...json, wait_ms: 0 } }
+                    : { query: { ...query, wait_ms: 0 } };
+                return this.ask<T>(method, path, { ...poll, signal });
             }
             this.#openWaits++;
             try {
-                return await this.ask<T>("GET", path, {
+                return await this.ask<T>(method, path, {
                     query,
+                    json,
                     waiting: LONG_POLL,
                     isWait: true,
                     signal,

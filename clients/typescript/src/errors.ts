@@ -52,6 +52,11 @@ export class Missed extends MeshError {
     override name = "Missed";
 }
 
+/** A task has no result. The code is `failed` or `cancelled`, and `details` has `id` and `traceback`. */
+export class TaskFailed extends MeshError {
+    override name = "TaskFailed";
+}
+
 /** Transient errors: they end when the leaders have held an election, or the node is less busy. */
 export const TRANSIENT = ["no_majority", "no_leaders", "partitioned", "busy", "timeout"];
 /** The errors of a node that is stopping or down. */

@@ -8,14 +8,25 @@ export type { Attempt, Handler, TakeOptions } from "./attempt.js";
 export type { ClaimOptions, HoldOptions } from "./claim.js";
 export { connect, type ConnectOptions } from "./connect.js";
 export { asBytes, type Data, type Input, type Name } from "./data.js";
-export { Done, Empty, Incomplete, Lost, MeshError, Missed, Taken } from "./errors.js";
+export { GiveUp, NeedsInput, RetryLater } from "./endings.js";
+export { Done, Empty, Incomplete, Lost, MeshError, Missed, Taken, TaskFailed } from "./errors.js";
 export type { FileSource } from "./files.js";
+export type { Future } from "./futures.js";
 export type { Inbox } from "./inbox.js";
 export type { Claim } from "./lease.js";
 export type { Log, LogChunk, LogPart } from "./logs.js";
-export type { FreezeOptions, InboxOptions, InviteOptions, Mesh, WriteOptions } from "./mesh.js";
+export type { MapOptions } from "./map.js";
+export type {
+    FreezeOptions,
+    InboxOptions,
+    InviteOptions,
+    Mesh,
+    ThrottleOptions,
+    WriteOptions,
+} from "./mesh.js";
 export type * from "./models.js";
 export type { FinishedTask, ResultOptions } from "./results.js";
+export type { WaitOptions } from "./stalls.js";
 export type { Stream, StreamOptions } from "./streams.js";
 export type { Abortable, Duration } from "./time.js";
 export { trace } from "./trace.js";

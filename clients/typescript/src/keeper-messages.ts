@@ -26,6 +26,10 @@ export interface TakeDuty extends Terms {
     untilEmpty: boolean;
     /** Separated by commas, and empty for any author. */
     authors: string;
+    /** Further queues, separated by commas. */
+    also: string;
+    /** Whether the attempts end with this process. */
+    endsWithProcess: boolean;
 }
 
 export interface AttemptDuty extends Terms {
@@ -40,9 +44,10 @@ export type Duty =
 
 /** Both threads have to ask for a task in the same way. */
 export function takeRequest(duty: TakeDuty, wait_ms: number): Pick<Action, "query" | "json"> {
-    const { nonce, worker, ttl: ttl_ms, untilEmpty: until_empty, authors } = duty;
+    const { nonce, worker, ttl: ttl_ms, untilEmpty: until_empty, authors, also } = duty;
+    const ends_with = duty.endsWithProcess ? process.pid : undefined;
     return {
-        query: authors ? { authors } : undefined,
+        query: { authors: authors || undefined, also: also || undefined, ends_with },
         json: { nonce, worker, ttl_ms, until_empty, wait_ms },
     };
 }

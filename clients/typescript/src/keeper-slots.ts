@@ -10,7 +10,7 @@ export const COLLECT_DELAY = 250;
 /** A shorter lease cannot afford that delay. */
 const MIN_TTL = 20 * COLLECT_DELAY;
 const [SLOTS, SLOT_BYTES] = [256, 1024];
-/** A slot has these numbers, and then a line with the path, and the authors. JSON is far slower. */
+/** A slot has these numbers, and then lines with the path, the queues and the authors. JSON is far slower. */
 enum Field {
     IsTake,
     Id,
@@ -22,6 +22,7 @@ enum Field {
     Nonce,
     Worker,
     UntilEmpty,
+    EndsWithProcess,
     TextBytes,
 }
 const TEXT_START = 8 * (Field.TextBytes + 1);
@@ -47,7 +48,7 @@ export class Slots {
     offer(duty: Duty): boolean {
         if (duty.ttl < MIN_TTL || (duty.kind === "attempt" && typeof duty.fence === "bigint"))
             return false;
-        const text = `${duty.path}\n${duty.kind === "take" ? duty.authors : ""}`;
+        const text = `${duty.path}\n${duty.kind === "take" ? `${duty.also}\n${duty.authors}` : ""}`;
         const slot =
             TEXT_START + Buffer.byteLength(text) <= SLOT_BYTES ? this.#free.pop() : undefined;
         if (slot === undefined) return false;
@@ -98,6 +99,7 @@ export class Slots {
             numbers[first + Field.Nonce] = duty.nonce;
             numbers[first + Field.Worker] = duty.worker;
             numbers[first + Field.UntilEmpty] = Number(duty.untilEmpty);
+            numbers[first + Field.EndsWithProcess] = Number(duty.endsWithProcess);
         } else {
             numbers[first + Field.Fence] = Number(duty.fence);
         }
@@ -107,7 +109,7 @@ export class Slots {
         const get = (field: Field): number => this.#numbers[(slot * SLOT_BYTES) / 8 + field] ?? 0;
         const start = slot * SLOT_BYTES + TEXT_START;
         const text = this.#texts.toString("utf8", start, start + get(Field.TextBytes));
-        const path = text.slice(0, text.indexOf("\n"));
+        const [path = "", also = ""] = text.split("\n", 2);
         const at = [get(Field.Monotonic), get(Field.Wall)] as const;
         const terms = { id: get(Field.Id), session: get(Field.Session), ttl: get(Field.Ttl), at };
         if (!get(Field.IsTake)) return { ...terms, kind: "attempt", path, fence: get(Field.Fence) };
@@ -118,7 +120,9 @@ export class Slots {
             nonce: get(Field.Nonce),
             worker: get(Field.Worker),
             untilEmpty: get(Field.UntilEmpty) === 1,
-            authors: text.slice(path.length + 1),
+            endsWithProcess: get(Field.EndsWithProcess) === 1,
+            also,
+            authors: text.slice(path.length + also.length + 2),
         };
     }
 }

@@ -86,9 +86,12 @@ async function guard(job: Job): Promise<void> {
             await perform(job.client, job.task);
         } else if (job.isPinged) {
             // With the same nonce, the node returns the task that it has granted.
-            const { task } = parseJson<Wire["Taken"]>(await perform(job.client, job.action));
+            const { task, queue } = parseJson<Wire["Taken"]>(await perform(job.client, job.action));
             if (task) {
-                const path = `${job.action.path.replace("attempts", "tasks")}/${escape(task.id)}`;
+                const tasks = queue
+                    ? `tasks/${escape(queue)}`
+                    : job.action.path.replace("attempts", "tasks");
+                const path = `${tasks}/${escape(task.id)}`;
                 job.task = taskRenewal(path, task.fence, job.ttl);
                 if (job.isOver) releaseUnused(job);
                 else await perform(job.client, job.task);

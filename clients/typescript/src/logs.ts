@@ -31,7 +31,11 @@ export interface LogChunk extends LogPart {
     stream: "stdout" | "stderr";
 }
 
-export function taskPath(route: "tasks" | "logs", queue: string, id: string): string {
+export function taskPath(
+    route: "tasks" | "logs" | "checkpoints" | "replies",
+    queue: string,
+    id: string,
+): string {
     return `${route}/${escape(queue)}/${escape(id)}`;
 }
 

@@ -1,6 +1,6 @@
 // The methods of the client.
 
-import { addMany, addOne, TASK_OPTIONS } from "./adding.js";
+import { addMany, addOne, addPart, TASK_OPTIONS, toParts } from "./adding.js";
 import type { AddTasksOptions, NewTask, TaskOptions } from "./adding.js";
 import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./attempt.js";
 import { writeMany } from "./batches.js";
@@ -10,9 +10,11 @@ import { asBytes, decode, encode, escape, requireList, serialize } from "./data.
 import type { Data, Input, Name, Wire } from "./data.js";
 import { hasCode, ifFound, MeshError } from "./errors.js";
 import * as files from "./files.js";
+import { Future } from "./futures.js";
 import { InboxReader, type Inbox } from "./inbox.js";
 import type { Claim } from "./lease.js";
 import { Follower, taskPath, toLog, type Log, type LogChunk } from "./logs.js";
+import { MAP_OPTIONS, Mapper, type MapOptions } from "./map.js";
 import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
 import { checkOptions } from "./options.js";
@@ -20,8 +22,10 @@ import { inProject } from "./paths.js";
 import { QueueReader } from "./queues.js";
 import { ResultFollower, type FinishedTask, type ResultOptions } from "./results.js";
 import type { Session } from "./session.js";
+import { within, type WaitOptions } from "./stalls.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
+import { encodeValue } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 
 export interface WriteOptions extends Abortable {
@@ -47,6 +51,18 @@ export interface InviteOptions extends Abortable {
 export interface FreezeOptions extends Abortable {
     /** The path of the operator's key on the node's machine, unless that is an admin or the founder. */
     key?: string;
+}
+
+/** What is left out stays as it is. */
+export interface ThrottleOptions extends Abortable {
+    /** Such as `"60/m"`, or `"off"`. */
+    rate?: string;
+    /** How many tokens of the rate are saved up. Without it, tasks are spaced evenly. */
+    burst?: number;
+    /** How many tasks run at a time. 0 pauses the queue. */
+    concurrency?: number | "off";
+    /** Ends the wait that `RetryLater` has put on the whole queue. */
+    liftHold?: boolean;
 }
 
 type With<T> = T & Abortable;
@@ -433,10 +449,11 @@ export class Mesh implements AsyncDisposable {
     /**
      * Holds the next task during `handler`, and finishes it with what that returns. An error fails the
      * attempt, and is thrown again. Rejects with `Empty` if no task comes, and with `Lost` if the task
-     * is cancelled, over its limit, or taken by another worker.
+     * is cancelled, over its limit, or taken by another worker. Of several queues, the first one with
+     * a task is taken.
      */
     async take<T extends Input | void>(
-        queue: string,
+        queue: string | readonly string[],
         handler: Handler<T>,
         options: TakeOptions = {},
     ): Promise<T> {
@@ -448,10 +465,78 @@ export class Mesh implements AsyncDisposable {
      * Takes tasks until `take` would reject with `Empty`, or until `drain` or `close`. A task that
      * fails does not end it. Returns how many tasks it has finished.
      */
-    async work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<number> {
+    async work(
+        queue: string | readonly string[],
+        handler: Handler,
+        options: WorkOptions = {},
+    ): Promise<number> {
         checkOptions(options, ...TAKE_OPTIONS, "concurrency", "drain", "onError");
         this.#client.closing.throwIfAborted();
         return work(this.#session, queue, handler, options);
+    }
+
+    /**
+     * Runs a task for each item, and yields the results in order while the job runs. It reads `items`
+     * lazily, forgets each task that it has yielded, and cancels the rest if the loop ends early. A task
+     * without a result throws `TaskFailed`, and `timeout` limits the wait for each result.
+     */
+    map<T = unknown, I extends Input = Input>(
+        queue: string,
+        items: Iterable<I> | AsyncIterable<I>,
+        options: MapOptions<I> = {},
+    ): AsyncGenerator<T, void> {
+        checkOptions(options, ...MAP_OPTIONS);
+        return new Mapper(this.#session, queue, items, options).results() as AsyncGenerator<
+            T,
+            void
+        >;
+    }
+
+    /** Adds one task as `map` does, and returns what waits for its result. */
+    async submit<T = unknown>(
+        queue: string,
+        item: Input,
+        options: With<TaskOptions & { id?: string }> = {},
+    ): Promise<Future<T>> {
+        const { signal } = checkOptions(options, "id", ...TASK_OPTIONS);
+        const [client, { data: body, type }] = [this.#client, encodeValue(item)];
+        await client.requireProtocol(4, "functions as tasks", signal);
+        const parts = await toParts(client, queue, [{ ...options, body, type }], signal);
+        const [id = ""] = await addPart(client, queue, parts.flat(), signal);
+        return new Future(client, queue, id);
+    }
+
+    /** Answers the question of a task, which then runs again. */
+    async replyToTask(
+        queue: string,
+        id: string,
+        text: string,
+        options: Abortable = {},
+    ): Promise<void> {
+        const [client, { signal }] = [this.#client, checkOptions(options)];
+        // With the fence, a repetition answers no later question.
+        const { fence } = await client.askRetrying<Wire["Task"]>(
+            "GET",
+            taskPath("tasks", queue, id),
+            { signal },
+        );
+        await client.askRetrying("POST", taskPath("replies", queue, id), {
+            json: { text, fence },
+            signal,
+        });
+    }
+
+    /** Limits a queue for all its workers together, and returns it. */
+    async throttle(queue: string, options: ThrottleOptions): Promise<models.Queue> {
+        const { signal, liftHold, ...limits } = checkOptions(
+            options,
+            "rate",
+            "burst",
+            "concurrency",
+            "liftHold",
+        );
+        const json = { ...limits, lift_hold: liftHold };
+        return this.#client.askRetrying("PUT", `throttles/${escape(queue)}`, { json, signal });
     }
 
     /** Returns one task with its history, also with a long body or result. */
@@ -487,11 +572,13 @@ export class Mesh implements AsyncDisposable {
      */
     async waitForTasks(
         queue: string,
-        options: With<{ batch?: string }> = {},
+        options: WaitOptions & { batch?: string } = {},
     ): Promise<models.Queue> {
-        const { batch, signal } = checkOptions(options, "batch");
-        const reader = new QueueReader(this.#client, queue, signal);
-        return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
+        const { batch } = checkOptions(options, "batch", "timeout");
+        return within(this.#client, queue, options, (signal) => {
+            const reader = new QueueReader(this.#client, queue, signal);
+            return batch === undefined ? reader.wait() : reader.waitForBatch(batch);
+        });
     }
 
     /**

@@ -30,6 +30,7 @@ export type CreatedToken = Wire["CreatedToken"];
 export type FileInfo = Wire["File"];
 export type Found = Wire["Found"];
 export type Queue = Wire["Queue"];
+export type Reply = Wire["Reply"];
 export type Rights = Wire["ClientRights"];
 export type Status = Wire["Status"];
 export type Summary = Wire["Summary"];

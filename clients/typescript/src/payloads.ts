@@ -8,7 +8,7 @@ import { download, find, lookUp } from "./files.js";
 import { now, RETRY, sleep, TIMEOUT } from "./time.js";
 import { collect, inPieces, upload } from "./transfer.js";
 
-type Field = "body" | "result";
+type Field = "body" | "result" | "checkpoint";
 
 /** A longer body or result is uploaded before its request. */
 const MAX_INLINE = 32 << 10;
@@ -24,7 +24,11 @@ export async function store(
     signal?: AbortSignal,
 ): Promise<Record<string, Wire["Data"]>> {
     if (Buffer.byteLength(data) <= MAX_INLINE) return { [field]: encode(data) };
-    const what = { query: { purpose: field }, body: inPieces(asBytes(data)), signal };
+    const what = {
+        query: { purpose: field === "body" ? field : "result" },
+        body: inPieces(asBytes(data)),
+        signal,
+    };
     const { file } = await upload<Wire["StoredPayload"]>(client, `payloads/${escape(queue)}`, what);
     return { [`${field}_file`]: file };
 }
@@ -36,7 +40,8 @@ export async function load(
     signal?: AbortSignal,
     timeout = TIMEOUT,
 ): Promise<Data | null> {
-    const [data, name, signed] = [task[field], task[`${field}_file`], task[`${field}_hash`]];
+    const [data = null, name = null] = [task[field], task[`${field}_file`]];
+    const signed = field === "checkpoint" ? undefined : task[`${field}_hash`];
     if (name === null) return data === null ? null : decode(data);
     // The file's record travels by gossip and the task through the leaders, so it may come later.
     const fits = (hash: string): boolean => (signed ?? hash) === hash;

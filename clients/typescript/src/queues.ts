@@ -32,7 +32,7 @@ export class QueueReader {
         return this.client.askRetrying("GET", "tasks", { query, signal: this.signal });
     }
 
-    async #list(state?: TaskState): Promise<Wire["Task"][]> {
+    async list(state?: TaskState): Promise<Wire["Task"][]> {
         const found: Wire["Task"][] = [];
         for (;;) {
             const page = await this.#page(found.at(-1)?.number ?? 0, state);
@@ -44,7 +44,7 @@ export class QueueReader {
     async #batch(batch: string): Promise<Wire["Task"][]> {
         const isMember = ({ id }: Wire["Task"]): boolean =>
             id.startsWith(batch) && /^-\d+$/.test(id.slice(batch.length));
-        const members = (await this.#list()).filter(isMember);
+        const members = (await this.list()).filter(isMember);
         if (members.length > 0) return members;
         const help =
             "add it first; finished tasks are forgotten after seven days or when room is short";
@@ -84,7 +84,7 @@ export class QueueReader {
     }
 
     async tasks(state?: TaskState): Promise<Task[]> {
-        const [tasks, unreadable] = await this.#withResults(await this.#list(state));
+        const [tasks, unreadable] = await this.#withResults(await this.list(state));
         // One file that is gone does not hide the other tasks.
         if (unreadable.size > 0) {
             const ids = abbreviate([...unreadable.keys()]);
@@ -108,7 +108,7 @@ export class QueueReader {
 
     async results(batch?: string): Promise<Map<string, Data>> {
         const { queue } = this;
-        const found = await (batch === undefined ? this.#list() : this.#batch(batch));
+        const found = await (batch === undefined ? this.list() : this.#batch(batch));
         // This is asked second, so that it includes tasks that were forgotten during the listing.
         let { forgotten = 0 } = await this.#counts();
         if (found.length === 0 && !forgotten) {

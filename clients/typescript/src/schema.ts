@@ -284,6 +284,16 @@ export interface components {
             /** @description The members for which direct messages wait. */
             undelivered: components["schemas"]["Undelivered"][];
         };
+        /** @description A worker has told the whole queue to retry later. */
+        Hold: {
+            /**
+             * Format: uint64
+             * @description The time until the queue goes on.
+             */
+            left_ms: number;
+            /** @description The name of its node, or `agent@node`. */
+            worker: string;
+        };
         /** @description An invitation. */
         Invited: {
             /**
@@ -509,6 +519,8 @@ export interface components {
              * @description The time until it gets one task to try again.
              */
             left_ms: number;
+            /** @description Present if other workers have succeeded meanwhile. Otherwise they have only not failed yet. */
+            others_succeed?: boolean;
         };
         /** @description Something that is wrong. */
         Problem: {
@@ -516,6 +528,15 @@ export interface components {
             code: string;
             /** @description What is wrong, and what to do about it. */
             message: string;
+        };
+        /** @description A question without a reply. */
+        Question: {
+            /** @description The id of its task. */
+            id: string;
+            /** @description What the task has asked. */
+            question: string;
+            /** @description The queue of its task. */
+            queue: string;
         };
         /** @description A queue, and how many of its tasks are in each state. */
         Queue: {
@@ -551,13 +572,22 @@ export interface components {
              * @description Those that are held.
              */
             held: number;
+            /** @description Present while a worker holds it back. */
+            hold?: components["schemas"]["Hold"] | null;
             /** @description Its name. */
             name: string;
             /**
              * Format: uint64
-             * @description Those among them that a worker can take now.
+             * @description How many of the tasks that wait need a reply, if any do.
+             */
+            questions?: number;
+            /**
+             * Format: uint64
+             * @description Those among them that a worker can take now; 0 while a throttle or a hold prevents that.
              */
             ready: number;
+            /** @description Its limits, if it has any. */
+            throttle?: components["schemas"]["Throttle"] | null;
             /**
              * Format: uint64
              * @description The tasks that wait.
@@ -730,6 +760,20 @@ export interface components {
              * @description The fence of the frozen or denied node that still held it, and may still be working.
              */
             revoked_fence?: number | bigint | null;
+        };
+        /** @description A question of a task, and its answer. */
+        Reply: {
+            /** @description Who has signed the answer: the name of a node, or `agent@node`. */
+            by: string;
+            /**
+             * Format: uint32
+             * @description Its position among all replies of the task, from 1.
+             */
+            number: number;
+            /** @description What an attempt has asked. */
+            question: string;
+            /** @description The answer. */
+            text: string;
         };
         /** @description The next finished tasks of a queue. */
         Results: {
@@ -1004,10 +1048,17 @@ export interface components {
         };
         /** @description What a worker gets. */
         Taken: {
-            /** @description Whether no task waits or is held. */
+            /**
+             * @description Whether no task waits or is held. With `until_empty`, those that depend on a reply do not
+             *     count.
+             */
             empty: boolean;
             /** @description Present if the worker is paused. It should say so, and ask again. */
             paused?: components["schemas"]["Paused"] | null;
+            /** @description If it is empty only for lack of replies: the first 20 questions of each queue. */
+            questions?: components["schemas"]["Question"][];
+            /** @description With `also`: the queue of the task, the pause or the rejection. */
+            queue?: string | null;
             /** @description Present if a task was withheld from a worker with an id. It should say so, and ask again. */
             rejected?: components["schemas"]["Rejected"] | null;
             /** @description The task that it holds now; null if none is ready. */
@@ -1035,6 +1086,14 @@ export interface components {
             body_file: string | null;
             /** @description If `body_file` is an ordinary file: the hash that it has to have. */
             body_hash?: string | null;
+            /** @description The media type of the body, if it has one. */
+            body_type?: string | null;
+            /** @description The last state that an attempt has saved, until the task is done. */
+            checkpoint?: components["schemas"]["Data"] | null;
+            /** @description Its name in `/v1/files` instead, if it is longer than 4,096 bytes. */
+            checkpoint_file?: string | null;
+            /** @description Its media type. */
+            checkpoint_type?: string | null;
             /** @description The error of the last failed attempt, or why the task got no attempt. */
             error: string | null;
             /**
@@ -1074,11 +1133,15 @@ export interface components {
              * @default 0
              */
             priority: number;
+            /** @description What its last attempt has asked, until that has a reply. */
+            question?: string | null;
             /**
              * @description `task` or `result`, if the node does not accept that as genuine. It is left out then, a
              *     task that was done has failed, and `error` has the reason.
              */
             rejected?: string | null;
+            /** @description Its last 16 KiB of questions and replies, the oldest first. */
+            replies?: components["schemas"]["Reply"][];
             /** @description The accepted result; null if there is none, or if it is longer than 4,096 bytes, or a file. */
             result: components["schemas"]["Data"] | null;
             /** @description In that case, its name in `/v1/files`. */
@@ -1087,12 +1150,39 @@ export interface components {
             result_hash?: string | null;
             /** @description The same for its result. */
             result_signed_by: string | null;
+            /** @description That of the result. */
+            result_type?: string | null;
             /** @description The id of the node that has signed it; null if it is unsigned, as those of older releases. */
             signed_by: string | null;
             /** @description `waiting`, `held`, `done`, `failed` or `cancelled`. */
             state: string;
             /** @description Present if it belongs to a trace. For its worker, this is the parent of the work. */
             traceparent?: string | null;
+            /**
+             * @description Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for a
+             *     worker or a dependency.
+             */
+            waits_for?: string | null;
+            /**
+             * Format: uint32
+             * @description How many tokens of a throttle each attempt takes, unless that is 1.
+             */
+            weight?: number | null;
+        };
+        /** @description The limits of a queue, for all its workers together. */
+        Throttle: {
+            /**
+             * Format: uint32
+             * @description How many tokens are saved up.
+             */
+            burst: number | null;
+            /**
+             * Format: uint32
+             * @description How many attempts run at a time. With 0, the queue is paused.
+             */
+            concurrency: number | null;
+            /** @description How many tokens come in which time, such as `60/m`. An attempt takes the weight of its task. */
+            rate: string | null;
         };
         /** @description An agent token, without its secret. */
         TokenInfo: {

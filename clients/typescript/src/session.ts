@@ -16,11 +16,11 @@ import { abortable, ignore, moment, RETRY, sleepInBackground } from "./time.js";
 /** An agent counts as asleep if its program has been silent for this time. */
 const AGENT_TTL = 15_000;
 
-/** A claim or an attempt, as its session sees it. */
+/** A claim, an attempt or a map, as its session sees it. */
 export interface Held {
     readonly isGranted: boolean;
     /** Stops the work, and returns what ends the lease. */
-    stop(why: Stop): Action | undefined;
+    stop(why: Stop): Action | Action[] | undefined;
 }
 
 export class Session implements Holder {
@@ -111,7 +111,7 @@ export class Session implements Holder {
         for (const lease of this.leases.values()) {
             // A request that still waits for a task would take the next one that is given back.
             const [list, action] = [lease.isGranted ? rest : first, lease.stop(why)];
-            if (action) list.push(action);
+            list.push(...[action ?? []].flat());
         }
         if (this.#isAttached) rest.push(this.#agentAction("DELETE"));
         this.client.close();

@@ -15,6 +15,7 @@ interface Api {
 }
 
 const parents = new AsyncLocalStorage<string>();
+const ofTask = new AsyncLocalStorage<string>();
 
 /**
  * Lets the messages, questions, new tasks and writes of `work` continue this trace. Without a
@@ -33,19 +34,24 @@ export function inTrace<T>(traceparent: string | undefined, work: () => T): T {
     return traceparent === currentTrace() ? work() : parents.run(traceparent ?? "", work);
 }
 
+/** Runs the handler of a task, whose trace counts where the program names none. */
+export function inTraceOfTask<T>(traceparent: string | null, work: () => T): T {
+    return traceparent === null ? work() : ofTask.run(traceparent, work);
+}
+
 /** The variable TRACEPARENT, unless it is not valid. */
 export function traceOfProcess(): string | undefined {
     const parent = process.env.TRACEPARENT?.trim() ?? "";
     return FORM.test(parent) ? parent : undefined;
 }
 
-/** That of `trace`, or else the current span of OpenTelemetry if the program uses it. */
+/** That of `trace`, or else the current span of OpenTelemetry, or else that of the task. */
 export function currentTrace(): string | undefined {
     const own = parents.getStore();
     if (own !== undefined) return own || undefined;
     const api = (globalThis as { [API]?: Api })[API];
     const span = api?.context?.active().getValue(SPAN)?.spanContext();
-    if (!span || !/[^0]/.test(span.traceId)) return undefined;
+    if (!span || !/[^0]/.test(span.traceId)) return ofTask.getStore();
     const parent = `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, "0")}`;
     return FORM.test(parent) ? parent : undefined;
 }

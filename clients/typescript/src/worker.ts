@@ -1,7 +1,10 @@
-// A worker that does the tasks of a queue, several at a time.
+// A worker that does the tasks of some queues, several at a time.
 
 import { AttemptLease, type Attempt, type Handler, type TakeOptions } from "./attempt.js";
+import type { Wire } from "./data.js";
+import { GiveUp } from "./endings.js";
 import { Empty, MeshError } from "./errors.js";
+import { describeQuestion } from "./futures.js";
 import type { Session } from "./session.js";
 import { onAbort } from "./time.js";
 
@@ -17,7 +20,7 @@ export interface WorkOptions extends TakeOptions {
 /** Returns how many tasks it has finished. */
 export async function work(
     session: Session,
-    queue: string,
+    queues: string | readonly string[],
     handler: Handler,
     options: WorkOptions,
 ): Promise<number> {
@@ -32,21 +35,27 @@ export async function work(
     const { client } = session;
     const report =
         options.onError ??
-        ((error, { id }) => client.warn(`the task ${id} of ${queue} has failed: ${String(error)}`));
+        ((error, { id, queue }) =>
+            client.warn(`the task ${id} of ${queue} has failed: ${String(error)}`));
     const taking = new AbortController();
     const stop = (): void => taking.abort();
     const listeners = [signal, drain].map((it) => onAbort(it, stop));
     if (signal?.aborted || drain?.aborted) stop();
     let finished = 0;
+    let questions: Wire["Question"][] = [];
 
     async function loop(): Promise<void> {
         while (!taking.signal.aborted) {
-            const attempt = new AttemptLease(session, queue, options, taking.signal);
+            const attempt = new AttemptLease(session, queues, options, taking.signal);
             try {
                 await attempt.run(handler);
                 finished++;
             } catch (error) {
                 if (signal?.aborted || client.closing.aborted) return;
+                if (error instanceof Empty && !attempt.isGranted)
+                    questions = (error.details.questions ?? []) as typeof questions;
+                if (attempt.ending && error === attempt.ending && !(error instanceof GiveUp))
+                    continue;
                 if (attempt.isGranted) report(error, attempt);
                 else if (error instanceof Empty || error === taking.signal.reason) return;
                 else throw error;
@@ -60,5 +69,6 @@ export async function work(
     for (const remove of listeners) remove();
     signal?.throwIfAborted();
     await Promise.all(loops);
+    for (const it of questions) client.warn(describeQuestion(it));
     return finished;
 }

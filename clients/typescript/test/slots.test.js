@@ -5,7 +5,14 @@ import { test } from "node:test";
 import { Slots } from "../dist/keeper-slots.js";
 
 const terms = { session: 7, ttl: 30_000, at: [0.125, 1.8e12], path: "attempts/q" };
-const asking = { nonce: 2 ** 53 - 1, worker: 5, untilEmpty: true, authors: "ä\n,b" };
+const asking = {
+    nonce: 2 ** 53 - 1,
+    worker: 5,
+    untilEmpty: true,
+    authors: "ä\n,b",
+    also: "r,s",
+    endsWithProcess: true,
+};
 const duty = (id, more) => ({ kind: "take", id, ...terms, ...asking, ...more });
 const attempt = (id, fence) => ({ kind: "attempt", id, ...terms, fence });
 

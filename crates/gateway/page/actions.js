@@ -2,7 +2,7 @@
 
 import { encode, get, invalidate, may, post, request, session } from "./api.js";
 import { $, fill, html } from "./dom.js";
-import { count, sentence } from "./format.js";
+import { count, plain, sentence } from "./format.js";
 import { queueHref } from "./route.js";
 import { actions, button, prose } from "./widgets.js";
 import { gitTaskOf } from "./work.js";
@@ -88,6 +88,23 @@ export function taskButton(queue, { id, state, rejected }, kind) {
     const text = prose(`${stop}Tasks that depend on it fail.`);
     return button("Cancel", () =>
         ask(`Cancel ${id}?`, text, "Cancel task", act("cancel", "is cancelled")),
+    );
+}
+
+// With the fence, the reply answers only the question that the person has read.
+export function replyButton({ name, scope }, { id, question, fence }) {
+    const field = html("textarea", { name: "text", rows: 4, required: true, autofocus: true });
+    const content = [
+        html("p", { class: "text" }, plain(question)),
+        html("label", {}, "Your reply", field),
+    ];
+    const act = async ({ text }) => {
+        await post(`replies/${encode(name)}/${encode(id)}`, { scope }, { text, fence });
+        return `${id} goes on.`;
+    };
+    return (
+        mayManage({ name }) &&
+        button("Reply", () => ask(`Reply to ${id}`, content, "Send", act, "primary"), "primary")
     );
 }
 

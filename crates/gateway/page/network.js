@@ -225,7 +225,7 @@ export function networkView({ query }) {
 export function drawNetwork() {
     if (!$("picture")) return;
     // The picture makes room for the problems, so that the buttons stay where they are.
-  $("view").style.setProperty("--top", `${$("stage").offsetTop}px`);
-  draw(picture, currentRoute().query.chosen);
+    $("view").style.setProperty("--top", `${$("stage").offsetTop}px`);
+    draw(picture, currentRoute().query.chosen);
     replay(picture);
 }

@@ -1,6 +1,6 @@
 // One task: its body, its attempts with their output, and its result or its branch.
 
-import { taskButton } from "./actions.js";
+import { replyButton, taskButton } from "./actions.js";
 import { encode, get, refreshWhen, request, use, useGet } from "./api.js";
 import { html } from "./dom.js";
 import { bytesOf, count, date, decode, duration, lastLine, plain, size } from "./format.js";
@@ -25,6 +25,13 @@ import { GIT_RESULT, gitTaskOf, parseMarked, textOf } from "./work.js";
 const MAX_BYTES = 128 << 10;
 const MAX_DIFF_LINES = 3000;
 const STREAMS = { stdout: "Standard output", stderr: "Standard error" };
+
+const WAITS_FOR = {
+    delay: "its delay",
+    retry: "its next attempt",
+    input: "a reply",
+    throttle: "the throttle of its queue",
+};
 
 const join = (a, b) => {
     const both = new Uint8Array(a.length + b.length);
@@ -172,6 +179,14 @@ function attemptTable(history, chosen) {
     return table(titles, history.map(row), "None is recorded.");
 }
 
+function replyTable(replies) {
+    const row = ({ number, question, text, by }) => ({
+        key: number,
+        cells: [plain(question), plain(text), by],
+    });
+    return table(["Question", "Reply", "By"], replies.map(row));
+}
+
 // A dependency may be a batch, which only a search finds.
 const dependencies = (queue, { after }) =>
     after.map((id, i) => [i > 0 && ", ", link(queueHref(queue, { text: id }), id)]);
@@ -201,12 +216,26 @@ function details(queue, task, path, fence) {
                 ],
                 "Time limit": duration(task.limit_ms),
                 Priority: task.priority || null,
+                Weight: task.weight,
+                "Waits for": WAITS_FOR[task.waits_for],
                 "Ready in":
                     task.state === "waiting" && task.left_ms ? duration(task.left_ms) : null,
                 "Based on": git && mono(textOf(git.base).slice(0, 12)),
                 "Depends on": task.after.length > 0 && dependencies(queue, task),
             }),
         ),
+        task.question &&
+            card(
+                "question",
+                "Question",
+                replyButton(queue, task),
+                html(
+                    "div",
+                    { class: "content" },
+                    html("p", { class: "text" }, plain(task.question)),
+                ),
+            ),
+        task.replies && card("replies", "Replies", null, replyTable(task.replies)),
         task.error &&
             task.state !== "done" &&
             card(

@@ -1,7 +1,7 @@
 // What the views of queues and tasks know about the work: counts, rates, bodies and results.
 
 import { encode, get, use, useGet, useStatus } from "./api.js";
-import { clip, count, duration, lastLine, number, preview } from "./format.js";
+import { clip, count, duration, lastLine, number, plain, preview } from "./format.js";
 
 export const STATES = ["done", "failed", "cancelled", "held", "waiting"];
 // The mesh is the default scope.
@@ -149,6 +149,7 @@ export function bodyPreview(task) {
 }
 
 export function outcomePreview(task) {
+    if (task.question) return clip(`asks: ${plain(task.question)}`, 240);
     if (task.state !== "done") return clip(lastLine(task.error ?? ""), 240);
     if (gitTaskOf(task) && typeof task.result !== "string") return "(open it for its branch)";
     if (task.result_file) return "(in a file)";
@@ -164,7 +165,24 @@ export function obstaclesOf(queue, workers) {
         .map(
             (worker) =>
                 `${worker.name} pauses for ${duration(worker.paused_ms)}: ${count(worker.failures, "attempt")} ` +
-                "failed there in a row, while other workers succeed.",
+                "failed there in a row.",
+        );
+    const { rate, concurrency } = queue.throttle ?? {};
+    if (concurrency === 0) {
+        all.push(
+            `It is paused. \`knhk-mesh task throttle ${queue.name} --concurrency off\` lets it go on.`,
+        );
+    } else if (queue.throttle && queue.waiting > 0) {
+        const limits = [rate, concurrency && `${count(concurrency, "task")} at a time`];
+        all.push(`It is throttled to ${limits.filter(Boolean).join(" and ")}.`);
+    }
+    if (queue.hold)
+        all.push(
+            `${queue.hold.worker} has asked to retry later, so it waits for ${duration(queue.hold.left_ms)}.`,
+        );
+    if (queue.questions)
+        all.push(
+            `${count(queue.questions, "task")} ${queue.questions === 1 ? "needs" : "need"} a reply.`,
         );
     if (queue.ready > 0 && queue.held === 0 && own?.length === 0) {
         const scope = queue.scope ? " --scope region" : "";

@@ -64,7 +64,8 @@ pub use operations::{
     agents, changes, claims, exposed, files, health, life, merge, peers, topology,
 };
 pub use operations::{
-    budget, inspection, logs, queues, reservations, results, tasks, tokens, workers,
+    budget, inspection, logs, progress, queues, reservations, results, tasks, throttles, tokens,
+    workers,
 };
 pub use proxy::Forwarder;
 pub use server::{Loopback, Token, serve};

@@ -123,6 +123,9 @@ impl Table {
                 self.tasks.set_wall_clock(unix_ms, self.clock);
             }
             Command::Budget(budget) if self.version() >= 4 => self.tasks.set_budget(Some(budget)),
+            Command::Throttles(all) if !self.is_open && self.version() >= 4 => {
+                self.tasks.import_throttles(all);
+            }
             Command::Exclude(nodes) => self.exclude(nodes),
             Command::Moved { region } => self.tasks.forget_region(&region),
             Command::Begin { random } => {
@@ -134,7 +137,7 @@ impl Table {
                 self.import_events(chunk);
             }
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
-            Command::Budget(_) => {}
+            Command::Budget(_) | Command::Throttles(_) => {}
         }
         Outcome::Applied
     }

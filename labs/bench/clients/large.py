@@ -2,11 +2,14 @@
 
 backlog  A million tasks of 100 bytes wait, while a learner joins and a backup is made.
 results  200,000 tasks of 2 KB get results of 3 KB on three nodes, whose leader is killed once.
+mapping  `map` gives 300,000 items to `work` on three nodes. Memory and disks have to stay level.
 """
 
 import argparse
 import asyncio
 import json
+import multiprocessing
+import os
 import statistics
 import tempfile
 import time
@@ -110,11 +113,15 @@ async def work_through_failover(nodes: list[LoopbackNode], count: int) -> None:
     await workers
 
 
-def results(nodes: list[LoopbackNode], count: int) -> None:
+def found_mesh(nodes: list[LoopbackNode]) -> None:
     invitation = nodes[0].start("up", *nodes[0].options)["invitation"]
     for node in nodes[1:]:
         node.start("join", invitation, *node.options)
     await_voters(nodes[0], len(nodes))
+
+
+def results(nodes: list[LoopbackNode], count: int) -> None:
+    found_mesh(nodes)
     with sync.connect("author", data_dir=nodes[1].folder) as mesh:
         mesh.add_tasks(QUEUE, bodies(range(count), 2_000), batch="job")
     report("added", nodes)
@@ -132,15 +139,39 @@ def results(nodes: list[LoopbackNode], count: int) -> None:
         raise SystemExit(f"{wrong} results were wrong")
 
 
+def serve(folder: Path) -> None:
+    sync.connect("worker", data_dir=folder).work(QUEUE, result_of, concurrency=WORKERS_PER_NODE)
+
+
+def mapping(nodes: list[LoopbackNode], count: int) -> None:
+    found_mesh(nodes)
+    context = multiprocessing.get_context("spawn")
+    workers = [context.Process(target=serve, args=[it.folder], daemon=True) for it in nodes[1:]]
+    for worker in workers:
+        worker.start()
+    with sync.connect("author", data_dir=nodes[0].folder) as mesh:
+        pairs = zip(
+            mesh.map(QUEUE, bodies(range(count), 100)), bodies(range(count), 100), strict=True
+        )
+        for number, (result, body) in enumerate(pairs, 1):
+            if result != result_of(body):
+                raise SystemExit(f"result {number} is wrong")
+            if number % (count // 6) == 0:
+                report(f"{number} read", nodes, caller_mb=round(memory_mb(os.getpid(), "VmHWM")))
+    for worker in workers:
+        worker.terminate()
+        worker.join()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("binary", help="a release build of knhk-mesh")
-    parser.add_argument("--only", choices=["backlog", "results"])
+    parser.add_argument("--only", choices=["backlog", "results", "mapping"])
     parser.add_argument("--scale", type=float, default=1, help="a factor for the numbers of tasks")
     args = parser.parse_args()
-    for job, count in (backlog, 1_000_000), (results, 200_000):
+    for job, count in (backlog, 1_000_000), (results, 200_000), (mapping, 300_000):
         if args.only in (None, job.__name__):
             with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
                 nodes = [LoopbackNode(stack, args.binary, Path(name) / f"n{n}") for n in range(3)]

@@ -5,9 +5,21 @@ A duration is a number of seconds, a `timedelta`, or a text such as `"1h30m"`.
 """
 
 from . import models, sync
-from ._attempt import Attempt
+from ._attempt import Attempt, current_task
 from ._claim import Claim
-from ._errors import Done, Empty, Incomplete, Lost, MeshError, Missed, Taken
+from ._endings import GiveUp, NeedsInput, RetryLater
+from ._errors import (
+    Done,
+    Empty,
+    Incomplete,
+    Lost,
+    MeshError,
+    Missed,
+    Taken,
+    TaskFailed,
+    WaitTimeout,
+)
+from ._futures import Future
 from ._logs import LogWriter
 from ._mesh import Mesh, connect
 from ._queues import NewTask
@@ -19,16 +31,23 @@ __all__ = [
     "Claim",
     "Done",
     "Empty",
+    "Future",
+    "GiveUp",
     "Incomplete",
     "LogWriter",
     "Lost",
     "Mesh",
     "MeshError",
     "Missed",
+    "NeedsInput",
     "NewTask",
+    "RetryLater",
     "Taken",
+    "TaskFailed",
+    "WaitTimeout",
     "as_bytes",
     "connect",
+    "current_task",
     "models",
     "sync",
     "trace",

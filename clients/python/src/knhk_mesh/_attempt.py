@@ -6,20 +6,36 @@ lost only when the leader says so, or at its time limit.
 
 import asyncio
 import math
+import os
 import time
 import traceback
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
 
 from pydantic_core import to_json
 
-from . import _faults, _payloads
+from . import _faults, _payloads, _trace, _values
 from ._claim import FINAL, Claim
-from ._client import NEWER, PASSING, RETRY, STOPPING, TIMEOUT, Client, Json, escape, logger, ms
+from ._client import (
+    NEWER,
+    PASSING,
+    RETRY,
+    STOPPING,
+    TIMEOUT,
+    Client,
+    Json,
+    escape,
+    insist,
+    logger,
+    ms,
+)
+from ._endings import Ending, GiveUp
 from ._errors import Empty, Lost, MeshError
 from ._logs import LogWriter, Output
 from ._session import Session
-from .models import Data, as_bytes
+from .models import Data, Reply, as_bytes
 
 # How long one request waits for a task.
 WAIT = 60
@@ -36,6 +52,27 @@ MAX_REMEMBERED = 1_024
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
+_current: ContextVar["Attempt | None"] = ContextVar("attempt", default=None)
+
+
+def current_task() -> "Attempt":
+    """The task for which a function of `Mesh.work`, or a block of `Mesh.take`, runs."""
+    if (attempt := _current.get()) is None:
+        raise RuntimeError("this code runs for no task, or for a chunk of several")
+    return attempt
+
+
+@contextmanager
+def running(attempt: "Attempt | None") -> Iterator[None]:
+    """Makes `attempt` the current task, for a block that may end in another context."""
+    outer, outer_trace = _current.get(), _trace.of_task.get()
+    _current.set(attempt)
+    _trace.of_task.set(attempt.traceparent if attempt else None)
+    try:
+        yield
+    finally:
+        _current.set(outer)
+        _trace.of_task.set(outer_trace)
 
 
 class Attempt(Claim):
@@ -49,19 +86,34 @@ class Attempt(Claim):
     """Who has signed the task: the name of a node, or `agent@node`. None if it is unsigned."""
     traceparent: str | None
     """If the task belongs to a trace: the parent for the work on it."""
-    result: Data
+    result: Any
     """Set this. It becomes the result of the task at the end of the block."""
+    media_type: str | None
+    """That of the body, if `map` or `submit` has added the task."""
+    checkpoint: Any
+    """The last value that an attempt has saved, or None."""
+    replies: list[Reply]
+    """The questions of earlier attempts with their answers, the oldest first."""
 
     _promises_exclusion = False
+    _endings = (Ending,)
 
     def __init__(
         self,
         session: Session,
-        queue: str,
+        queue: str | Sequence[str],
         ttl: float,
         until_empty: bool,
         authors: Sequence[str] | None = None,
+        is_loop: bool = False,
     ) -> None:
+        self._queues = [queue] if isinstance(queue, str) else list(queue)
+        if not self._queues or any("," in name for name in self._queues[1:]):
+            raise MeshError("usage", f"{queue!r} is no list of queues", "pass 1 to 16 names")
+        queue = self._queues[0]
+        # The attempts of a worker loop end with its process, so it has an id of its own.
+        self._is_loop, self._worker = is_loop, session.process.worker - is_loop
+        self._ending_raised: Ending | None = None
         if isinstance(authors, str):
             raise TypeError(f"authors is a list, such as [{authors!r}]")
         if authors is not None and not (authors and all(authors)):
@@ -77,6 +129,16 @@ class Attempt(Claim):
         self._error: str | None = None
         self._output: Output | None = None
         self._is_taking = self._was_blocked = self._is_abandoned = self._has_warned = False
+
+    @property
+    def queue(self) -> str:
+        """The queue of the task."""
+        return self._queue
+
+    @property
+    def value(self) -> Any:  # noqa: ANN401
+        """The body as it was given to `map` or `submit`: a text, bytes or a JSON value."""
+        return _values.decode(self.body, self.media_type)
 
     @property
     def body_bytes(self) -> bytes:
@@ -124,14 +186,20 @@ class Attempt(Claim):
             raise Lost("lost", message, "take the next task") from None
 
     async def _request_task(self, client: Client, wait: float) -> Json:
-        path = f"attempts/{escape(self._queue)}"
+        first, *others = self._queues
+        path = f"attempts/{escape(first)}"
+        query: dict[str, Any] = {"authors": self._authors, "also": ",".join(others) or None}
+        if (others or self._is_loop) and await client.has_protocol(4):
+            query["ends_with"] = str(os.getpid()) if self._is_loop else None
+        elif others:
+            raise MeshError("usage", "this node gives a worker only one queue", NEWER)
         request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
         request["wait_ms"] = ms(wait)
         if not client.lacks_protocol_3:
             try:
-                body = to_json({**request, "worker": self._session.process.worker})
+                body = to_json({**request, "worker": self._worker})
                 waiting = max(wait, 1)
-                return await client.ask("POST", path, body, waiting=waiting, authors=self._authors)
+                return await client.ask("POST", path, body, waiting=waiting, **query)
             except MeshError as error:
                 if error.code != "usage" or client.is_closed or await client.has_protocol_3():
                     raise
@@ -152,21 +220,22 @@ class Attempt(Claim):
                 await asyncio.sleep(RETRY)
                 continue
             if paused := taken.get("paused"):
-                self._warn_of_pause(paused["failures"], paused["left_ms"] / 1000)
+                self._warn_of_pause(taken.get("queue", self._queue), paused)
             if rejected := taken.get("rejected"):
-                what = (rejected["id"], self._queue, rejected["reason"])
+                what = (rejected["id"], taken.get("queue", self._queue), rejected["reason"])
                 logger.warning("the task %s of %s is not run: %s", *what)
             is_over = (taken["empty"] and self._until_empty) or time.monotonic() >= end
             if taken["task"] or self._task or is_over:
                 return taken
 
-    def _warn_of_pause(self, failures: int, left: float) -> None:
-        key, now = (self._session.process.worker, self._queue), time.monotonic()
+    def _warn_of_pause(self, queue: str, paused: Json) -> None:
+        key, now, left = (self._worker, queue), time.monotonic(), paused["left_ms"] / 1000
         if now + left > _pauses.get(key, -math.inf) + 1:
             logger.warning(
-                "this worker pauses for %.0f s, because %d tasks of %s failed here in a row while "
-                "other workers succeed; `knhk-mesh task list %s` shows the errors",
-                *(math.ceil(left), failures, self._queue, self._queue),
+                "this worker pauses for %.0f s, because %d tasks of %s failed here in a row%s; "
+                "`knhk-mesh task list %s` shows the errors",
+                *(math.ceil(left), paused["failures"], queue),
+                *(" while other workers succeed" if paused.get("others_succeed") else "", queue),
             )
         if len(_pauses) >= MAX_REMEMBERED:
             _pauses.clear()
@@ -181,13 +250,17 @@ class Attempt(Claim):
             self._is_taking = False
             self._session.keeper.drop(self._guard_take)
         if taken["task"]:
-            self._adopt(taken["task"])
+            self._adopt(taken)
         elif self._task is None:
             if self._was_blocked:
                 await self._end()
             why = "waits or is held" if taken["empty"] else "is ready"
             why += " for this worker, which is paused" if taken.get("paused") else ""
-            raise Empty("empty", f"no task of {self._queue} {why}", "add tasks, or wait longer")
+            if questions := taken.get("questions"):
+                message = f"the tasks that are left in {questions[0]['queue']} need replies"
+                raise Empty("empty", message, "see `details['questions']`", questions=questions)
+            names = ", ".join(self._queues)
+            raise Empty("empty", f"no task of {names} {why}", "add tasks, or wait longer")
 
     async def _guard_take(self) -> None:
         """Runs on the keeper. A task may be granted while the event loop cannot read the answer."""
@@ -204,13 +277,17 @@ class Attempt(Claim):
                 elif not responded:
                     self._was_blocked = True
                     # With the same nonce, the node returns the task that it has granted.
-                    task = (await self._request_task(self._session.spare, 0))["task"]
-                    if task and self._is_taking:
-                        self._adopt(task)
+                    taken = await self._request_task(self._session.spare, 0)
+                    if taken["task"] and self._is_taking:
+                        self._adopt(taken)
 
-    def _adopt(self, task: Json) -> None:
+    def _adopt(self, taken: Json) -> None:
+        task = taken["task"]
         if self._task and self.fence >= task["fence"]:
             return
+        self.name = self._queue = taken.get("queue", self._queue)
+        self.media_type, self.checkpoint = task.get("body_type"), None
+        self.replies = [Reply.model_validate(it) for it in task.get("replies", ())]
         self.traceparent, self.author = task.get("traceparent"), task.get("author")
         self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
         self._renewed = (time.monotonic(), time.time())
@@ -224,6 +301,10 @@ class Attempt(Claim):
         while True:
             try:
                 self.body = await _payloads.load(self._client, self._task, "body") or ""
+                if (
+                    saved := await _payloads.load(self._client, self._task, "checkpoint")
+                ) is not None:
+                    self.checkpoint = _values.decode(saved, self._task.get("checkpoint_type"))
                 self._began = time.monotonic()
                 return
             except MeshError as error:
@@ -231,15 +312,46 @@ class Attempt(Claim):
                     raise
             await asyncio.sleep(RETRY)
 
+    def _context(self) -> AbstractContextManager[object]:
+        return running(self)
+
+    def _note_ending(self, ending: Exception) -> None:
+        assert isinstance(ending, Ending)
+        self._ending_raised = ending
+        if isinstance(ending, GiveUp):
+            self._log_traceback(ending)
+
+    async def _save(self, client: Client, value: object) -> None:
+        raw, media_type = _values.encode(value)
+        body = await _payloads.store(client, self._queue, "checkpoint", raw)
+        body |= {"fence": self.fence, "checkpoint_type": media_type}
+        await insist(client, "PUT", self._path.replace("tasks", "checkpoints", 1), to_json(body))
+        self.checkpoint = value
+
+    async def _completion(self, client: Client) -> dict[str, object]:
+        """The fields of the request that ends the attempt."""
+        if ending := self._ending_raised:
+            if ending.checkpoint is not None:
+                await self._save(client, ending.checkpoint)
+            return ending.fields()
+        fields: dict[str, object] = {"action": "finish"}
+        # Only a caller that sends a type expects one, and only its mesh is sure to know types.
+        if self.media_type:
+            raw, fields["result_type"] = _values.encode(self.result)
+        elif self._is_loop and self.result is not None:
+            raw, _ = _values.encode(self.result)
+        else:
+            raw = _payloads.to_bytes(self.result)
+        return fields | await _payloads.store(client, self._queue, "result", raw)
+
     async def _act(self, client: Client, action: str) -> None:
         asked = (time.monotonic(), time.time())
         body: dict[str, object] = {"action": action, "fence": self.fence, "ttl_ms": ms(self._ttl)}
         try:
             if action == "done":
                 if self._result is None:
-                    raw = _payloads.to_bytes(self.result)
-                    self._result = await _payloads.store(client, self._queue, "result", raw)
-                body |= self._result | {"action": "finish"}
+                    self._result = await self._completion(client)
+                body |= self._result
             elif action == "release" and self._error is not None:
                 error = self._error[-1000:].encode(errors="replace").decode()
                 body |= {"action": "fail", "error": error}
@@ -252,7 +364,8 @@ class Attempt(Claim):
             # A node without storage is not the fault of the task, which is released.
             is_fault = error.code in FINAL - {"quota_exceeded", "disk_full", "no_store"}
             if action == "done" and is_fault and not client.is_closed:
-                self._error = f"the result cannot be stored: {error.message}"
+                what = type(self._ending_raised).__name__ if self._ending_raised else "the result"
+                self._error = f"{what} cannot be stored: {error.message}"
             raise
         self._renewed = asked
 
@@ -268,8 +381,9 @@ class Attempt(Claim):
         if self._is_granted:
             await super()._release(client)
         else:
-            path = f"attempts/{escape(self._queue)}"
-            await client.ask("DELETE", path, patient=False, nonce=self._nonce)
+            for name in self._queues:
+                path = f"attempts/{escape(name)}"
+                await client.ask("DELETE", path, patient=False, nonce=self._nonce)
 
     def _note_failure(self, error: MeshError) -> None:
         if self._left() > 0:
@@ -284,9 +398,17 @@ class Attempt(Claim):
 
     def _fail(self, error: BaseException, text: str | None = None) -> None:
         self._error = self._error or text or _faults.describe(error)
+        self._log_traceback(error)
+
+    def _log_traceback(self, error: BaseException) -> None:
         if self._output is None:
             self._output = Output(self._queue, self.id, self.fence)
-        self.stderr.write("".join(traceback.format_exception(error)))
+        frames = error.__traceback__
+        while (
+            self._is_loop and frames and frames.tb_frame.f_globals.get("__package__") == __package__
+        ):
+            frames = frames.tb_next
+        self.stderr.write("".join(traceback.format_exception(type(error), error, frames)))
 
     async def _note_error(self, error: BaseException) -> None:
         if self._client.is_stopping or _faults.is_stop(error):

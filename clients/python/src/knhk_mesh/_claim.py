@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from typing import TypeVar
 
 from ._client import PASSING, RETRY, TIMEOUT, Client, escape, ms
@@ -35,6 +35,8 @@ class Claim:
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
     _promises_exclusion = True
+    # The exceptions that end the block as a result would.
+    _endings: tuple[type[Exception], ...] = ()
 
     def __init__(
         self, session: Session, name: str, ttl: float, done_for: int | None = None
@@ -171,6 +173,13 @@ class Claim:
     async def _prepare(self) -> None:
         """Runs between the grant and the block."""
 
+    def _context(self) -> AbstractContextManager[object]:
+        """Surrounds the block."""
+        return nullcontext()
+
+    def _note_ending(self, ending: Exception) -> None:
+        """Is called if the block has raised one of `_endings`."""
+
     async def _note_error(self, error: BaseException) -> None:
         """Is called if the block or its completion has raised `error`."""
 
@@ -183,7 +192,10 @@ class Claim:
             try:
                 self._owner = owner
                 await self._prepare()
-                yield self
+                with self._context():
+                    yield self
+            except self._endings as ending:
+                self._note_ending(ending)
             finally:
                 self._owner = None
             if not self._client.is_inherited:

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 from urllib.parse import quote
 
-from pydantic_core import from_json
+from pydantic_core import from_json, to_json
 
 from . import _trace
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
@@ -116,6 +116,8 @@ class Client:
         self._session = secrets.token_hex(12)
         self._writes = 0
         self._trace = _trace.of_process()
+        self.stalls: dict[str, tuple[float, str | None, object]] = {}
+        """For each queue: when a wait has last looked for a cause, that cause, and its task."""
         self.lost = asyncio.Event()
         """Is set when a connection ends."""
 
@@ -202,11 +204,14 @@ class Client:
 
     async def has_protocol_3(self) -> bool:
         """False if the node is of release 0.1.1, which lacks workers, logs and payloads."""
+        return await self.has_protocol(3)
+
+    async def has_protocol(self, version: int) -> bool:
         if not (self._connection and self._connection.is_open and self._connection.protocol):
             status = await self.ask("GET", "status")
             assert self._connection is not None
             self._connection.protocol = status.get("protocol", 1)
-        return self._connection.protocol >= 3
+        return self._connection.protocol >= version
 
     @property
     def address(self) -> Address:
@@ -256,15 +261,28 @@ class Client:
         permits = (self._long_poll_permits if waiting else self._permits) if patient else None
         return self._call(head, body, parse, None, repeat, waiting, patient, permits)
 
-    async def wait(self, path: str, **query: Json) -> Json:
+    async def wait(
+        self, path: str, body: dict[str, object] | None = None, /, **query: Json
+    ) -> Json:
         """Sends a long poll for tasks, which is repeated for the whole time to reconnect."""
         if self._open_waits >= MAX_WAITS:
             await asyncio.sleep(RETRY)
+            if body:
+                return await self.ask("POST", path, {**body, "wait_ms": 0})
             return await self.ask("GET", path, wait_ms=0, **query)
-        head = f"{self.head('GET', path, query)}\nprefer: wait={LONG_POLL}"
+        head = f"{self.head('POST' if body else 'GET', path, query)}\nprefer: wait={LONG_POLL}"
         self._open_waits += 1
         try:
-            return await self._call(head, b"", from_json, None, "always", LONG_POLL, True, None)
+            return await self._call(
+                head,
+                to_json(body) if body else b"",
+                from_json,
+                None,
+                "always",
+                LONG_POLL,
+                True,
+                None,
+            )
         finally:
             self._open_waits -= 1
 

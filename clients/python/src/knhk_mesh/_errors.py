@@ -49,6 +49,28 @@ class Missed(MeshError):
     """
 
 
+class TaskFailed(MeshError):
+    """A task has no result. `code` is `failed` or `cancelled`."""
+
+    @property
+    def id(self) -> str:
+        """The id of the task."""
+        return str(self.details["id"])
+
+    @property
+    def traceback(self) -> str:
+        """The end of the standard error of its last attempt, which has the remote traceback."""
+        return str(self.details.get("traceback", ""))
+
+    def __str__(self) -> str:
+        remote = f"\n\nAt the worker:\n{self.traceback.rstrip()}" if self.traceback else ""
+        return super().__str__() + remote
+
+
+class WaitTimeout(MeshError, TimeoutError):
+    """The `timeout` of a wait for tasks is over."""
+
+
 def parse_error(body: bytes) -> MeshError:
     try:
         fields = json.loads(body)["error"]

@@ -24,12 +24,13 @@ from contextlib import (
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from . import _files, _logs, _node, _process, _queues, _results
+from . import _files, _logs, _node, _process, _queues, _results, _stalls
 from ._attempt import Attempt
 from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
+from ._functions import Functions
 from ._inbox import Inbox, Removals, parse_letter
 from ._keeper import in_thread
 from ._paths import Reservation
@@ -149,7 +150,7 @@ def connect(
     return Connecting(open)
 
 
-class Mesh:
+class Mesh(Functions):
     """The mesh as one agent or node sees it, which `connect` returns.
 
     All methods raise `MeshError` if they fail.
@@ -421,15 +422,17 @@ class Mesh:
         limit: Duration = 1800,
         priority: int = 0,
         delay: Duration = 0,
+        weight: int = 1,
     ) -> str:
         """Adds a task, and returns its id.
 
         The task waits for `delay` seconds, and until the earlier tasks or batches in `after` are
-        done. A higher `priority` is taken first. Each of its `attempts` may take `limit` seconds.
+        done. A higher `priority` is taken first. Each of its `attempts` may take `limit` seconds,
+        and takes `weight` tokens of a `throttle`.
 
         Adding an id again changes nothing. If the body differs, the logger `knhk_mesh` warns.
         """
-        task = NewTask(body, id, after, attempts, limit, priority, delay)
+        task = NewTask(body, id, after, attempts, limit, priority, delay, weight)
         return await _queues.add_one(self._client, queue, task)
 
     async def add_tasks(
@@ -443,6 +446,7 @@ class Mesh:
         limit: Duration = 1800,
         priority: int = 0,
         delay: Duration = 0,
+        weight: int = 1,
     ) -> list[str]:
         """Adds many tasks in their order, much faster than one by one, and returns their ids.
 
@@ -454,7 +458,9 @@ class Mesh:
         """
         if isinstance(tasks, (str, bytes)):
             raise TypeError("tasks is a list; `add_task` takes a single one")
-        options = (None, after, attempts, limit, priority, delay)
+        if isinstance(tasks, Mapping):
+            raise TypeError("tasks is a mapping: pass its .values(), or NewTask(body, id) for each")
+        options = (None, after, attempts, limit, priority, delay, weight)
         each = (it if isinstance(it, NewTask) else NewTask(it, *options) for it in tasks)
         is_lazy = isinstance(tasks, Iterator) and batch is None
         named = each if batch is None else _queues.numbered(each, batch)
@@ -462,7 +468,7 @@ class Mesh:
 
     def take(
         self,
-        queue: str,
+        queue: str | Sequence[str],
         *,
         wait: Duration = math.inf,
         until_empty: bool = False,
@@ -474,6 +480,8 @@ class Mesh:
         An exception, `sys.exit` or an asyncio timeout fails the attempt, and is raised again.
         Ctrl-C, SIGTERM or a cancellation gives the task back. Raises `Empty` if no task is ready
         within `wait` seconds, or with `until_empty` as soon as none waits or is held.
+        `RetryLater`, `GiveUp` and `NeedsInput` end the block, and are not raised again. Of several
+        queues, the first one with a task is taken.
 
         If the program dies, the task is free after `ttl` seconds. The block raises `Lost` as in
         `claim`, but only if the task is cancelled, over its limit, or taken by another worker.
@@ -505,13 +513,15 @@ class Mesh:
         batch: str | None = None,
         as_finished: bool = False,
         after: str | None = None,
+        timeout: Duration | None = None,
     ) -> AbstractAsyncContextManager[AsyncIterator[FinishedTask]]:
         """Opens the finished tasks of a queue or a batch, until none is unfinished.
 
         They come in the order of their adding, or else `as_finished`, also through restarts and
         elections. At its end, the stream raises `Incomplete` if tasks were forgotten unread.
+        It raises `WaitTimeout` if the next one takes longer than `timeout`.
         """
-        return _results.follow(self._client, queue, batch, as_finished, after)
+        return _results.follow(self._client, queue, batch, as_finished, after, timeout)
 
     async def logs(self, queue: str, id: str, *, fence: int = 0) -> Log:
         """Returns the output of the last attempt, or of the one with a `fence` of `Task.history`."""
@@ -532,15 +542,21 @@ class Mesh:
         """Returns the queues."""
         return list(map(Queue.model_validate, await insist(self._client, "GET", "queues")))
 
-    async def wait_for_tasks(self, queue: str, *, batch: str | None = None) -> Queue:
+    async def wait_for_tasks(
+        self, queue: str, *, batch: str | None = None, timeout: Duration | None = None
+    ) -> Queue:
         """Waits until no task of a queue or a batch waits or is held, and returns its counts.
 
         Once the leaders have answered, it goes on while they are absent. If tasks vanish, it
-        raises the error `not_found`.
+        raises the error `not_found`, and after `timeout` it raises `WaitTimeout`.
         """
+        client = self._client
+        client.check_caller()
         if batch is None:
-            return await _queues.wait(self._client, queue)
-        return await _queues.wait_for_batch(self._client, queue, batch)
+            waiting = _queues.wait(client, queue)
+        else:
+            waiting = _queues.wait_for_batch(client, queue, batch)
+        return await _stalls.within(client, queue, timeout, waiting)
 
     async def retry_task(self, queue: str, id: str) -> None:
         """Gives a failed or cancelled task all its attempts again."""

@@ -56,12 +56,14 @@ async def store(client: Client, queue: str, field: str, raw: bytes) -> dict[str,
     else:
         # With this name, a late attempt cannot replace the result of another.
         name = f"tasks/{queue}/{field}-{hashlib.sha256(raw).hexdigest()[:32]}"
-        await _files.put(client, name, raw, DAYS[field] * 86_400_000)
+        await _files.put(client, name, raw, DAYS.get(field, DAYS["result"]) * 86_400_000)
     return {f"{field}_file": name}
 
 
 async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
-    head = client.head("PUT", f"payloads/{escape(queue)}", {"purpose": field})
+    head = client.head(
+        "PUT", f"payloads/{escape(queue)}", {"purpose": "body" if field == "body" else "result"}
+    )
     async with _files._request(client, head, f"Content-Length: {len(raw)}\r\n") as (reader, writer):
         # The node may refuse the upload before its end.
         answer = asyncio.ensure_future(_files._answer(reader))
@@ -79,7 +81,7 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
 
 
 async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT) -> Data | None:
-    data, name = task[field], task[f"{field}_file"]
+    data, name = task.get(field), task.get(f"{field}_file")
     if name is None:
         return decode(data)
     if stored := STORED.fullmatch(name):

@@ -34,7 +34,7 @@ class Process:
     """What all sessions of a process share. A forked child has a new one."""
 
     def __init__(self) -> None:
-        self.worker = secrets.randbelow(2**53 - 1) + 1
+        self.worker = secrets.randbelow(2**53 - 2) + 2
         self.is_signalled = False
         self.sessions: set[Holder] = set()
         self._keeper: Keeper | None = None

@@ -52,6 +52,9 @@ class NewTask:
     limit: Duration = 1800
     priority: int = 0
     delay: Duration = 0
+    weight: int = 1
+    media_type: str | None = None
+    """Tells a worker how to decode the body, as in `application/json`."""
 
 
 async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
@@ -65,12 +68,16 @@ async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
         fields["priority"] = task.priority
     if task.delay:
         fields["delay_ms"] = ms(task.delay)
+    if task.weight != 1:
+        fields["weight"] = task.weight
+    if task.media_type:
+        fields["body_type"] = task.media_type
     if (task.priority or task.delay) and not await client.has_protocol_3():
         raise MeshError("usage", "this node knows no priorities and delays", NEWER)
     return fields
 
 
-async def _all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
+async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
     """Uploads several long bodies at a time, because each waits for the disks."""
     found: dict[int, Fields] = {}
     rest = enumerate(tasks)
@@ -94,7 +101,7 @@ async def _in_parallel(work: Callable[[], Coroutine[None, None, None]], count: i
             one.cancel()
 
 
-def _parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
+def parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
     """Splits tasks into requests that a node takes."""
     part: list[Fields] = []
     size = 0
@@ -111,6 +118,16 @@ def _parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
 async def _post(client: Client, queue: str, tasks: list[Fields], **options: object) -> Json:
     body = to_json({"tasks": tasks, **options})
     return await insist(client, "POST", f"queues/{escape(queue)}", body)
+
+
+async def add_part(client: Client, queue: str, part: list[Fields]) -> list[str]:
+    added = await _post(client, queue, part)
+    _refuse(queue, [one["id"] for one in added if one.get("differs")])
+    return [one["id"] for one in added]
+
+
+async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) -> None:
+    await insist(client, "POST", f"withdrawals/{escape(queue)}", {"ids": ids, "forget": forget})
 
 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
@@ -154,13 +171,11 @@ async def add_many(
     ids: list[str] = []
     try:
         for group in _groups(tasks, is_lazy):
-            parts = list(_parts(await _all_fields(client, queue, group)))
+            split = list(parts(await all_fields(client, queue, group)))
             if any(task.id is not None for task in group):
-                await _refuse_conflicts(client, queue, group, parts)
-            for part in parts:
-                added = await _post(client, queue, part)
-                _refuse(queue, [one["id"] for one in added if one.get("differs")])
-                ids.extend(one["id"] for one in added)
+                await _refuse_conflicts(client, queue, group, split)
+            for part in split:
+                ids += await add_part(client, queue, part)
     except MeshError as error:
         error.details["added"] = ids
         raise
@@ -208,16 +223,16 @@ async def _get(client: Client, queue: str, id: str) -> Json:
     return await insist(client, "GET", f"tasks/{escape(queue)}/{escape(id)}")
 
 
-async def _page(client: Client, queue: str, state: str | None, after: int) -> Json:
+async def page(client: Client, queue: str, state: str | None, after: int) -> Json:
     return await insist(client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
 
 
 async def _list(client: Client, queue: str, state: str | None = None) -> list[Json]:
     found: list[Json] = []
     while True:
-        page = await _page(client, queue, state, found[-1]["number"] if found else 0)
-        found += page
-        if len(page) < PAGE:
+        some = await page(client, queue, state, found[-1]["number"] if found else 0)
+        found += some
+        if len(some) < PAGE:
             return found
 
 
@@ -364,9 +379,9 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
             continue
         # Only the page of the first open task is polled.
         while open:
-            page = await outlast(partial(_page, client, queue, None, min(open) - 1))
-            states = {it["id"]: it["state"] for it in page}
-            last = page[-1]["number"] if len(page) == PAGE else max(open)
+            some = await outlast(partial(page, client, queue, None, min(open) - 1))
+            states = {it["id"]: it["state"] for it in some}
+            last = some[-1]["number"] if len(some) == PAGE else max(open)
             unseen |= {id for number, id in open.items() if number <= last and id not in states}
             open = {n: id for n, id in open.items() if n > last or states.get(id) in STATES[:2]}
             if open and min(open) <= last:

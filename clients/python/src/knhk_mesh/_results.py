@@ -4,18 +4,24 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from . import _payloads
+from . import _payloads, _stalls
 from ._client import Client, Json, escape, insist, logger
 from ._errors import Incomplete, MeshError
 from ._queues import STATES, result_page
+from ._time import Duration
 from .models import FinishedTask
 
 
 @asynccontextmanager
 async def follow(
-    client: Client, queue: str, batch: str | None, as_finished: bool, after: str | None
+    client: Client,
+    queue: str,
+    batch: str | None,
+    as_finished: bool,
+    after: str | None,
+    timeout: Duration | None,
 ) -> AsyncIterator[AsyncIterator[FinishedTask]]:
-    follower = Follower(client, queue, batch, as_finished, after)
+    follower = Follower(client, queue, batch, as_finished, after, timeout)
     await follower.start()
     yield follower
 
@@ -24,8 +30,15 @@ class Follower(AsyncIterator[FinishedTask]):
     """Reads until no task is unfinished. It goes on after an error or a cancellation."""
 
     def __init__(
-        self, client: Client, queue: str, batch: str | None, as_finished: bool, after: str | None
+        self,
+        client: Client,
+        queue: str,
+        batch: str | None,
+        as_finished: bool,
+        after: str | None,
+        timeout: Duration | None,
     ) -> None:
+        self._timeout = timeout
         self._client, self._queue, self._batch = client, queue, batch
         self._query: Json = {"batch": batch, "as_finished": as_finished, "after": after}
         self._is_resumed = after is not None
@@ -43,12 +56,16 @@ class Follower(AsyncIterator[FinishedTask]):
         self._found.extend(page["results"])
         self._last = page["queue"] if page["last"] else None
 
-    async def __anext__(self) -> FinishedTask:
-        while not self._found:
-            if self._last:
-                self._check_complete(self._last)
-                raise StopAsyncIteration
+    async def _wait(self) -> None:
+        while not (self._found or self._last):
             self._add(await result_page(self._client, self._queue, **self._query))
+
+    async def __anext__(self) -> FinishedTask:
+        if not (self._found or self._last):
+            await _stalls.within(self._client, self._queue, self._timeout, self._wait())
+        if not self._found:
+            self._check_complete(self._last)
+            raise StopAsyncIteration
         found = self._found[0]
         task = FinishedTask.model_validate({**found["task"], "cursor": found["cursor"]})
         task.result = await _payloads.load(self._client, found["task"], "result")

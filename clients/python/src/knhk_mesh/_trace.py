@@ -9,6 +9,8 @@ from contextvars import ContextVar
 
 _FORM = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-[!-~]{0,200})?")
 _PARENT: ContextVar[str | None] = ContextVar("traceparent", default=None)
+# The trace of the task that this code works on.
+of_task: ContextVar[str | None] = ContextVar("traceparent_of_task", default=None)
 
 
 @contextmanager
@@ -33,10 +35,10 @@ def of_process() -> str | None:
 
 
 def current() -> str | None:
-    """That of `trace`, or else the current span of OpenTelemetry if the program has imported it."""
+    """That of `trace`, or else the current span of OpenTelemetry, or else that of the task."""
     parent = _PARENT.get()
     if parent is None and (api := sys.modules.get("opentelemetry.trace")):
         span = api.get_current_span().get_span_context()
         if span.is_valid:
             return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"
-    return parent
+    return parent or of_task.get()

@@ -128,6 +128,15 @@ class PastAttempt(BaseModel):
     error: str | None = None
 
 
+class Reply(BaseModel):
+    """A question of a task, and its answer."""
+
+    number: int
+    question: str
+    text: str
+    by: str
+
+
 class Task(BaseModel):
     """A task. In a list, a long body is None, and `body_file` names the file that has it."""
 
@@ -162,6 +171,18 @@ class Task(BaseModel):
     result_hash: str | None = None
     rejected: str | None = None
     """`task` or `result`, if that is not genuine. It is left out then, and `error` says why."""
+    body_type: str | None = None
+    """The media type of the body, if it has one."""
+    result_type: str | None = None
+    weight: int = 1
+    waits_for: str | None = None
+    """`delay`, `retry`, `input` or `throttle`; None if it waits for a worker or a dependency."""
+    question: str | None = None
+    """What its last attempt has asked, until that has a reply."""
+    replies: list[Reply] = []
+    checkpoint: Data | None = None
+    checkpoint_file: str | None = None
+    checkpoint_type: str | None = None
 
     @property
     def body_bytes(self) -> bytes | None:
@@ -253,6 +274,21 @@ class Worker(BaseModel):
     paused_ms: int | None = None
 
 
+class Throttle(BaseModel):
+    """The limits of a queue, for all its workers together."""
+
+    rate: str | None
+    burst: int | None
+    concurrency: int | None
+
+
+class Hold(BaseModel):
+    """A worker has told the whole queue to retry later."""
+
+    worker: str
+    left_ms: int
+
+
 class Queue(BaseModel):
     """A queue, and how many of its tasks are in each state. The `ready` ones also wait."""
 
@@ -267,6 +303,10 @@ class Queue(BaseModel):
     """Finished tasks that were dropped for age or room since the queue was last cleared."""
     epoch: int = 0
     """Rises with each recovery of the leaders."""
+    questions: int = 0
+    """How many of the tasks that wait need a reply."""
+    throttle: Throttle | None = None
+    hold: Hold | None = None
 
 
 class Agent(BaseModel):

@@ -7,19 +7,22 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
+from concurrent import futures
 from contextlib import AbstractAsyncContextManager as AsyncContext
 from contextlib import AbstractContextManager as Context
 from contextlib import ExitStack, contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
-from . import _mesh, _process
+from . import _futures, _map, _mesh, _process
+from ._attempt import Attempt, running
 from ._client import FORKED, UNPICKLABLE
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
+from ._time import Duration
 
-__all__ = ["Mesh", "connect"]
+__all__ = ["Future", "Mesh", "connect"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,15 +62,20 @@ class _Loop:
             if self._may_wait:
                 self._thread.join(_process.STOP_TIMEOUT)
 
-    def call(self, function: Callable[[], Awaitable[T]]) -> T:
+    def start(self, function: Callable[[], Awaitable[T]]) -> futures.Future[T]:
         async def run() -> T:
             return await function()
 
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("an async function cannot use this mesh: connect with asyncio")
         if os.getpid() != self._process:
             raise RuntimeError(FORKED)
         if self._is_closed or sys.is_finalizing():
             raise RuntimeError("the mesh is used after the end of its `with` block, or `close`")
-        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        return asyncio.run_coroutine_threadsafe(run(), self._loop)
+
+    def call(self, function: Callable[[], Awaitable[T]]) -> T:
+        future = self.start(function)
         try:
             return future.result()
         finally:
@@ -138,6 +146,88 @@ def _stream(
     return contextmanager(stream)
 
 
+def _take(
+    method: Callable[Concatenate[_Async, P], AsyncContext[Attempt]],
+) -> Callable[Concatenate["Mesh", P], Context[Attempt]]:
+    @wraps(method)
+    def take(self: "Mesh", /, *args: P.args, **kwargs: P.kwargs) -> Context[Attempt]:
+        return _as_current(self._loop.enter(method(self._mesh, *args, **kwargs)))
+
+    return take
+
+
+@contextmanager
+def _as_current(block: Context[Attempt]) -> Iterator[Attempt]:
+    with block as attempt, running(attempt):
+        yield attempt
+
+
+def _work(
+    method: Callable[Concatenate[_Async, P], Awaitable[int]],
+) -> Callable[Concatenate["Mesh", P], int]:
+    @wraps(method)
+    def work(self: "Mesh", /, *args: Any, **kwargs: Any) -> int:
+        worker = self._mesh._worker(*args, **kwargs)
+        # The calling thread runs the function too, so one that is bound to it works.
+        ended = self._loop.start(lambda: worker.run(lent_threads=1))
+        ended.add_done_callback(lambda _: worker.threads.stop())
+        try:
+            worker.threads.serve()
+            return ended.result()
+        finally:
+            ended.cancel()
+
+    return work
+
+
+def _map_method(
+    method: Callable[Concatenate[_Async, P], object],
+) -> Callable[Concatenate["Mesh", P], Generator[Any, None, None]]:
+    def results(
+        loop: _Loop, mapper: _map.Mapper, items: Iterable[Any]
+    ) -> Generator[Any, None, None]:
+        woken = threading.Event()
+        try:
+            loop.call(lambda: mapper.start(woken.set))
+            timed_out = partial(loop.call, mapper.timed_out)
+            yield from _map.blocking_results(mapper, items, woken, timed_out)
+        finally:
+            loop.finish(mapper.close)
+
+    @wraps(method)
+    def map(self: "Mesh", /, queue: str, items: Iterable[Any], **options: Any) -> Any:
+        return results(self._loop, self._mesh._mapper(queue, items, **options), iter(items))
+
+    return map  # type: ignore[return-value]
+
+
+class Future:
+    """A task that `Mesh.submit` has added. It stays in its queue like any other."""
+
+    def __init__(self, loop: _Loop, future: _futures.Future) -> None:
+        self.queue = future.queue
+        self.id = future.id
+        self._loop, self._future = loop, future
+
+    def result(self, timeout: Duration | None = None) -> Any:
+        """Waits for the result, or raises `TaskFailed`. After `WaitTimeout`, the task goes on."""
+        return self._loop.call(lambda: self._future.result(timeout))
+
+    def cancel(self) -> None:
+        """Cancels the task, unless it is finished."""
+        self._loop.call(self._future.cancel)
+
+
+def _submit(
+    method: Callable[Concatenate[_Async, P], Awaitable[_futures.Future]],
+) -> Callable[Concatenate["Mesh", P], Future]:
+    @wraps(method)
+    def submit(self: "Mesh", /, *args: P.args, **kwargs: P.kwargs) -> Future:
+        return Future(self._loop, self._loop.call(lambda: method(self._mesh, *args, **kwargs)))
+
+    return submit
+
+
 class Mesh:
     """Has the methods of `knhk_mesh.Mesh`, without `async` and `await`."""
 
@@ -192,7 +282,13 @@ class Mesh:
     reserve = _block(_Async.reserve)
     add_task = _call(_Async.add_task)
     add_tasks = _call(_Async.add_tasks)
-    take = _block(_Async.take)
+    take = _take(_Async.take)
+    work = _work(_Async.work)
+    map = _map_method(_Async.map)
+    submit = _submit(_Async.submit)
+    save_checkpoint = _call(_Async.save_checkpoint)
+    reply_to_task = _call(_Async.reply_to_task)
+    throttle = _call(_Async.throttle)
     task = _call(_Async.task)
     tasks = _call(_Async.tasks)
     results = _call(_Async.results)

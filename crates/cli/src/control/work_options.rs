@@ -45,10 +45,17 @@ pub(crate) struct WorkOptions {
     /// The exit codes with which a task is done, such as 0,1
     #[arg(long, value_name = "CODES", value_delimiter = ',', default_value = "0")]
     pub(crate) ok_exit: Vec<u8>,
+    /// The exit codes with which a task is tried again later, without losing an attempt, such as 75.
+    /// With a line `Retry-After: SECONDS` on standard error, the whole queue waits that long
+    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    pub(crate) retry_exit: Vec<u8>,
+    /// The exit codes with which a task fails at once, such as 65
+    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    pub(crate) fail_exit: Vec<u8>,
     /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish
     #[arg(long, value_name = "D", value_parser = duration)]
     pub(crate) drain: Option<Duration>,
-    /// How long others have to wait if the worker dies, from 1s to 24h
+    /// How long others have to wait if this machine dies or is cut off, from 1s to 24h
     #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
     pub(crate) ttl: Duration,
     /// Work as this agent, which is attached meanwhile [default: the node itself]
@@ -75,6 +82,8 @@ impl WorkOptions {
             jobs,
             replace,
             ok_exit,
+            retry_exit,
+            fail_exit,
             drain,
             ttl,
             as_agent,
@@ -86,6 +95,8 @@ impl WorkOptions {
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
         all.push(format!("--ttl={}ms", millis(*ttl)));
+        all.extend(retry_exit.iter().map(|code| format!("--retry-exit={code}")));
+        all.extend(fail_exit.iter().map(|code| format!("--fail-exit={code}")));
         all.extend(replace.iter().map(|text| format!("--replace={text}")));
         all.extend(drain.map(|time| format!("--drain={}ms", millis(time))));
         all.extend(as_agent.iter().map(|name| format!("--as={name}")));
@@ -126,6 +137,13 @@ impl WorkOptions {
     /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body
     /// into a shell script, or if `-I` seems to be missing.
     pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
+        let lists = [&self.ok_exit, &self.retry_exit, &self.fail_exit];
+        let is_ambiguous = |code: &u8| lists.iter().filter(|list| list.contains(code)).count() > 1;
+        if let Some(code) = lists.into_iter().flatten().find(|code| is_ambiguous(code)) {
+            let message = format!("the exit code {code} has two meanings");
+            let help = "give it to only one of --ok-exit, --retry-exit and --fail-exit";
+            return Err(Failure::new(Code::Usage, &message, help));
+        }
         if self.client().is_none() && command.is_empty() {
             return Err(Failure::new(Code::Usage, &"there is no command", "name it after --"));
         } else if self.client().is_some() && self.replace.is_some() {

@@ -10,8 +10,9 @@ use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{
-    ActOnTask, AddTasks, GetAuthor, GiveBackTask, ListTasks, TakeTask,
+    ActOnTask, AddTasks, GetAuthor, GetTask, GiveBackTask, ListTasks, ReplyToTask, TakeTask,
 };
+use knhk_mesh_gateway::progress::NewReply;
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
 
@@ -146,6 +147,15 @@ pub(crate) async fn ids_of_authors(
     Ok(Some(ids.join(",")))
 }
 
+/// Answers the question that a task has now.
+pub(crate) async fn reply(link: &Link, path: &str, text: String) -> Result<(), Failure> {
+    let mut reply = NewReply::default();
+    // With the fence, a repetition answers no later question.
+    reply.fence = Some(link.call_retrying(GetTask::new(path)).await?.fence);
+    reply.text = text;
+    link.call_retrying(ReplyToTask::new(path, reply)).await
+}
+
 /// One take of a task from `queue`, and then the attempt at that task. The nonce identifies it.
 #[derive(Clone)]
 pub(crate) struct Worker {
@@ -157,6 +167,10 @@ pub(crate) struct Worker {
     pub(crate) ttl: Duration,
     /// From [`ids_of_authors`]: it takes only tasks that one of these has signed.
     pub(crate) authors: Option<String>,
+    /// The queues from which it takes if `queue` has no task, until it has taken one.
+    pub(crate) also: Vec<String>,
+    /// The processes with whose end the attempt is lost, separated by commas.
+    pub(crate) ends_with: Option<String>,
 }
 
 impl Worker {
@@ -168,6 +182,8 @@ impl Worker {
             id: *WORKER_ID,
             ttl,
             authors: None,
+            also: Vec::new(),
+            ends_with: None,
         }
     }
 
@@ -179,7 +195,20 @@ impl Worker {
         let link = self.link.with_extra_timeout(wait);
         let mut with_id = taking;
         with_id.worker = self.id;
-        match link.call(TakeTask::new(&self.queue, with_id).authors(self.authors.clone())).await {
+        let mut take = TakeTask::new(&self.queue, with_id).authors(self.authors.clone());
+        take.also = (!self.also.is_empty()).then(|| self.also.join(","));
+        let mut taken = link.call(take.clone().ends_with(self.ends_with.clone())).await;
+        if self.ends_with.is_some() && taken.as_ref().is_err_and(|why| why.is(Code::Usage)) {
+            // A node of an older release refuses the parameter.
+            taken = link.call(take).await;
+        }
+        match taken {
+            Err(why)
+                if why.is(Code::Usage) && !self.also.is_empty() && why.message.contains("also") =>
+            {
+                let message = "the node runs an older release, which gives a worker one queue";
+                Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
+            }
             Err(why) if is_unknown_field(&why, "worker") && self.authors.is_some() => {
                 let message = "the node runs an older release, which cannot check authors";
                 Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
@@ -193,7 +222,9 @@ impl Worker {
 
     /// Frees what this worker has taken. If that fails, the attempt expires.
     pub(crate) async fn give_back(&self) {
-        let _ = self.link.call_retrying(GiveBackTask::new(&self.queue).nonce(self.nonce)).await;
+        for queue in [&self.queue].into_iter().chain(&self.also) {
+            let _ = self.link.call_retrying(GiveBackTask::new(queue).nonce(self.nonce)).await;
+        }
     }
 
     pub(crate) fn request(&self, id: &str, act: TaskAct) -> ActOnTask {

@@ -17,6 +17,8 @@ pub(super) enum Needs {
     Own,
     /// A right with this verb.
     Right(Verb),
+    /// The right to manage a queue, or to add to one.
+    Reply,
     /// The right to claim some path.
     Path,
 }
@@ -42,6 +44,7 @@ impl Needs {
         match self {
             Needs::Look | Needs::Own => true,
             Needs::Right(verb) => rights.allows_any(verb),
+            Needs::Reply => rights.allows_any(Verb::Manage) || rights.allows_any(Verb::Add),
             Needs::Path => rights.allows(Verb::Claim, "path:") || rights.iter().any(is_path),
         }
     }

@@ -23,6 +23,7 @@ mod restarts;
 mod secrets;
 mod session;
 mod stdio;
+mod task_control;
 mod tasks;
 mod tool;
 mod topics;
@@ -148,7 +149,8 @@ pub(crate) fn run(mut options: Mcp) -> Result<(), Failure> {
 async fn serve(options: Mcp, rights: Rights, stop: impl Future<Output = ()>) -> io::Result<()> {
     let stdio::Stdio { stream, input, mut output } = stdio::open()?;
     let tools = [agents::tools, mail::tools, topics::tools, claims::tools, notes::tools];
-    let tools = tools.into_iter().chain([tasks::tools, paths::tools, files::tools]);
+    let tools =
+        tools.into_iter().chain([tasks::tools, task_control::tools, paths::tools, files::tools]);
     let tools = tools.flat_map(|family| family());
     let tools = tools.map(|tool| tool.waiting_at_most(options.max_wait)).collect();
     let conversations = Conversations::new(options, rights, input);

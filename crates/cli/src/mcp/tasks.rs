@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
-use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks, SaveCheckpoint};
+use knhk_mesh_gateway::progress::{NewCheckpoint, Reply};
 use knhk_mesh_gateway::queues::NewTask;
 use knhk_mesh_gateway::tasks::{Taken, Task, TaskAct, TaskVerb};
 use parking_lot::Mutex;
@@ -86,6 +87,8 @@ struct Wanted {
     /// Higher ones are taken first.
     #[serde(default)]
     priority: i32,
+    /// Its cost in a throttle.
+    weight: Option<u32>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -116,6 +119,42 @@ struct Finish {
     /// Only if you could not do it: why.
     #[serde(default)]
     error: String,
+    /// With error: do not try it again.
+    #[serde(default)]
+    give_up: bool,
+    /// Try it again after this time, at no cost.
+    retry_seconds: Option<u32>,
+    /// With retry_seconds: the whole queue waits.
+    #[serde(default)]
+    hold_queue: bool,
+    /// Wait for a person to answer this.
+    #[serde(default)]
+    question: String,
+    /// Notes for the next attempt. Given alone, you keep the task.
+    #[serde(default)]
+    checkpoint: String,
+}
+
+impl Finish {
+    /// How the attempt ends, and the word for that in the answer; `None` if it goes on.
+    fn verb(&self) -> Result<Option<(TaskVerb, &'static str)>, Failure> {
+        let (asks, has_error) = (!self.question.is_empty(), !self.error.is_empty());
+        let postpones = self.retry_seconds.is_some() || self.hold_queue;
+        let ends = [asks, postpones, self.give_up].into_iter().filter(|it| *it).count();
+        if ends > 1 || (ends == 1 && !self.result.is_empty()) {
+            let message = "result, give_up, retry_seconds and question exclude each other";
+            return Err(Failure::new(Code::Usage, &message, "give one of them"));
+        }
+        Ok(Some(match () {
+            () if asks => (TaskVerb::NeedsInput, "waits_for_reply"),
+            () if postpones => (TaskVerb::RetryLater, "postponed"),
+            () if self.give_up => (TaskVerb::GiveUp, "failed"),
+            // Only the attempt has failed. The task waits again if it has attempts left.
+            () if has_error => (TaskVerb::Fail, "attempt_failed"),
+            () if self.result.is_empty() && !self.checkpoint.is_empty() => return Ok(None),
+            () => (TaskVerb::Finish, "done"),
+        }))
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -149,14 +188,14 @@ struct Attempt {
 
 async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes }: Add) -> Answer {
     let mut all = Vec::new();
-    for Wanted { text, id, after, priority } in tasks {
+    for Wanted { text, id, after, priority, weight } in tasks {
         let mut task = NewTask::default();
         let stored = payloads::store(&session.link, &queue, Purpose::Body, text.into_bytes());
         (task.body, task.body_file) = stored.await?;
         task.id = Some(id).filter(|id| !id.is_empty());
         task.after = after;
         task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
-        task.priority = priority;
+        (task.priority, task.weight) = (priority, weight);
         all.push(task);
     }
     if all.len() > 1
@@ -263,8 +302,12 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
     } else if let Some(paused) = taken.paused {
         answer["paused"] = json!(paused);
         answer["help"] = "You are paused, because your last tasks failed and those of other \
-            workers did not. Tell your user, or mend the cause and call again later."
+                          workers did not. Tell your user, or mend the cause and call again later."
             .into();
+    } else if !taken.questions.is_empty() {
+        answer["untrusted"] = json!({ "questions": taken.questions });
+        answer["warning"] = WARNING.into();
+        answer["help"] = "The other tasks wait for replies. Tell your user the questions.".into();
     } else if !taken.empty && !session.tasks.held(|other| other == owner).is_empty() {
         answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
     } else if !taken.empty {
@@ -279,29 +322,46 @@ fn author(task: &Task) -> &str {
 }
 
 async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
-    let Finish { queue, id, result, error } = finish;
+    let verb = finish.verb()?;
+    let Finish {
+        queue, id, result, error, retry_seconds, hold_queue, question, checkpoint, ..
+    } = finish;
     let name = format!("{queue}/{id}");
     let held = session.tasks.0.lock().get(&name).map(|held| (held.worker.clone(), held.fence));
     let Some((worker, fence)) = held else {
         let message = format!("you do not hold the task {name:?}");
         return Err(Failure::new(Code::NotFound, &message, "whoami lists your tasks"));
     };
-    let has_failed = !error.is_empty();
-    let mut act = TaskAct::new(if has_failed { TaskVerb::Fail } else { TaskVerb::Finish }, fence);
-    if has_failed {
-        act.error = Some(error);
-    } else {
+    let link = session.link.with_extra_timeout(Duration::from_secs(15));
+    if !checkpoint.is_empty() && !matches!(verb, Some((TaskVerb::Finish, _))) {
+        let mut saved = NewCheckpoint::default();
+        let stored =
+            payloads::store(&session.link, &queue, Purpose::Result, checkpoint.into_bytes());
+        (saved.checkpoint, saved.checkpoint_file) = stored.await?;
+        saved.fence = fence;
+        match link.call_retrying(SaveCheckpoint::new(&name, saved)).await {
+            // The end of the attempt is refused too, and forgets it.
+            Err(why) if verb.is_some() && why.is_any(&[Code::Lost, Code::NotFound]) => {}
+            saved => saved?,
+        }
+    }
+    let Some((verb, word)) = verb else {
+        return Ok(json!({ "saved": true, "help": "You still hold the task." }));
+    };
+    let mut act = TaskAct::new(verb, fence);
+    act.error = Some(error).filter(|error| !error.is_empty());
+    act.question = Some(question).filter(|question| !question.is_empty());
+    (act.delay_ms, act.hold_queue) = (retry_seconds.map(|it| u64::from(it) * 1_000), hold_queue);
+    if verb == TaskVerb::Finish {
         let stored = payloads::store(&session.link, &queue, Purpose::Result, result.into_bytes());
         (act.result, act.result_file) = stored.await?;
     }
-    let link = session.link.with_extra_timeout(Duration::from_secs(15));
     let ended = link.call_retrying(worker.request(&id, act)).await;
     // After any other error, the agent still has the task, and can repeat the call.
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
         session.tasks.0.lock().retain(|_, held| held.fence != fence);
     }
-    // Only the attempt has failed. The task waits again if it has attempts left.
-    ended.map(|()| json!({ if has_failed { "attempt_failed" } else { "done" }: true }))
+    ended.map(|()| json!({ word: true }))
 }
 
 /// The texts of a task. A file that is too long for an answer is only named.
@@ -327,12 +387,23 @@ fn texts(task: &Task, max_chars: usize) -> Json {
         None => json!(text),
     };
     let of_data = |data: &Data| if let Data::Text(text) = data { cut(text) } else { json!(data) };
+    let reply =
+        |it: &Reply| json!({ "question": cut(&it.question), "reply": cut(&it.text), "by": it.by });
     let all = [
         ("text", task.body.as_ref().map(of_data)),
         ("text_file", task.body_file.as_deref().map(Json::from)),
         ("result", task.result.as_ref().map(of_data)),
         ("result_file", task.result_file.as_deref().map(Json::from)),
         ("last_error", task.error.as_deref().map(cut)),
+        ("question", task.question.as_deref().map(cut)),
+        ("checkpoint", task.checkpoint.as_ref().map(of_data)),
+        ("checkpoint_file", task.checkpoint_file.as_deref().map(Json::from)),
+        (
+            "replies",
+            Some(&task.replies)
+                .filter(|all| !all.is_empty())
+                .map(|all| all.iter().map(reply).collect()),
+        ),
     ];
     all.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
@@ -349,6 +420,9 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         let mut shown = json!({ "id": id, "state": state, "author": author(task), "by": holder });
         if state == "done" && task.result_signed_by.is_none() {
             shown["result_unsigned"] = true.into();
+        }
+        if let Some(what) = &task.waits_for {
+            shown["waits_for"] = json!(what);
         }
         shown["untrusted"] = untrusted;
         shown

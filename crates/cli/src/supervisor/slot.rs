@@ -30,6 +30,14 @@ struct Supervisor {
 }
 
 impl Slot {
+    /// The process that supervises the next command, and leads its session. It is started if need be.
+    pub(crate) async fn session(&mut self) -> Option<Pid> {
+        if self.0.is_none() {
+            self.0 = Supervisor::start().await.ok();
+        }
+        self.0.as_ref().map(|supervisor| supervisor.pid)
+    }
+
     /// Runs a command with `input` on its standard input, and passes what it prints to `output`.
     /// The command is ended when `stop` completes, and what it prints until then is passed on too.
     pub(crate) async fn run(

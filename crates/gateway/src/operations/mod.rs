@@ -5,6 +5,7 @@
 
 pub mod admission;
 pub mod agents;
+mod attempts;
 pub mod backup;
 pub mod budget;
 pub mod changes;
@@ -27,12 +28,14 @@ mod openapi;
 pub(crate) mod paths;
 pub mod peers;
 mod picture;
+pub mod progress;
 pub mod questions;
 pub mod queues;
 pub mod reservations;
 pub mod results;
 pub mod status;
 pub mod tasks;
+pub mod throttles;
 pub mod tokens;
 pub mod topics;
 pub mod topology;
@@ -70,10 +73,13 @@ table! {
     merge: MergeUnmerged;
     reservations: ActOnPaths;
     queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;
-    tasks: ListTasks, GetTask, ActOnTask, TakeTask, GiveBackTask;
+    tasks: ListTasks, GetTask, ActOnTask;
+    attempts: TakeTask, GiveBackTask;
+    progress: SaveCheckpoint, ReplyToTask;
+    throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;
-    results: ListResults;
+    results: ListResults, WaitInOrder, WithdrawTasks;
     waits: WaitForQueue, WaitForTask, WaitForLog;
     budget: GetBudget, SetBudget;
     workers: ListWorkers;

@@ -1,17 +1,20 @@
 //! `/v1/queues`: adding tasks, and the queues as a whole.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use knhk_mesh::Verb;
-use knhk_mesh::tasks::{self, Counts, Purpose};
+use knhk_mesh::tasks::{self, Counts, Obstacles, Purpose};
+use knhk_mesh::{Mesh, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::files::{failed, receive};
 use super::tasks::{
-    ID, LEADER_ERRORS, PAYLOAD_ERRORS, Task, describe, is_default, payload, with_advice,
+    ID, LEADER_ERRORS, MEDIA_TYPE, Names, PAYLOAD_ERRORS, Task, describe, is_default, payload,
+    with_advice,
 };
+use super::throttles::{Hold, Throttle};
 use crate::error::Error;
 use crate::operation::{Authority, Call, JsonBody, Needs, Upload, operation};
 use crate::types::{Data, NAME};
@@ -27,7 +30,7 @@ pub struct Queue {
     pub name: String,
     /// The tasks that wait.
     pub waiting: u64,
-    /// Those among them that a worker can take now.
+    /// Those among them that a worker can take now; 0 while a throttle or a hold prevents that.
     pub ready: u64,
     /// Those that are held.
     pub held: u64,
@@ -45,11 +48,67 @@ pub struct Queue {
     /// them. Only the request for one queue has this, and only after a recovery.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u16,
+    /// How many of the tasks that wait need a reply, if any do.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub questions: u64,
+    /// Its limits, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub throttle: Option<Throttle>,
+    /// Present while a worker holds it back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Hold>,
 }
 
 pub(super) fn queue((name, counts): (String, Counts)) -> Queue {
     let Counts { waiting, ready, held, done, failed, cancelled, forgotten, epoch, .. } = counts;
-    Queue { name, waiting, ready, held, done, failed, cancelled, forgotten, epoch }
+    Queue {
+        name,
+        waiting,
+        ready,
+        held,
+        done,
+        failed,
+        cancelled,
+        forgotten,
+        epoch,
+        questions: 0,
+        throttle: None,
+        hold: None,
+    }
+}
+
+pub(super) async fn with_obstacles(
+    call: &Call,
+    named: (String, Counts),
+    obstacles: Obstacles,
+) -> Result<Queue, Error> {
+    let Obstacles { throttle, hold, questions, .. } = obstacles;
+    let names = Names::of(call, hold.iter().map(|hold| hold.node).collect()).await?;
+    let hold = hold.map(|it| Hold {
+        worker: names.address(it.node, &it.agent),
+        left_ms: it.left.as_millis() as u64,
+    });
+    Ok(Queue { questions, throttle: Throttle::of(throttle), hold, ..queue(named) })
+}
+
+pub(super) async fn read_queue(call: &Call, name: String) -> Result<Queue, Error> {
+    let tasks = call.node.queue(&name);
+    let both = futures_util::future::try_join(tasks.counts(), tasks.obstacles());
+    let (counts, obstacles) = with_advice(call, Box::pin(both).await).await?;
+    with_obstacles(call, (name, counts), obstacles).await
+}
+
+/// The queues that have tasks or a throttle.
+async fn read_queues(call: &Call, node: &Mesh) -> Result<Vec<Queue>, Error> {
+    let mut counts = BTreeMap::from_iter(with_advice(call, node.queues().await).await?);
+    let mut obstacles = BTreeMap::from_iter(with_advice(call, node.queue_obstacles().await).await?);
+    obstacles.keys().for_each(|name| _ = counts.entry(name.clone()).or_default());
+    let mut all = Vec::new();
+    for named in counts {
+        let obstacles = obstacles.remove(&named.0).unwrap_or_default();
+        all.push(with_obstacles(call, named, obstacles).await?);
+    }
+    Ok(all)
 }
 
 operation! {
@@ -64,7 +123,7 @@ operation! {
 }
 
 async fn list_queues(_: ListQueues, call: Call) -> Result<Vec<Queue>, Error> {
-    Ok(with_advice(&call, call.node.queues().await).await?.into_iter().map(queue).collect())
+    read_queues(&call, &call.node).await
 }
 
 operation! {
@@ -80,8 +139,7 @@ operation! {
 }
 
 async fn get_queue(GetQueue { name }: GetQueue, call: Call) -> Result<Queue, Error> {
-    let counts = with_advice(&call, call.node.queue(&name).counts().await).await?;
-    Ok(queue((name, counts)))
+    read_queue(&call, name).await
 }
 
 /// A task to add.
@@ -115,6 +173,14 @@ pub struct NewTask {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(max = 31_536_000_000_u64))]
     pub delay_ms: Option<u64>,
+    /// How many tokens of a throttle each attempt takes (default 1).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = u32::MAX))]
+    pub weight: Option<u32>,
+    /// The media type of the body, such as `application/json`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(pattern(MEDIA_TYPE))]
+    pub body_type: Option<String>,
 }
 
 /// Tasks to add, in their order.
@@ -174,10 +240,22 @@ operation! {
 
 async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec<Added>, Error> {
     let mut all = Vec::new();
-    for NewTask { body, body_file, id, after, attempts, limit_ms, priority, delay_ms } in
-        added.tasks
+    for NewTask {
+        body,
+        body_file,
+        id,
+        after,
+        attempts,
+        limit_ms,
+        priority,
+        delay_ms,
+        weight,
+        body_type,
+    } in added.tasks
     {
-        let mut task = tasks::NewTask::new(payload(body, body_file)?);
+        let mut task =
+            tasks::NewTask::new(payload(body, body_file)?.with_type(body_type.as_deref()));
+        task.weight = weight.unwrap_or(task.weight);
         (task.id, task.after) = (id, after);
         task.attempts = attempts.unwrap_or(task.attempts);
         task.limit = limit_ms.map_or(task.limit, Duration::from_millis);
@@ -302,17 +380,17 @@ operation! {
 async fn get_picture_queues(_: GetPictureQueues, call: Call) -> Result<PictureQueues, Error> {
     let mut all = PictureQueues::default();
     for (node, in_region) in [(call.node.clone(), false), (call.node.region(), true)] {
-        let mut queues = with_advice(&call, node.queues().await).await.unwrap_or_else(|error| {
+        let mut queues = read_queues(&call, &node).await.unwrap_or_else(|error| {
             all.problem = Some(format!("{}; {}", error.message, error.help));
             Vec::new()
         });
         all.total += queues.len();
-        queues.sort_by_key(|(_, counts)| (counts.held == 0, counts.is_empty()));
+        queues.sort_by_key(|queue| (queue.held == 0, queue.waiting == 0));
         queues.truncate(MAX_SHOWN);
-        for named in queues {
-            let sample = node.queue(&named.0).sample().await;
+        for queue in queues {
+            let sample = node.queue(&queue.name).sample().await;
             let tasks = describe(&call, sample.unwrap_or_default()).await?;
-            all.queues.push(PictureQueue { queue: queue(named), in_region, tasks });
+            all.queues.push(PictureQueue { queue, in_region, tasks });
         }
     }
     Ok(all)

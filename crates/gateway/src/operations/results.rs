@@ -1,5 +1,7 @@
-//! `/v1/results`: the finished tasks of a queue as a stream of pages.
+//! `/v1/results` and `/v1/withdrawals`: how the author of tasks reads their results, and lets them
+//! go.
 
+use knhk_mesh::Verb;
 use knhk_mesh::tasks::{Cursor, TaskError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,7 +11,7 @@ use super::queues::{Queue, queue};
 use super::tasks::{ID, LEADER_ERRORS, Task, describe, with_advice};
 use super::waits::time_to_wait;
 use crate::error::Error;
-use crate::operation::{Call, Needs, operation};
+use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::NAME;
 
 const CURSOR: &str = "^[0-9]{1,19}-[0-9]{1,19}(-[0-9]{1,20})?$";
@@ -77,4 +79,77 @@ async fn list_results(wanted: ListResults, call: Call) -> Result<Results, Error>
         last: page.is_last,
         queue: queue((name, page.counts)),
     })
+}
+
+/// The tasks for which a program waits.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Awaited {
+    /// In the order in which it wants them.
+    #[schemars(length(min = 1, max = 256), inner(pattern(ID)))]
+    pub ids: Vec<String>,
+    /// With it, the answer also comes when the first task has a question and another `fence`.
+    pub fence: Option<u64>,
+    /// How long to wait (default 30 s). On loopback, `Prefer: wait` has to allow it too.
+    pub wait_ms: Option<u64>,
+}
+
+impl JsonBody for Awaited {}
+
+operation! {
+    /// Waits until the first of some tasks is finished, and returns it with finished ones that
+    /// follow it directly. When the time is over, it returns only the first, as it is.
+    WaitInOrder {
+        route: post("/v1/results/{name}").in_scope().waits(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        body: { awaited: Awaited },
+        answer: Vec<Task>,
+        errors: [NotFound; LEADER_ERRORS],
+        needs: Needs::Look,
+        handler: wait_in_order,
+    }
+}
+
+async fn wait_in_order(
+    WaitInOrder { name, awaited }: WaitInOrder,
+    call: Call,
+) -> Result<Vec<Task>, Error> {
+    let (queue, wait) = (call.node.queue(&name), time_to_wait(&call, awaited.wait_ms));
+    let tasks = queue.wait_in_order(&awaited.ids, awaited.fence, wait).await;
+    Ok(describe(&call, with_advice(&call, tasks).await?).await?)
+}
+
+/// Tasks that their author no longer wants.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Withdrawal {
+    /// Those that are gone, or that another node or agent has added, are ignored.
+    #[schemars(length(min = 1, max = 256), inner(pattern(ID)))]
+    pub ids: Vec<String>,
+    /// Whether they are forgotten too, with their results.
+    #[serde(default)]
+    pub forget: bool,
+}
+
+impl JsonBody for Withdrawal {}
+
+operation! {
+    /// Cancels those of the caller's own tasks that are unfinished, and perhaps forgets them all.
+    WithdrawTasks {
+        route: post("/v1/withdrawals/{name}").in_scope().by_agent(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        body: { withdrawal: Withdrawal },
+        answer: (),
+        errors: [; LEADER_ERRORS],
+        needs: Needs::Right("add:QUEUE", |op, may| may.require(Verb::Add, &op.name)),
+        handler: withdraw_tasks,
+    }
+}
+
+async fn withdraw_tasks(wanted: WithdrawTasks, call: Call) -> Result<(), Error> {
+    let (queue, Withdrawal { ids, forget }) = (call.node.queue(&wanted.name), wanted.withdrawal);
+    let withdrawn = if forget { queue.forget(ids).await } else { queue.withdraw(ids).await };
+    with_advice(&call, withdrawn).await
 }

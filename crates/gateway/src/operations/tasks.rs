@@ -1,5 +1,4 @@
-//! `/v1/tasks` and `/v1/attempts`: the tasks of a queue, and the requests of a worker. A worker
-//! renews the lease of its attempt itself, so the task is freed if the worker dies.
+//! `/v1/tasks`: the tasks of a queue, and the actions on one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,15 +6,16 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, MAX_AUTHORS, Next, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo,
-    TaskState,
+    AttemptInfo, Payload, RetryLater, TaskAction, TaskError, TaskInfo, TaskState,
 };
 use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
 use super::claims::explained;
+use super::progress::Reply;
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::{Data, NAME};
@@ -26,6 +26,8 @@ pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
 pub(super) const LEADER_ERRORS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
 /// The additional errors of a request with a body or a result, which may be stored as a file.
 pub(super) const PAYLOAD_ERRORS: &[Code] = &[Code::NoStore, Code::DiskFull];
+/// The pattern for a media type.
+pub(super) const MEDIA_TYPE: &str = "^[A-Za-z0-9+._-]{1,15}/[A-Za-z0-9+._-]{1,48}$";
 const DEFAULT_TTL_MS: u64 = 30_000;
 const MAX_LISTED: usize = 1_000;
 
@@ -90,6 +92,34 @@ pub struct Task {
     /// task that was done has failed, and `error` has the reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rejected: Option<String>,
+    /// The media type of the body, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub body_type: Option<String>,
+    /// That of the result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result_type: Option<String>,
+    /// How many tokens of a throttle each attempt takes, unless that is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u32>,
+    /// Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for a
+    /// worker or a dependency.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
+    /// What its last attempt has asked, until that has a reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub question: Option<String>,
+    /// Its last 16 KiB of questions and replies, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replies: Vec<Reply>,
+    /// The last state that an attempt has saved, until the task is done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Data>,
+    /// Its name in `/v1/files` instead, if it is longer than 4,096 bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_file: Option<String>,
+    /// Its media type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_type: Option<String>,
 }
 
 /// One attempt in the history of a task.
@@ -167,7 +197,10 @@ impl Names {
 pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task>, Stopped> {
     let nodes = all.iter().flat_map(|task| {
         let workers = task.history.iter().map(|attempt| attempt.node);
-        workers.chain(task.node).chain(task.author.as_ref().map(|(node, _)| *node))
+        workers
+            .chain(task.replies.iter().map(|reply| reply.node))
+            .chain(task.node)
+            .chain(task.author.as_ref().map(|(node, _)| *node))
     });
     let nodes: BTreeSet<_> = nodes.collect();
     let names = Names::of(call, nodes).await?;
@@ -176,7 +209,23 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
         let (body, body_file) = data_or_file(Some(task.body).filter(|_| rejected != Some("task")));
         let hex = |hash: [u8; 32]| HEXLOWER.encode(&hash);
         let (result, result_file) = data_or_file(task.result);
+        let (checkpoint, checkpoint_file) = data_or_file(task.checkpoint);
+        let reply = |it: knhk_mesh::tasks::Reply| Reply {
+            by: names.address(it.node, &it.agent),
+            number: it.number,
+            question: it.question,
+            text: it.text,
+        };
         Task {
+            body_type: task.body_type,
+            result_type: task.result_type,
+            weight: Some(task.weight).filter(|it| *it != 1),
+            waits_for: task.waits_for.map(|it| it.name().into()),
+            question: task.question,
+            replies: task.replies.into_iter().map(reply).collect(),
+            checkpoint,
+            checkpoint_file,
+            checkpoint_type: task.checkpoint_type,
             signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
             result_signed_by: task.node.filter(|_| task.is_result_signed).map(|it| it.to_string()),
             body_hash: task.body_hash.map(hex),
@@ -256,6 +305,9 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::NoLog(_) => {
             (Code::Unavailable, "`knhk-mesh task show QUEUE ID` lists the attempts")
         }
+        TaskError::NoQuestion => {
+            (Code::Conflict, "`knhk-mesh task show QUEUE ID` shows its question and its replies")
+        }
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::TooManyLogs => (Code::Busy, "run fewer tasks at a time at this node"),
         _ => (Code::Failed, "see the message and the log of the node"),
@@ -294,6 +346,8 @@ operation! {
             limit: usize,
             /// The number of the task after which the page begins.
             after: u64,
+            /// Only the tasks that wait for a reply.
+            questions: bool,
         },
         answer: Vec<Task>,
         errors: [; LEADER_ERRORS],
@@ -303,13 +357,18 @@ operation! {
 }
 
 async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
-    let ListTasks { queue, state, limit, after } = wanted;
+    let ListTasks { queue, state, limit, after, questions } = wanted;
     let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
     // Fetch one extra item to learn whether there is a next page.
-    let found =
-        with_advice(&call, call.node.queue(&queue).list(state, after, limit + 1).await).await?;
+    let queue = call.node.queue(&queue);
+    let found = match state {
+        _ if !questions => queue.list(state, after, limit + 1).await,
+        None | Some(TaskState::Waiting) => queue.questions(after, limit + 1).await,
+        Some(_) => Ok(Vec::new()),
+    };
+    let found = with_advice(&call, found).await?;
     let page = call.answer.page(found, (limit, None), |task| task.number)?;
     Ok(describe(&call, page).await?)
 }
@@ -349,6 +408,12 @@ pub enum TaskVerb {
     Retry,
     /// Cancels a task that waits or is held.
     Cancel,
+    /// Ends the attempt so that it does not count, and lets the task wait for `delay_ms`.
+    RetryLater,
+    /// Ends it with an error, and fails the task at once.
+    GiveUp,
+    /// Ends it so that it does not count. The task waits for a reply to `question`.
+    NeedsInput,
 }
 
 /// A request about one task. It can be repeated.
@@ -369,15 +434,40 @@ pub struct TaskAct {
     /// The name of a file that is the result instead.
     #[schemars(length(min = 1, max = 240))]
     pub result_file: Option<String>,
-    /// What went wrong, for `fail`. The last 1,024 bytes are kept.
+    /// What went wrong, for `fail`, `give_up` and `retry_later`. The last 1,024 bytes are kept.
     pub error: Option<String>,
+    /// The media type of the result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(pattern(MEDIA_TYPE))]
+    pub result_type: Option<String>,
+    /// For `retry_later`. By default, the wait begins at 1 s, and doubles each time up to 5 minutes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(max = 604_800_000))]
+    pub delay_ms: Option<u64>,
+    /// For `retry_later`: the whole queue waits as long, up to ten minutes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hold_queue: bool,
+    /// For `needs_input`: 1 to 4,096 bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub question: Option<String>,
 }
 
 impl TaskAct {
     /// An action without the optional fields.
     #[must_use]
     pub const fn new(action: TaskVerb, fence: u64) -> Self {
-        TaskAct { action, fence, ttl_ms: None, result: None, result_file: None, error: None }
+        TaskAct {
+            action,
+            fence,
+            ttl_ms: None,
+            result: None,
+            result_file: None,
+            error: None,
+            result_type: None,
+            delay_ms: None,
+            hold_queue: false,
+            question: None,
+        }
     }
 }
 
@@ -407,7 +497,7 @@ fn may_act(wanted: &ActOnTask, may: &Authority) -> Result<(), Error> {
 
 /// Without the right to manage the queue, a token has to be the author of the task. The leaders
 /// check the same for the node.
-async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
+pub(super) async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
     let Some(token) = call.may.token().filter(|it| !it.rights.allows(Verb::Manage, queue)) else {
         return Ok(());
     };
@@ -429,8 +519,19 @@ pub(super) async fn check_holder(call: &Call, task: (&str, &str), fence: u64) ->
 
 async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
-    let TaskAct { action, fence, ttl_ms, result, result_file, error } = act;
-    let result = payload(result, result_file)?;
+    let TaskAct {
+        action,
+        fence,
+        ttl_ms,
+        result,
+        result_file,
+        error,
+        result_type,
+        delay_ms,
+        hold_queue,
+        question,
+    } = act;
+    let result = payload(result, result_file)?.with_type(result_type.as_deref());
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
         check_author(&call, queue, id).await?;
     } else if call.may.token().is_some() && call.node.versions().await?.mesh < 3 {
@@ -444,6 +545,14 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         TaskVerb::Release => TaskAction::Release(fence),
         TaskVerb::Retry => TaskAction::Retry,
         TaskVerb::Cancel => TaskAction::Cancel,
+        TaskVerb::GiveUp => TaskAction::GiveUp(fence, error.unwrap_or_default()),
+        TaskVerb::NeedsInput => TaskAction::NeedsInput(fence, question.unwrap_or_default()),
+        TaskVerb::RetryLater => {
+            let mut retry = RetryLater::default();
+            (retry.delay, retry.holds_queue) = (delay_ms.map(Duration::from_millis), hold_queue);
+            retry.reason = error.unwrap_or_default();
+            TaskAction::RetryLater(fence, retry)
+        }
     };
     with_advice(&call, call.node.queue(queue).act(id, action).await).await
 }
@@ -452,148 +561,7 @@ pub(super) fn ttl(ms: Option<u64>) -> Duration {
     Duration::from_millis(ms.unwrap_or(DEFAULT_TTL_MS))
 }
 
-/// A worker asks for the next task. It can repeat this.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct Taking {
-    /// A random number for each attempt. While a task is held under it, that one is returned.
-    pub nonce: u64,
-    /// How long the attempt lasts without a renewal (default 30 s).
-    #[schemars(range(min = 1_000, max = 86_400_000))]
-    pub ttl_ms: Option<u64>,
-    /// How long to wait if no task is ready. On loopback, `Prefer: wait` has to allow it too.
-    #[serde(default)]
-    pub wait_ms: u64,
-    /// Whether the wait ends when no task waits or is held.
-    #[serde(default)]
-    pub until_empty: bool,
-    /// A random number for the life of the worker's process. With it, a task whose worker died
-    /// runs alone, and the answer tells of a pause.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub worker: u64,
-}
-
-impl JsonBody for Taking {}
-
 /// For `skip_serializing_if`: nodes of older releases refuse fields that they do not know.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// Why a worker gets no task for now: it fails where others do not.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
-pub struct Paused {
-    /// How many of its attempts have failed in a row.
-    pub failures: u32,
-    /// The time until it gets one task to try again.
-    pub left_ms: u64,
-}
-
-/// A task that the leader gave to a worker, and that its node does not accept as genuine.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
-pub struct Rejected {
-    /// Its id.
-    pub id: String,
-    /// What is wrong with it.
-    pub reason: String,
-}
-
-/// What a worker gets.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
-pub struct Taken {
-    /// The task that it holds now; null if none is ready.
-    pub task: Option<Task>,
-    /// Whether no task waits or is held.
-    pub empty: bool,
-    /// Present if the worker is paused. It should say so, and ask again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub paused: Option<Paused>,
-    /// Present if a task was withheld from a worker with an id. It should say so, and ask again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rejected: Option<Rejected>,
-}
-
-operation! {
-    /// Takes the next task of a queue that is ready, or waits for one.
-    TakeTask {
-        route: post("/v1/attempts/{queue}").in_scope().by_agent().waits(),
-        path: { queue: String = json!({ "pattern": NAME }) },
-        query: {
-            /// The ids or names of up to 32 nodes, separated by commas. Only tasks that one of them
-            /// has signed are taken, and count for `empty`.
-            authors: Option<String> = json!({ "pattern": "^[^,]+(,[^,]+){0,31}$" }),
-        },
-        body: { taking: Taking },
-        answer: Taken,
-        errors: [Ambiguous, Busy, NotFound; LEADER_ERRORS],
-        needs: Needs::Right("work:QUEUE", |op, may| may.require(Verb::Work, &op.queue)),
-        handler: take_task,
-    }
-}
-
-async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, Error> {
-    let (authors, mut nodes) = (Vec::from_iter(authors.split(',')), Vec::new());
-    if authors.len() > MAX_AUTHORS || authors.contains(&"") {
-        return Err(Error::usage("the authors are the ids or names of 1 to 32 nodes"));
-    }
-    for author in authors {
-        nodes.push(super::life::find(&call.node, author).await?);
-    }
-    with_advice(call, queue.only_from(nodes)).await
-}
-
-async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
-    let TakeTask { queue: name, authors, taking } = wanted;
-    let _permit = call.served.stream_permit()?;
-    let Taking { nonce, ttl_ms, wait_ms, until_empty, worker } = taking;
-    let (mut queue, wait) =
-        (call.node.queue(&name), Duration::from_millis(wait_ms).min(call.headers.wait_limit()));
-    if let Some(workers) = call.may.workers().filter(|_| worker != 0) {
-        workers.add((worker, name, call.agent.clone(), call.scope.name()), &queue);
-    }
-    if let Some(authors) = authors {
-        queue = only_from(&call, &queue, &authors).await?;
-    }
-    let mut options = TakeOptions::new(nonce, worker);
-    (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
-    let next = match worker {
-        0 => queue.take_as(nonce, options.ttl, wait, until_empty).await,
-        _ => queue.take_with(options).await,
-    };
-    let mut taken = Taken { task: None, empty: false, paused: None, rejected: None };
-    match with_advice(&call, next).await? {
-        Next::Task(task) => taken.task = describe(&call, vec![*task]).await?.pop(),
-        Next::Paused(pause, counts) => {
-            let left_ms = pause.left.as_millis() as u64;
-            taken.paused = Some(Paused { failures: pause.failures, left_ms });
-            taken.empty = counts.is_empty();
-        }
-        Next::Rejected(id, why) => taken.rejected = Some(Rejected { id, reason: why.to_string() }),
-        next => taken.empty = matches!(next, Next::Nothing(counts) if counts.is_empty()),
-    }
-    Ok(taken)
-}
-
-operation! {
-    /// Frees the task that was taken with a nonce, if there is one. The attempt does not count.
-    GiveBackTask {
-        route: delete("/v1/attempts/{queue}").in_scope().by_agent(),
-        path: { queue: String = json!({ "pattern": NAME }) },
-        query: {
-            /// The nonce.
-            nonce: u64,
-        },
-        answer: (),
-        errors: [; LEADER_ERRORS],
-        needs: Needs::Right("work:QUEUE", |op, may| may.require(Verb::Work, &op.queue)),
-        handler: give_back_task,
-    }
-}
-
-async fn give_back_task(wanted: GiveBackTask, call: Call) -> Result<(), Error> {
-    with_advice(&call, call.node.queue(&wanted.queue).give_back(wanted.nonce).await).await
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::logs::{Log, describe_log};
-use super::queues::{Queue, queue};
+use super::queues::{Queue, with_obstacles};
 use super::tasks::{LEADER_ERRORS, Task, describe, queue_and_id, task_schema, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, Needs, operation};
@@ -29,6 +29,8 @@ operation! {
             /// How many tasks waited or were held in the last answer. With it, the answer also
             /// comes when tasks finish, but after 200 ms at the earliest.
             unfinished: Option<u64>,
+            /// The `questions` of the last answer. With it, the answer also comes when a task asks.
+            questions: Option<u64>,
             /// How long to wait (default 30 s). On loopback, `Prefer: wait` has to allow it too.
             wait_ms: Option<u64>,
         },
@@ -40,14 +42,23 @@ operation! {
 }
 
 async fn wait_for_queue(wanted: WaitForQueue, call: Call) -> Result<Queue, Error> {
-    let WaitForQueue { name, unfinished, wait_ms } = wanted;
+    let WaitForQueue { name, unfinished, questions, wait_ms } = wanted;
     let tasks = call.node.queue(&name);
-    let counts =
-        match timeout(time_to_wait(&call, wait_ms), tasks.wait_for_counts(unfinished)).await {
-            Ok(counts) => counts,
-            Err(_) => tasks.counts().await,
-        };
-    Ok(queue((name, with_advice(&call, counts).await?)))
+    let asked = async {
+        match questions {
+            Some(known) => tasks.wait_for_questions(known).await,
+            None => std::future::pending().await,
+        }
+    };
+    let counts = tokio::select! {
+    biased;
+    counts = tasks.wait_for_counts(unfinished) => counts,
+    _ = timeout(time_to_wait(&call, wait_ms), asked) => tasks.counts().await,
+    };
+    let counts = with_advice(&call, counts).await?;
+    let obstacles =
+        if counts.is_empty() { Ok(Default::default()) } else { tasks.obstacles().await };
+    with_obstacles(&call, (name, counts), with_advice(&call, obstacles).await?).await
 }
 
 operation! {

@@ -29,6 +29,7 @@ use crate::operation::{
     Arguments, Entry, Head, Headers, Incoming, Origin, Refusal, Reply, StreamItem,
 };
 use crate::state::Served;
+use crate::state::workers::ConnectedWorkers;
 use crate::wire::{self, Parts};
 
 /// Limit on the concurrent requests and streams of one connection.
@@ -58,7 +59,7 @@ where
     let mut requests = Requests {
         unanswered: Arc::downgrade(&unanswered),
         served,
-        origin: Origin { workers: Some(Arc::default()), ..origin },
+        origin: Origin { workers: Some(ConnectedWorkers::new(sender.pid())), ..origin },
         sender,
         out,
         unsent: Arc::new(Semaphore::new(MAX_UNSENT_BYTES)),

@@ -68,8 +68,7 @@ fn serve_socket(listener: UnixListener, served: Served) -> BoxFuture<'static, ()
     Box::pin(async move {
         let accept = || async {
             let (stream, _) = listener.accept().await?;
-            let credentials = RefusalLog::is_enabled().then(|| stream.peer_cred());
-            let pid = credentials.and_then(|credentials| credentials.ok()?.pid());
+            let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
             Ok(Accepted { stream: Box::new(UnixSocket::new(stream)?), peer: Peer::Socket { pid } })
         };
         let router = http::router(page::files(), &served);

@@ -19,7 +19,7 @@ const MAX_WORD_BYTES: usize = 15;
 /// The other end of a connection.
 #[derive(Clone, Copy)]
 pub(super) enum Peer {
-    /// A process on the socket. Its id is looked up only if refusals are logged.
+    /// A process on the socket.
     Socket {
         pid: Option<i32>,
     },
@@ -50,6 +50,11 @@ impl Sender {
         let listener = if matches!(peer, Peer::Socket { .. }) { "the socket" } else { "loopback" };
         let caller = format!("{token} on {listener}");
         Arc::new(Sender { log: Arc::clone(&served.refusals), caller, peer })
+    }
+
+    /// The process at the other end of the socket, if the system names it.
+    pub(super) const fn pid(&self) -> Option<i32> {
+        if let Peer::Socket { pid } = self.peer { pid } else { None }
     }
 
     /// Keeps what a line needs of a request. Returns `None` if refusals are not logged.

@@ -3,6 +3,7 @@
 mod host;
 mod nodes;
 mod page_tokens;
+mod processes;
 mod seen;
 mod tokens;
 pub(crate) mod workers;

@@ -2,38 +2,94 @@
 //! their process has died, long before their leases run out.
 
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use knhk_mesh::tasks::Queue;
 use parking_lot::Mutex;
+use rustix::process::Pid;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::processes::Processes;
 
 /// Limit on the workers that are tracked. Further ones are listed until their leases end.
 const MAX_WORKERS: usize = 1_024;
+/// Limit on the sessions of one process. `work` has 100 at most, and the oldest have ended.
+const MAX_SESSIONS: usize = 256;
+/// For how long after the end of a connection the node waits for the end of its process.
+const WATCH_FOR: Duration = Duration::from_secs(30);
+/// Limit on the processes that are watched at a time. Further ones keep their leases.
+static WATCHES: Semaphore = Semaphore::const_new(1_024);
 
 /// The id of a worker, the name of its queue, its agent, and the name of its scope.
 pub(crate) type WorkerKey = (u64, String, Option<String>, &'static str);
 
-/// Reports its workers to their leaders as disconnected when it is dropped.
+/// When it is dropped, it reports its workers to their leaders as disconnected, and as dead if
+/// their processes end.
+pub(crate) struct ConnectedWorkers {
+    /// The process at the other end, if the system names it.
+    peer: Option<Pid>,
+    state: Mutex<State>,
+}
+
 #[derive(Default)]
-pub(crate) struct ConnectedWorkers(Mutex<HashMap<WorkerKey, Queue>>);
+struct State {
+    /// With each, whether all its takes end with their process.
+    workers: HashMap<WorkerKey, (Queue, bool)>,
+    sessions: Vec<Pid>,
+}
+
+fn pid(number: i32) -> Option<Pid> {
+    (number > 0).then(|| Pid::from_raw(number)).flatten()
+}
 
 impl ConnectedWorkers {
-    pub(crate) fn add(&self, key: WorkerKey, queue: &Queue) {
-        let mut all = self.0.lock();
-        if all.len() < MAX_WORKERS {
-            all.entry(key).or_insert_with(|| queue.clone());
+    pub(crate) fn new(peer: Option<i32>) -> Arc<Self> {
+        Arc::new(ConnectedWorkers { peer: peer.and_then(pid), state: Mutex::default() })
+    }
+
+    /// `processes` are the ids of the worker's process and of its sessions, as the worker sees
+    /// them. If there are none, its attempts keep their leases.
+    pub(crate) fn add(&self, key: WorkerKey, queue: &Queue, processes: &[i32]) {
+        let State { workers, sessions } = &mut *self.state.lock();
+        // In another PID namespace, the ids of its sessions would mean nothing here.
+        let is_known = match processes {
+            [] => false,
+            [_] => true,
+            [own, ..] => pid(*own) == self.peer,
+        };
+        for session in processes.iter().skip(1).filter(|_| is_known).filter_map(|it| pid(*it)) {
+            sessions.retain(|other| *other != session);
+            sessions.push(session);
+            sessions.drain(..sessions.len().saturating_sub(MAX_SESSIONS));
+        }
+        if workers.len() < MAX_WORKERS || workers.contains_key(&key) {
+            workers.entry(key).or_insert_with(|| (queue.clone(), true)).1 &= is_known;
         }
     }
 }
 
 impl Drop for ConnectedWorkers {
     fn drop(&mut self) {
-        let all = std::mem::take(self.0.get_mut());
+        let State { mut workers, sessions } = std::mem::take(self.state.get_mut());
+        let processes = self.peer.map(|worker| Processes { worker, sessions });
         if let Ok(runtime) = tokio::runtime::Handle::try_current()
-            && !all.is_empty()
+            && !workers.is_empty()
         {
             runtime.spawn(async move {
-                for ((worker, ..), queue) in all {
-                    queue.report_disconnected(worker).await;
+                for ((worker, ..), (queue, _)) in &workers {
+                    queue.report_disconnected(*worker).await;
+                }
+                workers.retain(|_, (_, ends_with_process)| *ends_with_process);
+                if let Some(processes) = processes.filter(|_| !workers.is_empty())
+                    && let Ok(_permit) = WATCHES.try_acquire()
+                    && timeout(WATCH_FOR, processes.have_ended()).await == Ok(true)
+                {
+                    // After an error, the leases expire.
+                    join_all(workers.iter().map(|(key, (queue, _))| queue.report_ended(key.0)))
+                        .await;
                 }
             });
         }

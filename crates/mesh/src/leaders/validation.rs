@@ -6,14 +6,19 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
 
-use crate::protocol::attempts::{MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest};
+use crate::protocol::attempts::{
+    Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest,
+};
 use crate::protocol::merge::MergeItem;
+use crate::protocol::options::WEIGHT;
+use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
 };
+use crate::protocol::throttle::Throttle;
 use crate::protocol::{Action, ClaimError, ClaimState, Holder, Name};
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
@@ -29,6 +34,9 @@ const DONE_FOR: RangeInclusive<Duration> =
 const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
 /// The longest request that adds signed tasks. A client's longest chunk fits, with 256 signatures.
 const MAX_SUBMIT_BYTES: usize = 7 * PART_BYTES / 2;
+
+/// The most ids in a request that withdraws tasks or waits for them.
+pub(crate) const MAX_IDS: usize = 256;
 
 type Checked = Result<(), ClaimError>;
 
@@ -74,7 +82,54 @@ pub(crate) fn check_id(id: &str) -> Checked {
     )
 }
 
+/// A media type is shown to language models too.
+pub(crate) fn is_media_type(text: &str) -> bool {
+    let is_token = |part: &str| {
+        !part.is_empty()
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-_.".contains(&byte))
+    };
+    text.len() <= 64
+        && text.split_once('/').is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
+}
+
+pub(crate) fn check_ids(ids: &[String]) -> Checked {
+    require((1..=MAX_IDS).contains(&ids.len()), "a request names 1 to 256 tasks")?;
+    ids.iter().try_for_each(|id| check_id(id))
+}
+
+fn check_throttle(throttle: Throttle) -> Checked {
+    let Some(rate) = throttle.rate else { return Ok(()) };
+    require(
+        rate.tokens > 0 && rate.burst > 0,
+        "a rate and a burst are at least 1; a concurrency of 0 pauses a queue",
+    )?;
+    require(TTLS.contains(&rate.period), "the period of a rate is from one second to one day")
+}
+
+fn check_question(text: &str) -> Checked {
+    require((1..=MAX_QUESTION).contains(&text.len()), "a question has 1 to 4,096 bytes")
+}
+
+fn check_checkpoint(Checkpoint { state, signature, .. }: &Checkpoint) -> Checked {
+    let is_own = matches!(state.borrowed(), PayloadRef::Bytes(_)) || state.stored().is_some();
+    require(is_own, "a checkpoint is inline or an uploaded payload, and no ordinary file")?;
+    check_payload(state).and(check_signature(signature))
+}
+
+fn check_reply(Reply { question, text, signature, .. }: &Reply) -> Checked {
+    require(text.len() <= MAX_QUESTION, "a reply has up to 4,096 bytes")?;
+    check_question(question).and(check_signature(signature))
+}
+
+fn check_signer(by: &Author, holder: &Holder) -> Checked {
+    require(by.node == holder.node && by.agent == holder.agent, "a node signs only for itself")
+}
+
 fn check_payload(payload: &Payload) -> Checked {
+    require(
+        payload.media_type().is_none_or(is_media_type),
+        "a media type is like application/json, without parameters, and has up to 64 bytes",
+    )?;
     match payload.borrowed() {
         PayloadRef::Bytes(bytes) => {
             require(bytes.len() <= MAX_INLINE, "a body or a result has up to 4,096 bytes")
@@ -90,6 +145,7 @@ pub(crate) fn check_spec(
     TaskSpec { id, after, max_attempts, limit, options, .. }: &TaskSpec,
 ) -> Checked {
     require(options.is_valid(), "the options of a task have up to 4,096 bytes, and no tag twice")?;
+    require(options.get::<u32>(WEIGHT) != Some(0), "the weight of a task is at least 1")?;
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(
         TIME_LIMIT_RANGE.contains(limit),
@@ -125,6 +181,11 @@ fn check_take(take: &TakeRequest) -> Checked {
 
 fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
     details.signatures().try_for_each(check_signature)?;
+    if let Some(progress) = &details.progress {
+        progress.checkpoint.iter().try_for_each(check_checkpoint)?;
+        progress.question.as_deref().map_or(Ok(()), check_question)?;
+        progress.replies.iter().try_for_each(check_reply)?;
+    }
     check_spec(spec).and(result.iter().chain([&spec.body]).try_for_each(check_payload))
 }
 
@@ -176,7 +237,26 @@ pub(super) fn check_request(request: &TaskRequest) -> Checked {
         TaskOp::Act { id, action: TaskAction::Finish(_, result) } => {
             check_id(id).and(check_payload(result))
         }
-        TaskOp::Act { id, action: TaskAction::Fail(_, error) } => {
+        TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
+            require(
+                retry.delay.is_none_or(|delay| delay <= *TIME_LIMIT_RANGE.end()),
+                "a task is postponed for up to seven days",
+            )?;
+            check_id(id)
+                .and(require(retry.reason.len() <= MAX_ERROR, "a reason has up to 1,024 bytes"))
+        }
+        TaskOp::Act { id, action: TaskAction::NeedsInput(_, question) } => {
+            check_id(id).and(check_question(question))
+        }
+        TaskOp::Checkpoint { id, checkpoint } => {
+            check_id(id).and(check_signer(&checkpoint.by, holder)).and(check_checkpoint(checkpoint))
+        }
+        TaskOp::Reply { id, reply } => {
+            check_id(id).and(check_signer(&reply.by, holder)).and(check_reply(reply))
+        }
+        TaskOp::Throttle(throttle) => check_throttle(*throttle),
+        TaskOp::Withdraw { ids, .. } => check_ids(ids),
+        TaskOp::Act { id, action: TaskAction::Fail(_, error) | TaskAction::GiveUp(_, error) } => {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
         }
         TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),

@@ -20,6 +20,7 @@ use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
+use super::throttle::Obstacles;
 use super::{
     Action, Agent, Answer, Filter, GroupId, Holder, Holdings, InboxRequest, Lease, Name, NodeKey,
     Outcome, Position, Query, Request, Rpc, Seat, Standing, StopOutcome, Types, VoterId,
@@ -276,6 +277,10 @@ pub(crate) fn counts(query: TaskQuery) -> Typed<Counts, TaskQuery> {
     typed!(
         query,
         Answer::TaskReply(TaskReply::Counts(counts)) => counts,
+        Answer::TaskReply(TaskReply::NeedsInput(mut counts)) => {
+            counts.needs_input = true;
+            counts
+        },
         Answer::TaskReply(TaskReply::AllCounts { counts: all, forgotten, epoch }) => {
             let mut counts = all.in_epoch(epoch);
             counts.forgotten = forgotten;
@@ -291,6 +296,10 @@ pub(crate) fn tasks(query: TaskQuery) -> Typed<Vec<Task>, TaskQuery> {
 
 pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, TaskQuery> {
     typed!(TaskQuery::Queues, Answer::TaskReply(TaskReply::Queues(page)) => page)
+}
+
+pub(crate) fn obstacles(after: String) -> Typed<Vec<Obstacles>, TaskQuery> {
+    typed!(TaskQuery::Obstacles { after }, Answer::TaskReply(TaskReply::Obstacles(all)) => all)
 }
 
 pub(crate) fn workers() -> Typed<Vec<WorkerRow>, TaskQuery> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Marks;
+use super::progress::{Checkpoint, Progress};
 use super::signatures::Signature;
 use super::tasks::{Payload, TaskOp, TaskSpec};
 use super::{Holder, NodeKey};
@@ -66,6 +67,9 @@ pub struct Details {
     pub result_signature: Option<Box<Signature>>,
     /// In a box, because most tasks have none. Readers do not get them.
     pub marks: Option<Box<Marks>>,
+    /// In a box, because most tasks have none. A task encodes it apart from the other fields.
+    #[serde(skip)]
+    pub progress: Option<Box<Progress>>,
 }
 
 impl Details {
@@ -82,7 +86,8 @@ impl Details {
     /// The encoded length of the fields that can grow, in bytes.
     pub(crate) fn weight(&self) -> usize {
         let batches: usize = self.after_batches.iter().map(|name| name.len() + 2).sum();
-        batches + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
+        let progress = self.progress.as_deref().map_or(0, Progress::weight);
+        batches + progress + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
     }
 
     /// The signatures of the task and of its result, as far as it has them.
@@ -90,9 +95,25 @@ impl Details {
         self.signature.iter().chain(&self.result_signature).map(Box::as_ref)
     }
 
-    /// Whether a worker has died with the task, which may have been the cause.
-    pub(crate) fn runs_alone(&self) -> bool {
-        self.history.iter().any(|attempt| attempt.end == Some(AttemptEnd::Lost))
+    /// How often a worker has died with the task, which may have been the cause.
+    pub(crate) fn losses(&self) -> usize {
+        self.history.iter().filter(|attempt| attempt.end == Some(AttemptEnd::Lost)).count()
+    }
+
+    /// The question for whose reply the task waits.
+    pub fn question(&self) -> Option<&str> {
+        self.progress.as_ref()?.question.as_deref()
+    }
+
+    /// The state that an attempt has saved.
+    pub fn checkpoint(&self) -> Option<&Checkpoint> {
+        self.progress.as_ref()?.checkpoint.as_ref()
+    }
+
+    pub(crate) fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
+        let mut progress = self.progress.take().map(|it| *it).unwrap_or_default();
+        change(&mut progress);
+        self.progress = (progress != Progress::default()).then(|| Box::new(progress));
     }
 
     /// The workers at which an attempt failed, timed out or was lost.
@@ -118,7 +139,7 @@ pub enum AttemptEnd {
     Timeout,
     /// Its lease expired, because the worker died or was cut off.
     Lost,
-    /// Its worker gave the task back.
+    /// Its worker gave the task back, postponed it, or asked a question.
     Released,
     /// The task was cancelled.
     Cancelled,
@@ -301,13 +322,17 @@ pub struct Pause {
     pub failures: u32,
     /// The time until it gets one task to try again.
     pub left: Duration,
+    /// Whether other workers have succeeded since its first failure. Otherwise they have only not
+    /// failed yet, or the leaders cannot tell.
+    #[serde(skip)]
+    pub others_succeed: bool,
 }
 
 impl Pause {
     /// Other crates cannot write the literal of a non-exhaustive struct.
     #[doc(hidden)]
     pub const fn new(failures: u32, left: Duration) -> Self {
-        Pause { failures, left }
+        Pause { failures, left, others_succeed: false }
     }
 }
 

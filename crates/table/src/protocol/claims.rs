@@ -11,6 +11,7 @@ use super::merge::EventChunk;
 use super::quotas::Size;
 use super::renewals::Renewals;
 use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
+use super::throttle::Throttle;
 use super::{NodeKey, VoterId};
 
 /// The most claims or changes in one answer.
@@ -211,6 +212,8 @@ pub enum Command {
     Renew(Renewals),
     /// Sets the budget of the tasks.
     Budget(Size),
+    /// A chunk of the throttles of a new group.
+    Throttles(Vec<(Name, Throttle)>),
 }
 
 impl Command {
@@ -224,7 +227,7 @@ impl Command {
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
-            Command::Events(_) => PART_BYTES,
+            Command::Events(_) | Command::Throttles(_) => PART_BYTES,
             _ => 64,
         }
     }

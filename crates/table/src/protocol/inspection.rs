@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeKey;
 use super::attempts::AttemptEnd;
-use super::tasks::{Payload, Task, TaskState};
+use super::tasks::{PayloadRef, Task, TaskState};
 
 /// The longest text of a search, and the longest cause, in characters.
 pub const MAX_SEARCH: usize = 200;
@@ -74,9 +74,11 @@ pub struct SearchStep {
 }
 
 pub(crate) fn searched_texts(task: &Task) -> impl Iterator<Item = &[u8]> {
-    let inline = task.result.iter().chain([&task.spec.body]).filter_map(|payload| match payload {
-        Payload::Bytes(bytes) => Some(&bytes[..]),
-        Payload::File(_) => None,
+    let inline = task.result.iter().chain([&task.spec.body]).filter_map(|payload| {
+        match payload.borrowed() {
+            PayloadRef::Bytes(bytes) => Some(bytes),
+            PayloadRef::File(_) => None,
+        }
     });
     [task.spec.id.as_bytes(), task.error.as_bytes()].into_iter().chain(inline)
 }

@@ -9,6 +9,8 @@ mod claims;
 pub mod inspection;
 pub mod merge;
 pub mod options;
+mod payload;
+pub mod progress;
 mod queries;
 pub mod quotas;
 pub mod renewals;
@@ -18,6 +20,7 @@ mod spec;
 mod stored_name;
 mod task;
 pub mod tasks;
+pub mod throttle;
 mod trace;
 
 pub(crate) use claims::StoredLease;

@@ -8,8 +8,10 @@ use super::encode;
 
 /// The most bytes of all options of a task.
 pub const MAX_OPTION_BYTES: usize = 4_096;
+/// A `u32`: how many tokens of a throttle each attempt takes. Without it, that is 1.
+pub const WEIGHT: Tag = 4;
 /// The tags that this release knows.
-const KNOWN: &[Tag] = &[];
+const KNOWN: &[Tag] = &[WEIGHT];
 
 /// Names an option. An odd one is critical: a worker that does not know it must not run the task.
 pub type Tag = u16;

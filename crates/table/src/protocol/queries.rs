@@ -8,6 +8,7 @@ use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::tasks::{Counts, Task, TaskState};
+use super::throttle::Obstacles;
 
 /// A read-only query about a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -101,6 +102,19 @@ pub enum TaskQuery {
         /// The state that the asker has seen.
         state: TaskState,
     },
+    /// The obstacles of the queue. If the name is empty, a page of those of all queues that have any.
+    Obstacles {
+        /// Only queues whose names follow this one.
+        after: String,
+    },
+    /// A page of the tasks that wait for a reply.
+    Questions {
+        /// Only tasks with a greater number.
+        after: u64,
+    },
+    /// The first of these tasks. If it is finished, also the finished ones that follow it directly,
+    /// as far as they fit into a page.
+    InOrder(Vec<String>),
 }
 
 impl TaskQuery {
@@ -110,6 +124,7 @@ impl TaskQuery {
         match self {
             Counts | Wait { .. } | Queues | Tasks { .. } | Task { .. } | Sample => 2,
             Self::TaskEvents { .. } | Self::DoneEvents { .. } => 4,
+            Self::Obstacles { .. } | Self::Questions { .. } | Self::InOrder(_) => 4,
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             _ => 3,
         }
@@ -124,7 +139,9 @@ impl TaskQuery {
     pub fn weight(&self) -> usize {
         match self {
             TaskQuery::Compare(tasks) => tasks.iter().map(|(id, _)| id.len() + 18).sum(),
-            TaskQuery::DoneEvents { names } => names.iter().map(|name| name.len() + 2).sum(),
+            TaskQuery::DoneEvents { names } | TaskQuery::InOrder(names) => {
+                names.iter().map(|name| name.len() + 2).sum()
+            }
             TaskQuery::InUse(contents) => size_of_val(&contents[..]),
             _ => 0,
         }
@@ -169,6 +186,10 @@ pub enum TaskReply {
     Finished(FinishedIds),
     /// A page of finished tasks.
     Results(Box<ResultPage>),
+    /// Sorted by the name of the queue.
+    Obstacles(Vec<Obstacles>),
+    /// Like [`TaskReply::Counts`], with [`Counts::needs_input`].
+    NeedsInput(Counts),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -14,7 +14,7 @@ pub struct LogTime {
     pub nanos: u64,
 }
 
-/// The tasks of a queue that have finished since a position.
+/// The tasks of a queue that have finished or asked a question since a position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedIds {
     /// `None` if they cannot be told, so that any task may have finished.

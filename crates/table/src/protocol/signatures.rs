@@ -6,6 +6,7 @@ use knhk_mesh_core::hash::{Hash, domain};
 use knhk_mesh_core::identity::{MeshId, NodeId, Signer};
 use serde::{Deserialize, Serialize};
 
+use super::progress::Reply;
 use super::tasks::{Payload, TaskSpec};
 use super::{Name, encode};
 
@@ -18,6 +19,8 @@ const TASK: Hash = domain("knhk-mesh task v1");
 const TASK_WITH_OPTIONS: Hash = domain("knhk-mesh task v2");
 const ATTEMPT: Hash = domain("knhk-mesh attempt v1");
 const RESULT: Hash = domain("knhk-mesh result v1");
+const CHECKPOINT: Hash = domain("knhk-mesh checkpoint v1");
+const REPLY: Hash = domain("knhk-mesh reply v1");
 const DEPENDENCIES: Hash = domain("knhk-mesh after v1");
 
 /// Proves who added a task, or who reported a result.
@@ -58,6 +61,11 @@ impl Signature {
         let mut pending = Box::new(Signature { file, ..Signature::default() });
         pending.unsigned_leaf = Some(pending.leaf_of_result(attempt, result).into());
         pending
+    }
+
+    /// The signature that a checkpoint or a reply with this leaf is to get.
+    pub fn for_leaf(leaf: Hash) -> Box<Self> {
+        Box::new(Signature { unsigned_leaf: Some(leaf.into()), ..Signature::default() })
     }
 
     /// The hash of all that decides what runs.
@@ -126,6 +134,17 @@ pub fn sign_all(all: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> 
 /// worker gets in every protocol version.
 pub fn hash_of_attempt(queue: &Name, spec: &TaskSpec, fence: u64, agent: &str) -> Hash {
     hash(&ATTEMPT, &(queue, &spec.id, &spec.body, fence, agent))
+}
+
+/// The hash of `state` as the checkpoint of `attempt`, which [`hash_of_attempt`] computes.
+pub fn leaf_of_checkpoint(attempt: &Hash, state: &Payload) -> Hash {
+    hash(&CHECKPOINT, &(attempt, state))
+}
+
+/// The hash of a reply to a question of the task `spec`.
+pub fn leaf_of_reply(queue: &Name, spec: &TaskSpec, reply: &Reply) -> Hash {
+    let Reply { number, fence, question, text, by, signature: _ } = reply;
+    hash(&REPLY, &(hash_of_attempt(queue, spec, *fence, &by.agent), number, question, text))
 }
 
 /// Ignores the order, because the table keeps ids and batches apart.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::TraceContext;
-use super::options::Options;
+use super::options::{Options, WEIGHT};
 use super::tasks::Payload;
 
 /// The immutable part of a task, as it was added.
@@ -29,6 +29,16 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// How many tokens of a throttle each attempt takes.
+    pub fn tokens(&self) -> u32 {
+        self.options.get(WEIGHT).unwrap_or(1)
+    }
+
+    /// Whether a node of version 3 could not read it.
+    pub const fn needs_version_4(&self) -> bool {
+        !self.options.is_empty() || self.body.is_typed()
+    }
+
     /// An estimate of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         let after: usize = self.after.iter().map(|id| id.len() + 2).sum();

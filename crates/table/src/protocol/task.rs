@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::attempts::Details;
 use super::changes::Marks;
+use super::progress::Progress;
 use super::signatures::Signature;
 use super::tasks::{FIXED_BYTES, Payload, TaskSpec, TaskState};
 use super::{Holder, NodeKey, StoredName};
@@ -171,19 +172,33 @@ impl Task {
         let end_of =
             |text: &str| (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
         for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
-            if let Payload::Bytes(bytes) = payload {
+            if let Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes) = payload {
                 let end = str::from_utf8(bytes).map_or(PREVIEW, end_of);
                 bytes.truncate(end);
             }
         }
         self.error.truncate(end_of(&self.error));
+        self.details.change_progress(|progress| {
+            progress.question.iter_mut().for_each(|text| text.truncate(end_of(text)));
+        });
     }
 
-    /// The contents that nodes store for its body, its result and its logs.
+    /// Whether a node of version 3 could not read it.
+    pub fn needs_version_4(&self) -> bool {
+        self.spec.needs_version_4()
+            || self.details.progress.is_some()
+            || self.result.as_ref().is_some_and(Payload::is_typed)
+    }
+
+    /// The contents that nodes store for its body, its result, its checkpoint and its logs.
     pub fn stored(&self) -> impl Iterator<Item = StoredName> {
         let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
         let logs = logs.flatten().map(|tail| &tail.bytes);
-        logs.chain([&self.spec.body]).chain(&self.result).filter_map(Payload::stored)
+        let checkpoint = self.details.checkpoint().map(|it| &it.state);
+        logs.chain([&self.spec.body])
+            .chain(&self.result)
+            .chain(checkpoint)
+            .filter_map(Payload::stored)
     }
 }
 
@@ -210,16 +225,20 @@ enum EncodedDetails<'a> {
     Empty,
     BlockedBy(Cow<'a, str>),
     All(Cow<'a, Details>),
+    WithProgress(Cow<'a, Details>, Cow<'a, Progress>),
 }
 
 impl Serialize for Task {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let details = match &self.details.blocked_by {
+        let details = match (&self.details.progress, &self.details.blocked_by) {
+            (Some(progress), _) => {
+                EncodedDetails::WithProgress(Cow::Borrowed(&self.details), Cow::Borrowed(progress))
+            }
             _ if self.details.needs_version_3() => {
                 EncodedDetails::All(Cow::Borrowed(&self.details))
             }
-            Some(id) => EncodedDetails::BlockedBy(Cow::Borrowed(id)),
-            None => EncodedDetails::Empty,
+            (_, Some(id)) => EncodedDetails::BlockedBy(Cow::Borrowed(id)),
+            _ => EncodedDetails::Empty,
         };
         let encoded = EncodedTask {
             number: self.number,
@@ -247,6 +266,9 @@ impl<'de> Deserialize<'de> for Task {
                 Details { blocked_by: Some(id.into_owned()), ..Details::default() }
             }
             EncodedDetails::All(details) => details.into_owned(),
+            EncodedDetails::WithProgress(details, progress) => {
+                Details { progress: Some(Box::new(progress.into_owned())), ..details.into_owned() }
+            }
         };
         Ok(Task {
             number: encoded.number,

@@ -6,14 +6,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{
-    Fingerprint, FinishAndTake, Logs, Novelty, Pause, Submission, TakeRequest, weight_of_logs,
+    FinishAndTake, Logs, Novelty, Pause, Submission, TakeRequest, weight_of_logs,
 };
 use super::merge::{Merge, MergeItem, MergeOutcome};
+pub use super::payload::{Payload, PayloadRef, byte_string, fingerprint};
+use super::progress::{Checkpoint, Reply, RetryLater};
 pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
 pub use super::spec::TaskSpec;
 pub use super::task::{Status, Task};
-use super::{Action, Holder, Name, StoredName};
+use super::throttle::Throttle;
+use super::{Action, Holder, Name};
 
 /// The longest body or result in the log, in bytes.
 pub const MAX_INLINE: usize = 4_096;
@@ -59,100 +62,6 @@ impl TaskState {
     #[must_use]
     pub const fn is_finished(self) -> bool {
         !matches!(self, Self::Waiting | Self::Held)
-    }
-}
-
-/// The body or the result of a task.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Payload {
-    /// The bytes themselves.
-    Bytes(#[serde(with = "byte_string")] Vec<u8>),
-    /// A name under which the bytes can be read as a file, in the scope of the queue.
-    File(String),
-}
-
-/// A borrowed [`Payload`]. Other crates match on this, so that the compiler finds every place that
-/// a new variant concerns.
-#[derive(Clone, Copy)]
-pub enum PayloadRef<'a> {
-    /// The bytes themselves.
-    Bytes(&'a [u8]),
-    /// The name of a file.
-    File(&'a str),
-}
-
-impl Payload {
-    /// Borrows it for an exhaustive match.
-    #[doc(hidden)]
-    pub fn borrowed(&self) -> PayloadRef<'_> {
-        match self {
-            Payload::Bytes(bytes) => PayloadRef::Bytes(bytes),
-            Payload::File(name) => PayloadRef::File(name),
-        }
-    }
-
-    /// Its length in the log, in bytes.
-    #[doc(hidden)]
-    pub const fn weight(&self) -> usize {
-        match self {
-            Payload::Bytes(bytes) => bytes.len(),
-            Payload::File(name) => name.len(),
-        }
-    }
-
-    /// Its name in the blob store, if it is not inline and not an ordinary file.
-    #[doc(hidden)]
-    pub fn stored(&self) -> Option<StoredName> {
-        match self {
-            Payload::Bytes(_) => None,
-            Payload::File(name) => StoredName::parse(name),
-        }
-    }
-
-    /// Equal bytes have the same fingerprint, whether they are inline, stored, or in a file that
-    /// is named after their hash, as in version 2.
-    #[doc(hidden)]
-    pub fn fingerprint(&self) -> Fingerprint {
-        let name = match self {
-            Payload::Bytes(bytes) => return fingerprint(blake3::hash(bytes).as_bytes()),
-            Payload::File(name) => name,
-        };
-        let in_name = || {
-            let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
-            data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
-        };
-        let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
-        self.stored()
-            .map(|stored| fingerprint(&stored.hash))
-            .or_else(in_name)
-            .unwrap_or_else(of_name)
-    }
-}
-
-/// The fingerprint of the bytes with this BLAKE3 hash.
-pub fn fingerprint(hash: &[u8; 32]) -> Fingerprint {
-    std::array::from_fn(|at| hash[at])
-}
-
-impl<T: Into<Vec<u8>>> From<T> for Payload {
-    fn from(bytes: T) -> Self {
-        Payload::Bytes(bytes.into())
-    }
-}
-
-/// Encodes a byte vector with one copy. By default, serde visits each byte.
-pub mod byte_string {
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    /// Writes the length and the bytes.
-    pub fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(bytes)
-    }
-
-    /// Reads what [`serialize`] has written.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        <&[u8]>::deserialize(from).map(<[u8]>::to_vec)
     }
 }
 
@@ -262,22 +171,65 @@ pub enum TaskOp {
         /// The length of the lease from now.
         ttl: Duration,
     },
-    /// Merges a part of a diverged copy. Only a node that may lead can ask for it. Since version 4.
+    /// Merges a part of a diverged copy. Only a node that may lead can ask for it. Since version 4,
+    /// like all that follow.
     MergeCopy(Box<Merge>),
+    /// Replaces the checkpoint of a task.
+    Checkpoint {
+        /// The id of the task.
+        id: String,
+        /// It names the attempt.
+        checkpoint: Box<Checkpoint>,
+    },
+    /// Answers the question of a task, which is ready again then.
+    Reply {
+        /// The id of the task.
+        id: String,
+        /// It names the question.
+        reply: Box<Reply>,
+    },
+    /// Replaces the limits of the queue.
+    Throttle(Throttle),
+    /// Ends the hold that a worker has put on the queue.
+    LiftHold,
+    /// Cancels those of these tasks that the holder has added, and that are unfinished.
+    Withdraw {
+        /// Unknown ones are ignored.
+        ids: Vec<String>,
+        /// Whether the tasks are forgotten then, also the finished ones.
+        forgets: bool,
+    },
+    /// The process of a worker has ended, so its attempts are lost.
+    WorkerEnded {
+        /// The [`TakeRequest::worker`].
+        worker: u64,
+    },
 }
 
 impl TaskOp {
     /// The protocol version that has it.
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
-        let has_options = |spec: &TaskSpec| !spec.options.is_empty();
         match self {
-            Add(specs) if specs.iter().any(has_options) => 4,
-            TaskOp::Submit(tasks) if tasks.iter().any(|task| has_options(&task.spec)) => 4,
-            TaskOp::Merge(tasks) if tasks.iter().any(|task| has_options(&task.spec)) => 4,
+            Add(specs) if specs.iter().any(TaskSpec::needs_version_4) => 4,
+            TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.needs_version_4()) => 4,
+            TaskOp::Merge(tasks) if tasks.iter().any(Task::needs_version_4) => 4,
+            TaskOp::Finish { result, .. } | Act { action: TaskAction::Finish(_, result), .. }
+                if result.is_typed() =>
+            {
+                4
+            }
+            TaskOp::FinishAndTake(both) if both.result.is_typed() => 4,
+            Act {
+                action:
+                    TaskAction::RetryLater(..) | TaskAction::GiveUp(..) | TaskAction::NeedsInput(..),
+                ..
+            } => 4,
             Add(_) | Take { .. } | GiveBack | Act { .. } | Clear => 2,
             Paths { .. } | DoneFor(_) | Reopen => 2,
-            TaskOp::MergeCopy(_) => 4,
+            TaskOp::MergeCopy(_) | TaskOp::Checkpoint { .. } | TaskOp::Reply { .. } => 4,
+            TaskOp::Throttle(_) | TaskOp::LiftHold => 4,
+            TaskOp::Withdraw { .. } | TaskOp::WorkerEnded { .. } => 4,
             _ => 3,
         }
     }
@@ -300,6 +252,8 @@ impl TaskOp {
             }
             TaskOp::Finish { signature, .. } => vec![&mut **signature],
             TaskOp::FinishAndTake(both) => vec![&mut *both.signature],
+            TaskOp::Checkpoint { checkpoint, .. } => vec![&mut *checkpoint.signature],
+            TaskOp::Reply { reply, .. } => vec![&mut *reply.signature],
             _ => Vec::new(),
         }
     }
@@ -330,6 +284,14 @@ pub enum TaskAction {
     Retry,
     /// Cancels a task that waits or is held.
     Cancel,
+    /// Ends the attempt with this fence so that it does not count, and lets the task wait. Since
+    /// protocol version 4, like all that follow.
+    RetryLater(u64, RetryLater),
+    /// Ends the attempt with this fence with an error, and fails the task at once.
+    GiveUp(u64, String),
+    /// Ends the attempt with this fence so that it does not count. The task waits for a reply to
+    /// this question.
+    NeedsInput(u64, String),
 }
 
 /// What a [`TaskAction`] does to its attempt if it is applied.
@@ -353,8 +315,12 @@ impl TaskAction {
         match self {
             TaskAction::Renew(fence, ttl) => Some((*fence, AttemptChange::Renewed(*ttl))),
             TaskAction::Finish(fence, _) => Some((*fence, AttemptChange::Finished)),
-            TaskAction::Fail(fence, _) => Some((*fence, AttemptChange::Failed)),
-            TaskAction::Release(fence) => Some((*fence, AttemptChange::Released)),
+            TaskAction::Fail(fence, _) | TaskAction::GiveUp(fence, _) => {
+                Some((*fence, AttemptChange::Failed))
+            }
+            TaskAction::Release(fence)
+            | TaskAction::RetryLater(fence, _)
+            | TaskAction::NeedsInput(fence, _) => Some((*fence, AttemptChange::Released)),
             TaskAction::Retry | TaskAction::Cancel => None,
         }
     }
@@ -367,7 +333,16 @@ impl TaskRequest {
         let own = match op {
             TaskOp::Add(specs) => specs.iter().map(TaskSpec::weight).sum(),
             TaskOp::Act { id, action: TaskAction::Finish(_, result) } => id.len() + result.weight(),
-            TaskOp::Act { id, action: TaskAction::Fail(_, error) } => id.len() + error.len(),
+            TaskOp::Act {
+                id,
+                action:
+                    TaskAction::Fail(_, text)
+                    | TaskAction::GiveUp(_, text)
+                    | TaskAction::NeedsInput(_, text),
+            } => id.len() + text.len(),
+            TaskOp::Act { id, action: TaskAction::RetryLater(_, it) } => id.len() + it.reason.len(),
+            TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
+            TaskOp::Reply { id, reply } => id.len() + reply.weight(),
             TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
             TaskOp::Submit(tasks) => tasks.iter().map(Submission::weight).sum(),
             TaskOp::Finish { id, result, signature: by, .. } => {
@@ -381,7 +356,9 @@ impl TaskRequest {
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
             TaskOp::Revoke { signature, .. } => signature.len(),
-            TaskOp::Paths { paths: names, .. } => names.iter().map(|name| name.len() + 2).sum(),
+            TaskOp::Paths { paths: names, .. } | TaskOp::Withdraw { ids: names, .. } => {
+                names.iter().map(|name| name.len() + 2).sum()
+            }
             _ => 0,
         };
         FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
@@ -426,10 +403,21 @@ pub enum TaskOutcome {
         /// Those of its queue.
         counts: Counts,
     },
-    /// One for each item of a [`TaskOp::MergeCopy`]. Since version 4, like the next one.
+    /// One for each item of a [`TaskOp::MergeCopy`]. Since version 4, like all that follow.
     Merged(Vec<MergeOutcome>),
     /// The leader adds no tasks, because its disk is nearly full.
     DiskFull,
+    /// The task does not wait for a reply to this question.
+    NoQuestion,
+    /// Like [`TaskOutcome::Empty`], with [`Counts::needs_input`].
+    NeedsInput(Counts),
+    /// Like [`TaskOutcome::Paused`], with [`Pause::others_succeed`].
+    Blamed {
+        /// Why, and for how long.
+        pause: Pause,
+        /// Those of its queue.
+        counts: Counts,
+    },
 }
 
 /// How many tasks of a queue are in each state.
@@ -438,7 +426,7 @@ pub enum TaskOutcome {
 pub struct Counts {
     /// Those that wait.
     pub waiting: u64,
-    /// Those among them that a worker can take now.
+    /// Those among them that a worker can take now; 0 while a throttle or a hold prevents that.
     pub ready: u64,
     /// Those that are held.
     pub held: u64,
@@ -456,6 +444,10 @@ pub struct Counts {
     /// `Queue::counts` tells this.
     #[serde(skip)]
     pub epoch: u16,
+    /// Whether all unfinished tasks wait for a reply, or for tasks that do. Only the answer to a
+    /// worker that leaves an empty queue tells this.
+    #[serde(skip)]
+    pub needs_input: bool,
 }
 
 impl Counts {
@@ -479,6 +471,13 @@ impl Counts {
     pub const fn lost_since(&self, earlier: &Counts) -> u64 {
         let known = self.total().saturating_add(self.forgotten.saturating_sub(earlier.forgotten));
         if self.epoch == earlier.epoch { 0 } else { earlier.total().saturating_sub(known) }
+    }
+
+    /// Whether a worker that leaves an empty queue does so now.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_over(&self) -> bool {
+        self.is_empty() || self.needs_input
     }
 
     /// Whether no task waits or is held.

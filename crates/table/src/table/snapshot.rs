@@ -27,6 +27,7 @@ use crate::protocol::{ClaimState, Name, encode};
 use crate::tasks::events::{Cursor, task_chunks};
 use crate::tasks::paging::CACHE_BYTES;
 use crate::tasks::task_map::{Place, TaskMap};
+use crate::tasks::throttle::Saved;
 
 /// No whole table begins like this, because it is too long for a number.
 const INDEX_MARK: [u8; 11] = [0xff; 11];
@@ -54,6 +55,7 @@ struct Version4 {
     ranges: Vec<EventChunk>,
     claims: Vec<EventChunk>,
     budget: Option<Size>,
+    throttles: Saved,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -160,7 +162,8 @@ impl Frozen {
             let count = it.ranges.len() + task_chunks(events.clone()).count() + it.claims.len();
             let chunks = it.ranges.into_iter().chain(task_chunks(events)).chain(it.claims);
             let head = once(encode(&(it.cursor, count)));
-            head.chain(chunks.map(|chunk| encode(&chunk))).chain([encode(&it.budget)])
+            head.chain(chunks.map(|chunk| encode(&chunk)))
+                .chain([encode(&(it.budget, it.throttles))])
         });
         let pieces = once(head).chain(queues).chain([version_3.to_vec()]).chain(version_4);
         Encoded { pieces: Box::new(pieces), piece: io::Cursor::default(), fault }
@@ -244,6 +247,7 @@ impl Table {
                 ranges: self.tasks.range_chunks(),
                 claims: self.claim_chunks(|_| true),
                 budget: self.tasks.chosen_budget(),
+                throttles: self.tasks.saved_throttles(),
             }),
             fault: self.tasks.paging().fault.clone(),
         }
@@ -349,6 +353,7 @@ impl Table {
                 self.import_events(from.value()?);
             }
             self.tasks.set_budget(from.value()?);
+            self.tasks.restore_throttles(from.value()?);
         }
         self.tasks.check_store()
     }

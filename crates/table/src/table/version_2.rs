@@ -168,7 +168,13 @@ impl Table {
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
     /// all that this group decides about.
     pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Commands {
-        self.commands_with(region, epoch, std::iter::empty())
+        let throttles = self
+            .tasks
+            .throttle_commands(|of| region.map_or_else(|| self.decides(of), |it| of == it));
+        // Only a table of version 4 keeps them.
+        let begin =
+            (!throttles.is_empty()).then(|| Command::Begin { random: self.head().rotate_left(32) });
+        self.commands_with(region, epoch, begin.into_iter().chain(throttles))
     }
 
     /// The same for a group that replaces this one, and continues its events from the id `random`.
@@ -184,6 +190,7 @@ impl Table {
             .chain(self.claim_chunks(is_wanted));
         let begin = [Command::Begin { random }].into_iter();
         let begin = begin.chain(self.tasks.chosen_budget().map(Command::Budget));
+        let begin = begin.chain(self.tasks.throttle_commands(is_wanted));
         self.commands_with(region, epoch, begin.chain(events.map(Command::Events)))
     }
 

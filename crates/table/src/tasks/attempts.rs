@@ -15,7 +15,7 @@ use crate::protocol::{Holder, NodeKey, Outcome};
 
 /// The backoff after the first failed attempt. It doubles with each further one.
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// A task that is released more often in a row backs off too, or it could block its queue for ever.
 const RELEASES_WITHOUT_BACKOFF: usize = 2;
 const MAX_BACKOFF_AFTER_RELEASE: Duration = Duration::from_secs(30);
@@ -33,17 +33,26 @@ impl QueueMut<'_> {
         fence: &mut u64,
     ) -> Outcome {
         let own = self.queue.holders.get(&holder).copied();
-        let Some(number) = own.or_else(|| self.queue.select(&holder, take)) else {
-            return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
+        let Some(number) =
+            own.or_else(|| self.totals.select(self.name, self.queue, &holder, take, self.clock))
+        else {
+            return self.empty(take);
         };
         if own.is_none() {
             *fence = fence.saturating_add(1);
+            self.take_tokens(number);
             self.begin(number, holder, take, *fence, false);
         } else {
             let until = self.clock.saturating_add(take.ttl);
             self.change(number, |task| hold_until(task, until));
         }
         self.taken(number, detail)
+    }
+
+    pub(super) fn empty(&self, take: &TakeRequest) -> Outcome {
+        let counts =
+            self.totals.throttled(self.name, self.queue, self.queue.counts_for(take), self.clock);
+        Outcome::Task(TaskOutcome::Empty(counts))
     }
 
     pub(super) fn taken(&self, number: u64, detail: Detail) -> Outcome {
@@ -113,7 +122,9 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
-        use TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
+        use TaskAction::{
+            Cancel, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry, RetryLater,
+        };
         let is_managing = matches!(action, Cancel | Retry);
         let Some(task) = self.queue.find(&id).filter(|it| !(is_managing && it.is_hidden())) else {
             return Outcome::Task(TaskOutcome::Unknown { id });
@@ -121,8 +132,8 @@ impl QueueMut<'_> {
         let number = task.number;
         let mut state = task.state();
         let clock = self.clock;
-        if let Renew(fence, _) | Finish(fence, _) | Fail(fence, _) | Release(fence) = &action
-            && (*fence != task.fence
+        if let Some((fence, _)) = action.on_attempt()
+            && (fence != task.fence
                 || task.holder.as_ref().is_none_or(|it| !self.acts_for(by, it.node, &it.agent)))
         {
             return Outcome::Lost;
@@ -136,10 +147,13 @@ impl QueueMut<'_> {
         if matches!((&action, state), (Retry, Failed | Cancelled)) {
             return self.retry_for(number, by);
         }
-        if matches!(action, Renew(..) | Finish(..)) && self.can_resume(&task) {
+        if matches!(action, Renew(..) | Finish(..) | RetryLater(..) | GiveUp(..) | NeedsInput(..))
+            && self.can_resume(&task)
+        {
             self.change(number, resume);
             state = Held;
         }
+        let last_end = task.details.history.last().and_then(|last| last.end);
         match (action, state) {
             (Renew(_, ttl), Held) => {
                 self.change(number, |task| renew(task, clock.saturating_add(ttl)));
@@ -147,10 +161,14 @@ impl QueueMut<'_> {
             (Finish(_, result), Held) => self.finish(number, Done, |task| {
                 end_attempt(task, AttemptEnd::Done, "", clock);
                 task.result = Some(result);
+                task.details.change_progress(|progress| progress.checkpoint = None);
                 task.details.result_signature = None;
             }),
             (Fail(_, error), Held) => self.fail(number, AttemptEnd::Failed, error),
             (Release(_), Held) => self.release(number),
+            (RetryLater(_, request), Held) => self.retry_later(&task, request),
+            (GiveUp(_, error), Held) => self.give_up(number, error),
+            (NeedsInput(_, question), Held) => self.ask(number, question),
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
                 self.finish(number, Cancelled, |task| {
@@ -165,6 +183,8 @@ impl QueueMut<'_> {
             | (Release(_), Waiting | Failed)
             | (Cancel, Cancelled)
             | (Retry, Waiting | Held) => {}
+            (RetryLater(..) | GiveUp(..) | NeedsInput(..), Waiting | Failed)
+                if matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed)) => {}
             (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
             _ => return Outcome::Lost,
         }
@@ -173,7 +193,7 @@ impl QueueMut<'_> {
 
     /// Whether `by` may act on an attempt of this node and agent. From version 3 on, an agent that
     /// names itself has only its own attempts.
-    fn acts_for(&self, by: &Holder, node: NodeKey, agent: &str) -> bool {
+    pub(super) fn acts_for(&self, by: &Holder, node: NodeKey, agent: &str) -> bool {
         let is_any_agent = by.agent.is_empty() || self.totals.origin_ms.is_none();
         by.node == node && (is_any_agent || by.agent == agent)
     }
@@ -245,10 +265,10 @@ impl QueueMut<'_> {
         }
     }
 
-    fn fail(&mut self, number: u64, end: AttemptEnd, error: String) {
+    pub(super) fn fail(&mut self, number: u64, end: AttemptEnd, error: String) {
         let clock = self.clock;
         self.change(number, |task| {
-            // Any task of a dead worker may be the cause. Each runs alone next, and then counts.
+            // Any task of a dead worker may be the cause. A loss counts once the task runs alone.
             if end == AttemptEnd::Lost && running(task).is_some_and(|attempt| attempt.is_shared) {
                 task.attempts = task.attempts.saturating_sub(1);
             }
@@ -270,8 +290,9 @@ impl QueueMut<'_> {
         self.change(number, |task| {
             end_attempt(task, AttemptEnd::Released, "", clock);
             let last = task.details.history.iter().rev();
-            let releases =
-                last.take_while(|attempt| attempt.end == Some(AttemptEnd::Released)).count();
+            let releases = last
+                .take_while(|it| it.end == Some(AttemptEnd::Released) && it.error.is_empty())
+                .count();
             let excess = releases.saturating_sub(RELEASES_WITHOUT_BACKOFF);
             let pause = (excess > 0).then(|| backoff(excess).min(MAX_BACKOFF_AFTER_RELEASE));
             let not_before = pause.map(|pause| clock.saturating_add(pause));
@@ -282,7 +303,7 @@ impl QueueMut<'_> {
     }
 }
 
-fn backoff(times: usize) -> Duration {
+pub(super) fn backoff(times: usize) -> Duration {
     FIRST_BACKOFF * (1 << times.saturating_sub(1).min(16))
 }
 
@@ -314,7 +335,7 @@ pub(super) fn set_duration(task: &mut Task, clock: Duration) {
     running(task).into_iter().for_each(|attempt| attempt.duration_ms = millis(duration));
 }
 
-fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
+pub(super) fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
     set_duration(task, clock);
     set_prefetched(task, false);
     if let Some(attempt) = running(task) {
@@ -324,14 +345,20 @@ fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
     }
 }
 
+/// The error of the last attempt that has failed.
+pub(super) fn last_error(history: &[AttemptRecord]) -> String {
+    let has_failed =
+        |it: &&AttemptRecord| !it.error.is_empty() && it.end != Some(AttemptEnd::Released);
+    history.iter().rfind(has_failed).map(|attempt| attempt.error.clone()).unwrap_or_default()
+}
+
 /// Undoes the expiry of the lease, because the worker is alive.
 fn resume(task: &mut Task) {
     let [earlier @ .., last] = &mut task.details.history[..] else { return };
     last.end = None;
     last.error = String::new();
     last.is_prefetched = false;
-    let errors = earlier.iter().map(|attempt| &attempt.error);
-    task.error = errors.rev().find(|error| !error.is_empty()).cloned().unwrap_or_default();
+    task.error = last_error(earlier);
     task.attempts = last.number;
     task.status = Status::Held { lease_ends: None };
 }

@@ -18,6 +18,8 @@ use crate::sorted::SortedSet;
 pub(super) struct OpenTasks {
     waiting: u64,
     held: u64,
+    /// Those that wait for a reply.
+    asking: u64,
     ready: SortedSet<ReadyKey>,
 }
 
@@ -33,6 +35,9 @@ impl Queue {
         let count = if task.state() == Held { &mut open.held } else { &mut open.waiting };
         *count = if is_in { *count + 1 } else { *count - 1 };
         open.ready.set(ready_key(task), is_ready);
+        if task.details.question().is_some() {
+            open.asking = if is_in { open.asking + 1 } else { open.asking - 1 };
+        }
         if open.waiting + open.held == 0 {
             self.by_author.remove(&author);
         }
@@ -70,11 +75,15 @@ impl Queue {
         }
         let sum =
             |count: fn(&OpenTasks) -> u64| self.open_of(&take.authors).map(count).sum::<u64>();
+        let (waiting, held) = (sum(|open| open.waiting), sum(|open| open.held));
+        let all = self.counts();
+        let all_ask = held == 0 && waiting == sum(|open| open.asking);
         Counts {
-            waiting: sum(|open| open.waiting),
+            waiting,
+            needs_input: waiting > 0 && (all_ask || all.needs_input),
             ready: sum(|open| open.ready.len() as u64),
-            held: sum(|open| open.held),
-            ..self.counts()
+            held,
+            ..all
         }
     }
 }

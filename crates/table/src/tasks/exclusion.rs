@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::attempts::last_error;
 use super::queue_mut::QueueMut;
 use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
 use crate::protocol::attempts::AttemptEnd;
@@ -179,8 +180,7 @@ impl QueueMut<'_> {
         self.change(number, |task| {
             task.change_marks(|marks| marks.undone = None);
             if state == Done {
-                let mut errors = task.details.history.iter().map(|attempt| &attempt.error);
-                task.error = errors.rfind(|error| !error.is_empty()).cloned().unwrap_or_default();
+                task.error = last_error(&task.details.history);
             }
         });
     }

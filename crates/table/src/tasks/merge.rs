@@ -247,6 +247,7 @@ impl QueueMut<'_> {
             task.fence = other.fence;
             task.details.blocked_by = other.details.blocked_by;
             task.details.history = other.details.history;
+            task.details.progress = other.details.progress;
             task.details.result_signature = other.details.result_signature;
         });
     }

@@ -15,6 +15,7 @@ pub(crate) mod merge;
 mod merge_version_3;
 pub(crate) mod paging;
 pub(crate) mod prefetch;
+mod progress;
 mod queue;
 mod queue_mut;
 mod results;
@@ -23,6 +24,7 @@ mod shares;
 pub(crate) mod task_map;
 #[cfg(test)]
 mod tests;
+pub(crate) mod throttle;
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +44,7 @@ use results::Removals;
 use serde::{Deserialize, Serialize};
 use shares::Share;
 use task_map::{Place, TaskMap};
+use throttle::Bucket;
 use timers::Timer;
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
@@ -110,6 +113,10 @@ struct Totals {
     paging: Paging,
     /// Those of the queues that are gone.
     removals: Removals,
+    /// The throttles, also of queues without tasks.
+    buckets: BTreeMap<Name, Bucket>,
+    /// The time of the last batch.
+    clock: Duration,
 }
 
 impl Totals {
@@ -199,6 +206,15 @@ impl Tasks {
             TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
             TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
             TaskOp::Confirm { id, fence, ttl } => edit.confirm(id, &holder, fence, ttl),
+            TaskOp::Checkpoint { id, checkpoint } => edit.save(id, &holder, *checkpoint),
+            TaskOp::Reply { id, reply } => edit.reply(id, *reply),
+            TaskOp::Throttle(throttle) => edit.set_throttle(throttle),
+            TaskOp::LiftHold => {
+                edit.queue.hold = None;
+                Outcome::Applied
+            }
+            TaskOp::Withdraw { ids, forgets } => edit.withdraw(&ids, &holder, forgets),
+            TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
             // The table executes these.
@@ -284,6 +300,7 @@ impl Tasks {
 
     /// Fires the timers that are due at `clock`.
     pub(crate) fn advance(&mut self, clock: Duration) {
+        self.totals.clock = clock;
         self.sweep(clock);
         let is_due =
             |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.due <= clock);
@@ -304,27 +321,38 @@ impl Tasks {
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
     }
 
-    /// The counts of the queue, if the request is for a task and would get none.
-    pub fn counts_if_no_task_for(&self, request: &TaskRequest) -> Option<Counts> {
+    /// The counts of the queue, if the request is for a task and would get none, `elapsed` after the
+    /// last batch.
+    pub fn counts_if_no_task_for(
+        &self,
+        request: &TaskRequest,
+        elapsed: Duration,
+    ) -> Option<Counts> {
         let take = match &request.op {
             TaskOp::Take { .. } => &TakeRequest::default(),
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take,
             _ => return None,
         };
         let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };
-        (!queue.holders.contains_key(&request.holder)
-            && queue.select(&request.holder, take).is_none())
-        .then(|| queue.counts_for(take))
+        let (TaskRequest { name, holder, .. }, totals) = (request, &self.totals);
+        let clock = totals.clock.saturating_add(elapsed);
+        (!queue.is_holder(holder) && totals.select(name, queue, holder, take, clock).is_none())
+            .then(|| totals.throttled(name, queue, queue.counts_for(take), clock))
     }
 
     /// How many tasks of the queue `name` are in each state.
     pub fn counts(&self, name: &Name) -> Counts {
-        self.queues.get(name).map(Queue::counts).unwrap_or_default()
+        self.counts_at(name, self.totals.clock)
+    }
+
+    fn counts_at(&self, name: &Name, clock: Duration) -> Counts {
+        let counts = |queue: &Queue| self.totals.throttled(name, queue, queue.counts(), clock);
+        self.queues.get(name).map(counts).unwrap_or_default()
     }
 
     /// The name and the counts of each queue.
     pub(crate) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
-        let all = self.queues.iter().map(|(name, queue)| (&name.text[..], queue.counts()));
+        let all = self.queues.keys().map(|name| (&name.text[..], self.counts(name)));
         all.filter(|(_, counts)| counts.total() > 0)
     }
 
@@ -339,14 +367,26 @@ impl Tasks {
             |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
         let one = |id, detail: Detail| Some(vec![detail.of(&*queue?.find_shown(id)?, clock)]);
         let tasks = match task_query {
-            TaskQuery::Counts | TaskQuery::Wait { .. } => {
-                return TaskReply::Counts(self.counts(name));
+            TaskQuery::Wait { until_empty: true } if self.counts(name).needs_input => {
+                return TaskReply::NeedsInput(self.counts(name));
             }
+            TaskQuery::Counts | TaskQuery::Wait { .. } => {
+                return TaskReply::Counts(self.counts_at(name, clock));
+            }
+            TaskQuery::Obstacles { after } => {
+                return TaskReply::Obstacles(self.obstacles(name, after, clock));
+            }
+            TaskQuery::Questions { after } => queue.map(|queue| queue.questions(*after, clock)),
+            TaskQuery::InOrder(ids) => queue.map(|queue| queue.in_order(ids, clock)),
             TaskQuery::Queues => return TaskReply::Queues(self.queues_after(name)),
             TaskQuery::AllCounts => {
                 // The voter fills in the epoch.
                 let forgotten = queue.map_or(0, |queue| queue.forgotten);
-                return TaskReply::AllCounts { counts: self.counts(name), forgotten, epoch: 0 };
+                return TaskReply::AllCounts {
+                    counts: self.counts_at(name, clock),
+                    forgotten,
+                    epoch: 0,
+                };
             }
             TaskQuery::Compare(tasks) => {
                 let novelty = |(id, body): &(String, Fingerprint)| {
@@ -374,7 +414,9 @@ impl Tasks {
             }
             TaskQuery::Search { search, limit } => {
                 let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
-                return TaskReply::Found(step.unwrap_or_default());
+                let mut step = step.unwrap_or_default();
+                self.mark_throttled(name, &mut step.found, clock);
+                return TaskReply::Found(step);
             }
             TaskQuery::Failures => {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
@@ -393,7 +435,11 @@ impl Tasks {
             TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
-        TaskReply::Tasks(tasks.unwrap_or_default())
+        let mut tasks = tasks.unwrap_or_default();
+        if task_query.version() >= 3 {
+            self.mark_throttled(name, &mut tasks, clock);
+        }
+        TaskReply::Tasks(tasks)
     }
 
     /// A page of the queues that follow `name` in its region, with their counts.
@@ -401,7 +447,7 @@ impl Tasks {
         let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
         let later = later.take_while(|(other, _)| other.region == name.region);
         let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
-        page.map(|(name, queue)| (name.text.clone(), queue.counts())).collect()
+        page.map(|(name, _)| (name.text.clone(), self.counts(name))).collect()
     }
 
     /// Whether a task of `region` refers to this stored content.
@@ -469,7 +515,7 @@ impl Tasks {
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
-        self.queues.keys()
+        self.queues.keys().chain(self.totals.buckets.keys())
     }
 
     /// The queues of `region`, sorted.
@@ -493,6 +539,7 @@ impl Tasks {
 
     pub(crate) fn forget_region(&mut self, region: &str) {
         self.journal.forget_region(region);
+        self.totals.buckets.retain(|name, _| name.region != region);
         for name in self.names_in(region).cloned().collect::<Vec<_>>() {
             self.at(&name, Duration::ZERO, |edit| {
                 while let Some(number) = edit.queue.tasks.last_number() {

@@ -15,9 +15,7 @@ use super::queue::{Detail, Queue};
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{FinishAndTake, TakeRequest};
 use crate::protocol::tasks::TaskState::Held;
-use crate::protocol::tasks::{
-    Status, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskRequest,
-};
+use crate::protocol::tasks::{Status, Task, TaskAction, TaskOp, TaskQuery, TaskRequest};
 use crate::protocol::{Holder, Name, Outcome};
 
 /// A take that waits for less does not outlast the prefetches of others by itself.
@@ -63,10 +61,13 @@ impl QueueMut<'_> {
         last_fence: &mut u64,
     ) -> Outcome {
         if !self.queue.is_holder(&holder) {
-            let next = self.queue.select(&holder, take).and_then(|it| self.queue.tasks.get(it));
+            // A prefetched task begins later or never, which would distort a rate.
+            let next = self.totals.select(self.name, self.queue, &holder, take, self.clock);
+            let next = next.filter(|_| !self.totals.limits(self.name, self.queue, self.clock));
+            let next = next.and_then(|it| self.queue.tasks.get(it));
             let is_new = |task: &Task| task.fence == 0 && task.details.marks.is_none();
             let Some(number) = next.filter(|task| is_new(task)).map(|task| task.number) else {
-                return Outcome::Task(TaskOutcome::Empty(self.queue.counts_for(take)));
+                return self.empty(take);
             };
             *last_fence = last_fence.saturating_add(1);
             self.begin(number, holder, take, *last_fence, true);
@@ -151,10 +152,10 @@ impl Tasks {
                 let highest = tasks.iter().map(|task| task.schedule.priority).max();
                 highest > queue.lowest_prefetched_priority()
             }
-            TaskOp::Take { .. } => true,
+            TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } => true,
             TaskOp::TakeAs(take) => {
-                !prefetches(take)
-                    || (take.wait < SHORT_WAIT && queue.select(holder, take).is_none())
+                let next = || self.totals.select(name, queue, holder, take, self.totals.clock);
+                !prefetches(take) || (take.wait < SHORT_WAIT && next().is_none())
             }
             _ => false,
         };

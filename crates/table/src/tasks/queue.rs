@@ -11,6 +11,7 @@ use super::authors::OpenTasks;
 use super::batch::Batch;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
+use super::progress::{PROCESS_ENDED, RecentQuestions};
 use super::results::Removals;
 use super::shares::QueueShare;
 use super::task_map::TaskMap;
@@ -19,6 +20,7 @@ use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::options::Options;
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{Counts, PART_BYTES, Status, Task, TaskState};
+use crate::protocol::throttle::Hold;
 use crate::protocol::{Holder, NodeKey};
 use crate::sorted::{SortedMap, SortedSet};
 
@@ -49,6 +51,20 @@ pub(super) enum Detail {
 }
 
 impl Detail {
+    fn page(self, tasks: impl Iterator<Item = Arc<Task>>, clock: Duration) -> Vec<Task> {
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        for task in tasks {
+            let seen = self.of(&task, clock);
+            bytes += seen.weight();
+            page.push(seen);
+            if bytes >= PART_BYTES {
+                break;
+            }
+        }
+        page
+    }
+
     pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
         let mut seen = task.seen_at(clock);
         if seen.details.marks.take().is_some() && seen.state() != TaskState::Done {
@@ -60,6 +76,8 @@ impl Detail {
             Detail::Version2 => {
                 seen.details = task.details.for_version_2();
                 seen.spec.options = Options::default();
+                seen.spec.body = seen.spec.body.with_type(None);
+                seen.result = seen.result.map(|result| result.with_type(None));
             }
             Detail::NoHistory => seen.details.history = Vec::new(),
             Detail::All => super::attempts::set_duration(&mut seen, Duration::ZERO),
@@ -103,6 +121,15 @@ pub struct Queue {
     /// How many tasks were dropped for their age or for room since it was last cleared.
     pub(super) forgotten: u64,
     pub(super) removals: Removals,
+    /// The tasks that wait for a reply.
+    pub(super) asking: SortedSet<u64>,
+    pub(super) recent_questions: RecentQuestions,
+    /// How many tasks wait for the end of a delay or a backoff.
+    pub(super) delayed: u64,
+    /// How many unfinished tasks a node of version 3 could not read.
+    pub(super) of_version_4: u64,
+    /// It may have ended.
+    pub(super) hold: Option<Hold>,
 }
 
 impl Queue {
@@ -217,12 +244,19 @@ impl Queue {
     pub fn has_expired_lease(&self) -> bool {
         let mut retried = self.numbered(self.retried.keys().take(MAX_SEARCHED));
         retried.any(|task| {
-            task.details.history.last().is_some_and(|it| it.end == Some(AttemptEnd::Lost))
+            let last = task.details.history.last();
+            last.is_some_and(|it| it.end == Some(AttemptEnd::Lost) && it.error != PROCESS_ENDED)
         })
+    }
+
+    /// Whether a worker at a node of version 3 could get a task that it cannot read.
+    pub const fn needs_version_4(&self) -> bool {
+        self.of_version_4 > 0
     }
 
     pub(super) fn is_ready(&self, task: &Task) -> bool {
         matches!(task.status, Status::Waiting { not_before: None })
+            && task.details.question().is_none()
             && self.dependencies(task).all(|dependency| dependency.state() == TaskState::Done)
     }
 
@@ -230,7 +264,8 @@ impl Queue {
         let [waiting, held, done, failed, cancelled] =
             self.by_state.each_ref().map(|numbers| numbers.len() as u64);
         let ready = self.ready.len() as u64;
-        Counts { waiting, ready, held, done, failed, cancelled, ..Counts::default() }
+        let needs_input = !self.asking.is_empty() && ready + held + self.delayed == 0;
+        Counts { waiting, ready, held, done, failed, cancelled, needs_input, ..Counts::default() }
     }
 
     /// The tasks whose numbers follow `after`: all, or those in one state.
@@ -254,17 +289,21 @@ impl Queue {
         detail: Detail,
         clock: Duration,
     ) -> Vec<Task> {
-        let mut page = Vec::new();
-        let mut bytes = 0;
-        for task in self.following(state, after).filter(|task| !task.is_hidden()) {
-            let seen = detail.of(&task, clock);
-            bytes += seen.weight();
-            page.push(seen);
-            if bytes >= PART_BYTES {
-                break;
-            }
-        }
-        page
+        detail.page(self.following(state, after).filter(|task| !task.is_hidden()), clock)
+    }
+
+    pub(super) fn questions(&self, after: u64, clock: Duration) -> Vec<Task> {
+        let numbers = self.asking.keys_in((Bound::Excluded(after), Bound::Unbounded));
+        Detail::NoHistory.page(self.numbered(numbers), clock)
+    }
+
+    /// The first of these tasks, and if it is finished the finished ones that follow it directly.
+    pub(super) fn in_order(&self, ids: &[String], clock: Duration) -> Vec<Task> {
+        let mut tasks = ids.iter().map_while(|id| self.find_shown(id));
+        let first = tasks.next();
+        let is_finished = first.as_ref().is_some_and(|task| task.state().is_finished());
+        let rest = tasks.take_while(|task| is_finished && task.state().is_finished());
+        Detail::NoHistory.page(first.into_iter().chain(rest), clock)
     }
 
     pub(super) fn sample(&self, detail: Detail, clock: Duration) -> Vec<Task> {
@@ -275,6 +314,7 @@ impl Queue {
             let mut seen = detail.of(&task, clock);
             seen.spec.after.clear();
             seen.details.after_batches.clear();
+            seen.details.change_progress(|it| (it.checkpoint, it.replies) = (None, Vec::new()));
             // A signature can be verified only with the whole texts.
             if matches!(detail, Detail::Version2) {
                 seen.shorten();

@@ -64,6 +64,14 @@ impl QueueMut<'_> {
         queue.index_by_author(task, is_in, is_ready);
         queue.index_in_batch(task, is_in);
         queue.attempts.index(task, is_in);
+        if task.details.question().is_some() {
+            queue.asking.set(task.number, is_in);
+        }
+        let count = |sum: &mut u64, counts: bool| {
+            *sum = if is_in { *sum + u64::from(counts) } else { *sum - u64::from(counts) };
+        };
+        count(&mut queue.delayed, matches!(task.status, Status::Waiting { not_before: Some(_) }));
+        count(&mut queue.of_version_4, !task.state().is_finished() && task.needs_version_4());
         queue.by_state[task.state() as usize].set(task.number, is_in && !task.is_hidden());
         if let Some(due) = task.status.timer().filter(|_| !task.counts_as_finished()) {
             let timer = (*name, task.number, due);
@@ -100,7 +108,11 @@ impl QueueMut<'_> {
     pub(super) fn change(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
         let Some(mut task) = self.queue.tasks.get(number) else { return };
         self.index(&task, false);
-        change(Arc::make_mut(&mut task));
+        let changed = Arc::make_mut(&mut task);
+        change(changed);
+        if changed.state() != Waiting && changed.details.question().is_some() {
+            changed.details.change_progress(|progress| progress.question = None);
+        }
         self.index(&task, true);
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
@@ -321,6 +333,7 @@ impl QueueMut<'_> {
                 let not_before = task.delay_end().filter(|end| *end > clock);
                 task.status = Status::Waiting { not_before };
                 task.attempts = 0;
+                task.details.change_progress(|progress| progress.postponements = 0);
                 if task.details.blocked_by.take().is_some() {
                     task.error.clear();
                 }
@@ -338,5 +351,6 @@ impl QueueMut<'_> {
 fn block(task: &mut Task, obstacle: String, clock: Duration) {
     task.error = format!("its dependency {obstacle} failed or was cancelled");
     task.details.blocked_by = Some(obstacle);
+    task.details.change_progress(|progress| progress.question = None);
     task.status = Status::Failed { kept_until: Some(clock.saturating_add(RETENTION)) };
 }

@@ -33,6 +33,10 @@ impl Removals {
         self.add(Removals(due.map_or(clock, |due| due.saturating_sub(RETENTION))));
     }
 
+    pub(super) fn note_time(&mut self, time: Duration) {
+        self.add(Removals(time));
+    }
+
     pub(super) fn add(&mut self, other: Removals) {
         self.0 = self.0.max(other.0);
     }
@@ -131,6 +135,7 @@ impl Tasks {
     /// A table from a snapshot does not know what was removed before `clock`.
     pub(crate) const fn forget_removals(&mut self, clock: Duration) {
         self.totals.removals = Removals(clock);
+        self.totals.clock = clock;
     }
 
     /// The tasks of the queue `name` that have finished between `after` and the last batch, which
@@ -148,7 +153,8 @@ impl Tasks {
             (removed..=clock).contains(&after).then_some(())?;
             let Some(queue) = queue else { return Some(Vec::new()) };
             let timers = queue.finished_after(Due::after(nanos(after + RETENTION)));
-            let numbers = Vec::from_iter(timers.take(MAX_READ).map(|(due, _)| due.number));
+            let numbers = timers.map(|(due, _)| due.number).chain(queue.asked_after(after));
+            let numbers = Vec::from_iter(numbers.take(MAX_READ));
             let tasks = (numbers.len() < MAX_READ).then(|| queue.numbered(numbers.into_iter()))?;
             Some(tasks.map(|task| task.spec.id.clone()).collect())
         };

@@ -79,6 +79,9 @@ pub(super) struct Settings {
     /// Start no earlier than after this time, such as 10m
     #[arg(long = "in", value_name = "D", value_parser = duration)]
     delay: Option<Duration>,
+    /// How much of the --rate of `task throttle` each attempt takes, such as its tokens [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    weight: Option<u32>,
 }
 
 impl Source {
@@ -134,6 +137,7 @@ impl Settings {
         let mut common = NewTask::default();
         common.after = batch::dependencies(link, queue, self.after.clone()).await?;
         (common.attempts, common.limit_ms) = (Some(self.attempts), Some(millis(self.limit)));
+        common.weight = self.weight;
         (common.priority, common.delay_ms) = (self.priority, self.delay.map(millis));
         let mut tasks = Vec::with_capacity(bodies.len());
         for body in bodies {

@@ -8,11 +8,13 @@ mod lines;
 mod logs;
 mod outcome;
 mod previews;
+mod questions;
 mod read;
 mod results;
 mod run;
 mod show;
 mod table;
+mod throttle;
 mod waiting;
 mod work;
 
@@ -112,6 +114,17 @@ pub(crate) enum Task {
     ///
     /// Tasks that depend on them fail. A worker notices it within a third of its lease.
     Cancel(Chosen),
+    /// Answer the question of a task, which then runs again
+    ///
+    /// `task list` and `task wait` show the questions. The next attempt gets the answer, and the
+    /// checkpoint of the task.
+    Reply(questions::Reply),
+    /// Show or change how fast the tasks of a queue run, for all its workers together
+    ///
+    /// For example: `knhk-mesh task throttle summarize --rate 60/m --concurrency 8`
+    ///
+    /// A limit that is not named stays as it is. The limits also stay while the queue is empty.
+    Throttle(throttle::Options),
     /// Forget the finished tasks of a queue, with their results
     Clear(Clear),
     /// Show or change how much all tasks may take
@@ -178,6 +191,8 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
         Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
         Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
         Task::Clear(options) => clear(options, json).await,
+        Task::Reply(options) => questions::reply(options, json).await,
+        Task::Throttle(options) => throttle::run(options, json).await,
         Task::Budget(options) => budget::run(options, json).await,
     }
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::git::guards;
 use super::git::view::{self, View};
-use super::{SCOPE, previews, table, waiting};
+use super::{SCOPE, previews, questions, table, throttle, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
 use crate::control::payloads;
@@ -119,7 +119,14 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
     match json {
         true => stdout::print_line(&escaped_json(&json!(tasks).to_string())),
         false => stdout::print(&table::of_tasks(&tasks, stdout::columns())),
+    }?;
+    if !json && tasks.iter().any(|task| task.waits_for.is_some()) {
+        let obstacles = throttle::obstacles(&link.call_retrying(GetQueue::new(&queue)).await?);
+        if !obstacles.is_empty() {
+            eprint(&format!("{queue}: {obstacles}\n"));
+        }
     }
+    Ok(())
 }
 
 pub(super) fn total(queue: &Queue) -> u64 {
@@ -136,7 +143,12 @@ fn in_words(queue: &Queue) -> String {
         [(held, "held"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
     let others =
         others.into_iter().chain([(forgotten, "forgotten")]).filter(|(count, _)| **count > 0);
-    others.fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"))
+    let counts = others
+        .fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"));
+    match throttle::obstacles(queue) {
+        none if none.is_empty() => counts,
+        obstacles => format!("{counts}; {obstacles}"),
+    }
 }
 
 pub(super) fn progress_bar(length: u64) -> ProgressBar {
@@ -179,9 +191,17 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
-        let counts = match ids.is_empty() {
-            true => whole_queue(&link, &bar, first).await?,
-            false => some_tasks(&link, &bar, first, &ids).await?,
+        let waiting = async {
+            match ids.is_empty() {
+                true => whole_queue(&link, &bar, first).await,
+                false => some_tasks(&link, &bar, first, &ids).await,
+            }
+        };
+        let is_wanted = |id: &str| ids.is_empty() || ids.iter().any(|wanted| wanted == id);
+        let counts = tokio::select! {
+            biased;
+            counts = waiting => counts?,
+            Ok(never) = questions::announce(&link, &bar, &queue, is_wanted, json) => match never {},
         };
         bar.finish_and_clear();
         stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;
@@ -217,6 +237,7 @@ async fn some_tasks(
     mut counts: Queue,
     ids: &[String],
 ) -> Result<Queue, Failure> {
+    counts.questions = 0;
     let Queue { name, waiting, ready, held, done, failed, cancelled, .. } = &mut counts;
     (*waiting, *ready, *held, *done, *failed, *cancelled) = Default::default();
     for id in ids {

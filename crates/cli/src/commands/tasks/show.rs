@@ -52,6 +52,8 @@ fn length(ms: u64) -> String {
 fn facts(task: &Task) -> Vec<[String; 2]> {
     let state = match (task.state.as_str(), task.left_ms, &task.holder) {
         ("waiting", Some(left), _) => format!("waiting, for at least {}", length(left)),
+        ("waiting", ..) if task.question.is_some() => "waiting for input".into(),
+        ("waiting", ..) if task.waits_for.is_some() => "waiting for the throttle".into(),
         ("held", _, Some(holder)) => format!("held by {holder}"),
         (state, ..) => state.into(),
     };
@@ -64,15 +66,28 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("author", Some(author(task))),
         ("added", added),
         ("priority", (task.priority != 0).then(|| task.priority.to_string())),
+        ("weight", task.weight.map(|weight| weight.to_string())),
         ("after", (!task.after.is_empty()).then(|| task.after.join(", "))),
         ("attempts", Some(attempts)),
         ("body", payload(task.body.as_ref(), task.body_file.as_deref())),
         ("result", payload(task.result.as_ref(), task.result_file.as_deref())),
+        ("checkpoint", payload(task.checkpoint.as_ref(), task.checkpoint_file.as_deref())),
         ("worker", (task.state == "done").then(|| worker(task))),
         ("error", task.error.clone().filter(|_| task.state != "done")),
     ];
     let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);
-    facts.into_iter().filter_map(row).collect()
+    let replies = task.replies.iter().flat_map(|it| {
+        [
+            ("asked", Some(it.question.clone())),
+            ("reply", Some(format!("{} (by {})", it.text, it.by))),
+        ]
+    });
+    facts
+        .into_iter()
+        .chain(replies)
+        .chain([("question", task.question.clone())])
+        .filter_map(row)
+        .collect()
 }
 
 fn attempts(history: &[PastAttempt]) -> String {

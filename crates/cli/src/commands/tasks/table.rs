@@ -50,19 +50,29 @@ pub(super) fn worker(task: &Task) -> String {
     task.holder.as_ref().map(|holder| format!("{holder}{remark}")).unwrap_or_default()
 }
 
+/// Only the waits that a person can end are named.
+fn state(task: &Task) -> String {
+    match task.waits_for.as_deref() {
+        Some(what @ ("input" | "throttle")) => format!("waiting for {what}"),
+        _ => task.state.clone(),
+    }
+}
+
 /// Lists tasks. Only on a terminal, which has `columns`, bodies and results are cut.
 pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
     let row = |task: &Task| {
+        let question =
+            task.question.as_ref().map(|text| escaped(&format!("asks: {}", text.trim_end())));
         let error = || task.error.as_deref().map(|error| escaped(error.trim_end()));
         let result = payload(task.result.as_ref(), task.result_file.as_deref());
         [
             escaped(&task.id),
-            escaped(&task.state),
+            escaped(&state(task)),
             format!("{} of {}", task.attempts, task.max_attempts),
             escaped(&author(task)),
             escaped(&worker(task)),
             payload(task.body.as_ref(), task.body_file.as_deref()).unwrap_or_default(),
-            result.or_else(error).unwrap_or_default(),
+            result.or(question).or_else(error).unwrap_or_default(),
         ]
     };
     let titles = ["id", "state", "attempts", "author", "worker", "body", "result or error"];

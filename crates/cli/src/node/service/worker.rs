@@ -31,7 +31,7 @@ pub(super) struct Worker<'a> {
 impl Worker<'_> {
     /// Refuses what would make the worker fail at each start.
     pub(super) fn check(&self, json: bool) -> Result<(), Failure> {
-        let mut names = [self.queue].into_iter().chain(self.options.as_agent.as_deref());
+        let mut names = self.queue.split(',').chain(self.options.as_agent.as_deref());
         if let Some(name) = names.find(|name| !is_name(name)) {
             let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
             return Err(Failure::new(Code::Usage, &format!("{name:?} is not a valid name"), help));

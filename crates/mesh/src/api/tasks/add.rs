@@ -6,6 +6,7 @@ use super::{Added, NewTask, Purpose, Queue, TaskError};
 use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
+use crate::protocol::options::WEIGHT;
 use crate::protocol::tasks::{MAX_INLINE, PART_BYTES, Payload, TaskOp, TaskOutcome, TaskSpec};
 use crate::protocol::{ClaimError, Outcome, typed};
 
@@ -104,14 +105,26 @@ impl Queue {
     }
 
     fn specs(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
-        let spec = |NewTask { body, id, after, attempts, limit, priority, delay, options }| {
-            let id =
-                id.unwrap_or_else(|| format!("{:016x}", self.mesh.inner.leaders.context.random()));
-            let spec =
-                TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None, options };
-            check_spec(&spec).and(check_delay(delay))?;
-            Ok(Submission::new(spec, Schedule { priority, delay }))
-        };
+        let spec =
+            |NewTask { body, id, after, attempts, limit, priority, delay, weight, mut options }| {
+                if weight != 1 {
+                    options.set(WEIGHT, &weight);
+                }
+                let id = id.unwrap_or_else(|| {
+                    format!("{:016x}", self.mesh.inner.leaders.context.random())
+                });
+                let spec = TaskSpec {
+                    id,
+                    body,
+                    after,
+                    max_attempts: attempts,
+                    limit,
+                    trace: None,
+                    options,
+                };
+                check_spec(&spec).and(check_delay(delay))?;
+                Ok(Submission::new(spec, Schedule { priority, delay }))
+            };
         tasks.into_iter().map(spec).collect()
     }
 
@@ -124,7 +137,7 @@ impl Queue {
         let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
         let needs_version_3 = part
             .iter()
-            .any(|task| task.schedule != Schedule::default() || !task.spec.options.is_empty());
+            .any(|task| task.schedule != Schedule::default() || task.spec.needs_version_4());
         self.sign_tasks(&mut part).await;
         let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
             Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {

@@ -6,8 +6,8 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
-    BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stream, TaskAction,
-    TaskError, TaskInfo,
+    BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stop, Stream, TaskAction,
+    TaskError, TaskInfo, take_from_any,
 };
 use crate::leaders::client::prefetcher::{Asking, TaskLease};
 use crate::leaders::client::vanished::QueueWorker;
@@ -19,9 +19,9 @@ use crate::protocol::{ClaimError, Outcome};
 /// How long others wait for the task of a worker that has died.
 const TTL: Duration = Duration::from_secs(30);
 /// The time that stands for no limit. It can be added to an `Instant`.
-const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
+pub(super) const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// How often a worker asks again while the tasks that are ready are reserved for other workers.
-const RESERVED_CHECK: Duration = Duration::from_millis(200);
+pub(super) const RESERVED_CHECK: Duration = Duration::from_millis(200);
 /// How often a paused worker asks whether its pause is over.
 const PAUSE_CHECK: Duration = Duration::from_secs(1);
 
@@ -92,7 +92,8 @@ impl Queue {
         }
     }
 
-    /// Does the same, but returns `None` when no task waits or is held.
+    /// Does the same, but returns `None` when no task waits or is held, or only those that depend on
+    /// a [reply](Queue::reply).
     ///
     /// # Errors
     /// Fails like [`Queue::take`], and with [`TaskError::Vanished`] if a recovery of the leaders
@@ -107,6 +108,13 @@ impl Queue {
     pub async fn report_disconnected(&self, worker: u64) {
         let client = &self.mesh.inner.leaders.client;
         Box::pin(client.report_disconnected(self.name.clone(), self.mesh.holder(0), worker)).await;
+    }
+
+    /// Tells the leader that the process with the id `worker` has ended, with all that it ran. Its
+    /// attempts are lost at once.
+    #[doc(hidden)]
+    pub async fn report_ended(&self, worker: u64) -> Result<(), TaskError> {
+        self.request(0, TaskOp::WorkerEnded { worker }).await.map(drop)
     }
 
     async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
@@ -250,7 +258,7 @@ impl Queue {
                 _ => return Err(ClaimError::Unavailable.into()),
             };
             asking.as_deref_mut().into_iter().for_each(Asking::note_empty);
-            if until_empty && counts.is_empty() {
+            if until_empty && counts.is_over() {
                 return Ok(Next::Nothing(counts));
             }
             if let Some(pause) = pause {
@@ -304,7 +312,7 @@ impl Queue {
         Ok(Next::Rejected(id, rejection))
     }
 
-    async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
+    pub(super) async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
         let take = self.take_request(options);
         let lease = self.lease(nonce);
@@ -373,6 +381,40 @@ impl Queue {
     }
 }
 
+/// Like [`Queue::take`] or [`Queue::take_until_empty`], from several queues.
+pub(super) async fn attempt_from(
+    queues: &[Queue],
+    until_empty: bool,
+) -> Result<Option<Attempt>, TaskError> {
+    let first = match queues {
+        [only] => return only.attempt(until_empty).await,
+        _ => queues.first().ok_or(ClaimError::Invalid("a worker serves 1 to 16 queues"))?,
+    };
+    let client = &first.mesh.inner.leaders.client;
+    let nonce = client.context.random();
+    let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
+    let mut guards = Vec::from_iter(
+        queues.iter().map(|queue| ReleaseGuard { queue: queue.clone(), nonce: None }),
+    );
+    let mut backoff = BACKOFF;
+    loop {
+        match take_from_any(queues, options).await {
+            Ok((at, Next::Task(task))) => {
+                guards.iter_mut().for_each(|guard| guard.nonce = None);
+                guards[at].nonce = Some(nonce);
+                return Ok(Some(Attempt::new(*task, guards.swap_remove(at), until_empty)));
+            }
+            Ok((_, Next::Nothing(_))) => return Ok(None),
+            Ok(_) => {}
+            Err(error) if error.is_transient() => {
+                guards.iter_mut().for_each(|guard| guard.nonce = Some(nonce));
+                first.pause_before_retry(&mut backoff).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
 /// A task that this worker holds. It expires within 30 s unless it is [kept](Attempt::keep).
 /// Dropping it gives the task back, and the attempt does not count. A panic fails the attempt.
 #[derive(Debug)]
@@ -414,6 +456,18 @@ impl Attempt {
     #[must_use]
     pub const fn task(&self) -> &TaskInfo {
         &self.task
+    }
+
+    pub(super) const fn queue(&self) -> &Queue {
+        &self.guard.queue
+    }
+
+    /// Saves a state that each later attempt gets.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::save_checkpoint`].
+    pub async fn save_checkpoint(&self, state: impl Into<Payload>) -> Result<(), TaskError> {
+        self.guard.queue.save_checkpoint(&self.task.id, self.task.fence, state).await
     }
 
     /// Adds to the output of the attempt, which [`Queue::log`] reads on any node.
@@ -511,6 +565,22 @@ impl Attempt {
     /// After an error, the attempt fails when its lease ends.
     pub async fn fail(self, error: impl Into<String>) -> Result<(), TaskError> {
         let action = TaskAction::Fail(self.task.fence, error.into());
+        self.end(action, None).await.map(drop)
+    }
+
+    /// Ends the attempt without a result, and says why.
+    ///
+    /// # Errors
+    /// After an error, the attempt fails when its lease ends. All but [`Stop::Fail`] need protocol
+    /// version 4.
+    pub async fn stop(self, stop: Stop) -> Result<(), TaskError> {
+        let fence = self.task.fence;
+        let action = match stop {
+            Stop::Fail(error) => TaskAction::Fail(fence, error),
+            Stop::RetryLater(retry) => TaskAction::RetryLater(fence, retry),
+            Stop::GiveUp(error) => TaskAction::GiveUp(fence, error),
+            Stop::NeedsInput(question) => TaskAction::NeedsInput(fence, question),
+        };
         self.end(action, None).await.map(drop)
     }
 

@@ -15,7 +15,8 @@ const PAGE: usize = 1_000;
 
 fn files_of(task: TaskInfo) -> impl Iterator<Item = FileInfo> {
     let author = task.author.map(|author| author.1).unwrap_or_default();
-    let stored = [(Some(task.body), author), (task.result, task.agent)].into_iter();
+    let stored =
+        [(Some(task.body), author), (task.result.or(task.checkpoint), task.agent)].into_iter();
     stored.filter_map(move |(payload, agent)| {
         let Payload::File(name) = payload? else { return None };
         let file = FileInfo::of_task(&name)?;

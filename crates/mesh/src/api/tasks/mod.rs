@@ -26,6 +26,7 @@ mod attempt;
 mod budget;
 pub(super) mod export;
 mod files;
+mod in_order;
 mod inspection;
 #[doc(hidden)]
 pub mod lies;
@@ -33,10 +34,14 @@ mod logs;
 mod next;
 mod observed;
 pub(super) mod payloads;
+mod progress;
 mod results;
+mod several;
+mod throttle;
 mod types;
 mod verify;
 mod waiting;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,21 +54,28 @@ use knhk_mesh_table::FORGOTTEN_AT_ONCE;
 
 pub use attempt::{Attempt, Next, TakeOptions};
 pub use budget::Budget;
+pub use in_order::InOrder;
 pub use inspection::{Activity, Matches};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::{Purpose, fits_name};
+pub use progress::Reply;
 pub use results::{Cursor, Results};
-pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WorkerInfo};
+pub use several::{MAX_QUEUES_OF_WORKER, take_from_any};
+pub use throttle::{Hold, Obstacles};
+pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WaitsFor, WorkerInfo};
 use verify::Source;
 pub use verify::{Rejection, RejectionCause};
+pub use worker::{Stop, Work, Worker};
 
 use super::Mesh;
 use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
 
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
+pub use crate::protocol::progress::RetryLater;
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
+pub use crate::protocol::throttle::{Rate, Throttle};
 use crate::protocol::{ClaimError, Name, NodeKey, Outcome, PAGE, Typed, typed};
 
 /// The pauses between the retries of a request, or between the polls for something that is not
@@ -123,6 +135,12 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Its name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name.text
+    }
+
     /// A handle whose workers take only tasks that one of `authors` has signed, and no unsigned
     /// ones. For them, the queue is empty when none of these waits or is held.
     ///
@@ -154,7 +172,10 @@ impl Queue {
         next: Option<TakeOptions>,
     ) -> BoxFuture<'a, Result<Outcome, TaskError>> {
         Box::pin(async move {
-            if let TaskAction::Fail(_, error) = &mut action {
+            if let TaskAction::Fail(_, error)
+            | TaskAction::GiveUp(_, error)
+            | TaskAction::RetryLater(_, RetryLater { reason: error, .. }) = &mut action
+            {
                 let excess = error.len().saturating_sub(MAX_ERROR);
                 let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
                 error.drain(..start.unwrap_or(0));
@@ -320,6 +341,7 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
     match outcome {
         Outcome::Lost => Err(TaskError::Lost),
         Outcome::Full => Err(TaskError::Full),
+        Outcome::Task(TaskOutcome::NoQuestion) => Err(TaskError::NoQuestion),
         Outcome::Task(TaskOutcome::DiskFull) => Err(TaskError::DiskFull),
         Outcome::Task(TaskOutcome::Unknown { id }) => Err(TaskError::Unknown(id)),
         Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),

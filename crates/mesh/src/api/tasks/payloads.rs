@@ -158,14 +158,14 @@ impl Queue {
         payload: &mut Payload,
         purpose: Purpose,
     ) -> Result<(), TaskError> {
-        if let Payload::Bytes(bytes) = payload
+        if let PayloadRef::Bytes(bytes) = payload.borrowed()
             && bytes.len() > MAX_INLINE
         {
             // The writer is large, and most payloads need none.
             let stored = async {
                 Ok::<_, TaskError>(store(self.create_payload(purpose).await?, bytes).await?)
             };
-            *payload = Box::pin(stored).await?;
+            *payload = Box::pin(stored).await?.with_type(payload.media_type());
         }
         Ok(())
     }

@@ -6,11 +6,12 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 
-use super::Rejection;
-use crate::leaders::validation::check_id;
+use super::{Rejection, Reply};
+use crate::leaders::validation::{check_id, is_media_type};
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
 use crate::protocol::options::Options;
-use crate::protocol::tasks::{Payload, Task, TaskState};
+use crate::protocol::progress::{self, Progress};
+use crate::protocol::tasks::{Payload, Status, Task, TaskState};
 use crate::protocol::{ClaimError, TraceContext};
 
 /// A task to add.
@@ -32,6 +33,8 @@ pub struct NewTask {
     pub priority: i32,
     /// How long it waits before it is ready, up to 365 days.
     pub delay: Duration,
+    /// How many tokens of a [throttle](super::Queue::set_throttle) each attempt takes (default 1).
+    pub weight: u32,
     pub(super) options: Options,
 }
 
@@ -47,6 +50,7 @@ impl NewTask {
             limit,
             priority: 0,
             delay: Duration::ZERO,
+            weight: 1,
             options: Options::default(),
         }
     }
@@ -55,6 +59,12 @@ impl NewTask {
     #[must_use]
     pub fn priority(self, priority: i32) -> Self {
         NewTask { priority, ..self }
+    }
+
+    /// Sets the weight.
+    #[must_use]
+    pub fn weight(self, weight: u32) -> Self {
+        NewTask { weight, ..self }
     }
 
     /// Sets the delay.
@@ -163,6 +173,49 @@ pub struct TaskInfo {
     /// Why it is not genuine. It then has no result, worker or history, and has failed instead of
     /// being done. Unless only its result is rejected, it has an empty body and no author either.
     pub rejected: Option<Rejection>,
+    /// The [media type](Payload::with_type) of its body.
+    pub body_type: Option<String>,
+    /// That of its result.
+    pub result_type: Option<String>,
+    /// How many tokens of a throttle each attempt takes.
+    pub weight: u32,
+    /// Why it waits, unless that is for a worker or a dependency.
+    pub waits_for: Option<WaitsFor>,
+    /// What its last attempt has asked, until that has a [reply](super::Queue::reply).
+    pub question: Option<String>,
+    /// The last state that an attempt has saved, until the task is done.
+    pub checkpoint: Option<Payload>,
+    /// The media type of that state.
+    pub checkpoint_type: Option<String>,
+    /// Its last 16 KiB of questions and replies, the oldest first.
+    pub replies: Vec<Reply>,
+}
+
+/// Why a task waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum WaitsFor {
+    /// The end of the delay with which it was added.
+    Delay,
+    /// The end of the pause after an attempt.
+    Retry,
+    /// A reply to its question.
+    Input,
+    /// The throttle of its queue, or the end of a hold.
+    Throttle,
+}
+
+impl WaitsFor {
+    /// The name in JSON and on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Delay => "delay",
+            Self::Retry => "retry",
+            Self::Input => "input",
+            Self::Throttle => "throttle",
+        }
+    }
 }
 
 /// One attempt in the history of a task.
@@ -236,8 +289,12 @@ impl From<WorkerRow> for WorkerInfo {
 }
 
 /// Language models read these names, so a leader must not be able to inject free text.
-fn checked_name(name: String) -> String {
+pub(super) fn checked_name(name: String) -> String {
     if is_name(&name) { name } else { String::new() }
+}
+
+fn type_of(payload: Option<&Payload>) -> Option<String> {
+    payload?.media_type().filter(|it| is_media_type(it)).map(String::from)
 }
 
 #[doc(hidden)]
@@ -245,13 +302,39 @@ impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let state = task.state();
         let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
-        let Details { author, added_ms, priority, after_batches, history, .. } = task.details;
+        let Details { author, added_ms, priority, after_batches, history, progress, .. } =
+            task.details;
+        let Progress { checkpoint, question, replies, is_throttled, .. } =
+            progress.map(|it| *it).unwrap_or_default();
+        let checkpoint = checkpoint.map(|checkpoint| checkpoint.state);
+        let waits_for = match status {
+            Status::Waiting { .. } if question.is_some() => Some(WaitsFor::Input),
+            Status::Waiting { not_before: Some(_) } if fence == 0 => Some(WaitsFor::Delay),
+            Status::Waiting { not_before: Some(_) } => Some(WaitsFor::Retry),
+            Status::Waiting { .. } if is_throttled => Some(WaitsFor::Throttle),
+            _ => None,
+        };
+        let reply = |progress::Reply { number, question, text, by, .. }| Reply {
+            number,
+            question,
+            text,
+            node: NodeId(by.node),
+            agent: checked_name(by.agent),
+        };
         let agent = holder.as_ref().map(|holder| checked_name(holder.agent.clone()));
         TaskInfo {
+            body_type: type_of(Some(&spec.body)),
+            result_type: type_of(result.as_ref()),
+            weight: spec.tokens(),
+            waits_for,
+            question,
+            checkpoint_type: type_of(checkpoint.as_ref()),
+            checkpoint: checkpoint.map(|state| state.with_type(None)),
+            replies: replies.into_iter().map(reply).collect(),
             id: if check_id(&spec.id).is_ok() { spec.id } else { String::new() },
             number,
             state,
-            body: spec.body,
+            body: spec.body.with_type(None),
             after: [spec.after, after_batches].concat(),
             attempts,
             max_attempts: spec.max_attempts,
@@ -260,7 +343,7 @@ impl From<Task> for TaskInfo {
             agent: agent.unwrap_or_default(),
             fence,
             left: status.timer(),
-            result,
+            result: result.map(|result| result.with_type(None)),
             error: Some(error).filter(|error| !error.is_empty()),
             trace: spec.trace.map(|context| *context),
             priority,
@@ -323,6 +406,9 @@ pub enum TaskError {
     /// This node may not change the budget.
     #[error("only an admin or a voter changes the budget of tasks")]
     NotAdmin,
+    /// The task has asked nothing, or its question has a reply already.
+    #[error("the task does not wait for a reply, or somebody else has replied")]
+    NoQuestion,
 }
 
 impl TaskError {

@@ -10,7 +10,7 @@ use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::hash::Hash;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{BACKOFF, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState};
 use crate::api::files::FileInfo;
@@ -19,9 +19,11 @@ use crate::error::Stopped;
 use crate::leaders::verifier::{
     Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
 };
-use crate::protocol::attempts::{Details, Submission};
-use crate::protocol::signatures::{Signature, hash_of_attempt, hash_of_dependencies};
-use crate::protocol::tasks::{Task, TaskOp};
+use crate::protocol::attempts::{Author, Details, Submission};
+use crate::protocol::signatures::{
+    Signature, hash_of_attempt, hash_of_dependencies, leaf_of_checkpoint, leaf_of_reply,
+};
+use crate::protocol::tasks::{PayloadRef, Task, TaskOp};
 use crate::protocol::{ClaimError, NodeKey, Outcome};
 
 /// Why a node does not accept a task, or its result, as genuine.
@@ -103,7 +105,8 @@ struct Origin {
     node: Option<NodeId>,
     /// Whether that node has signed it.
     is_signed: bool,
-    of_result: bool,
+    /// The right that it needs.
+    verb: Verb,
 }
 
 /// Whether something that is accepted counts as signed.
@@ -116,8 +119,8 @@ impl Origin {
             if node.is_excluded(&id) {
                 return Err(RejectionCause::Excluded(id));
             }
-            let verb = if self.of_result { Verb::Work } else { Verb::Add };
-            match node.rights_of(&id).map(|rights| rights.require(verb, queue)) {
+
+            match node.rights_of(&id).map(|rights| rights.require(self.verb, queue)) {
                 Some(Err(missing)) => return Err(RejectionCause::MissingRight(id, missing)),
                 Some(Ok(())) if self.is_signed => return Ok(true),
                 None if self.is_signed => return judge_unknown(node, id, worker),
@@ -154,7 +157,9 @@ impl Queue {
 
     /// The file that `payload` names, if it is one that can be replaced.
     async fn ordinary_file(&self, payload: &Payload) -> Option<FileInfo> {
-        let (Payload::File(name), None) = (payload, payload.stored()) else { return None };
+        let (PayloadRef::File(name), None) = (payload.borrowed(), payload.stored()) else {
+            return None;
+        };
         let key = catalogue::key_of(name).ok()?;
         Box::pin(self.mesh.file_at(name, key)).await.ok()
     }
@@ -189,10 +194,7 @@ impl Queue {
             self.verifier().attempt(&self.name, id, fence);
         }
         if let TaskAction::Finish(fence, result) = &action {
-            let attempt = match self.verifier().attempt(&self.name, id, *fence) {
-                Some(attempt) => attempt,
-                None => self.attempt_of(&Box::pin(self.unverified(id)).await?, *fence),
-            };
+            let attempt = self.own_attempt(id, *fence).await?;
             let signature =
                 Signature::for_result(&attempt, result, self.hash_of_file(result).await);
             let op =
@@ -205,6 +207,67 @@ impl Queue {
         self.request(0, TaskOp::Act { id: id.into(), action }).await
     }
 
+    /// The hash of an attempt of this node, for which its result and its checkpoints are signed.
+    pub(super) async fn own_attempt(&self, id: &str, fence: u64) -> Result<Hash, TaskError> {
+        match self.verifier().attempt(&self.name, id, fence) {
+            Some(attempt) => Ok(attempt),
+            None => Ok(self.attempt_of(&Box::pin(self.unverified(id)).await?, fence)),
+        }
+    }
+
+    /// Drops the checkpoint and the replies that are forged, or whose signer is not accepted. The
+    /// task then starts anew, or asks again.
+    async fn verify_progress(&self, task: &mut Task, source: Source) -> Result<(), ClaimError> {
+        let author = task.author();
+        let Some(progress) = &mut task.details.progress else { return Ok(()) };
+        let origin = |by: &Author, leaf, signature, verb| {
+            let is_named = source != Source::Take
+                || self.authors.is_empty()
+                || self.authors.contains(&by.node)
+                || (verb == Verb::Work && by.node == self.mesh.node_id().0);
+            let node = NodeId(by.node);
+            let is_valid =
+                is_named && self.verifier().verify(&self.mesh.inner.mesh, &node, leaf, signature);
+            is_valid.then_some(Origin { node: Some(node), is_signed: true, verb })
+        };
+        let of_checkpoint = progress.checkpoint.iter().map(|it| {
+            let attempt = hash_of_attempt(&self.name, &task.spec, it.fence, &it.by.agent);
+            origin(&it.by, leaf_of_checkpoint(&attempt, &it.state), &it.signature, Verb::Work)
+        });
+        let of_replies = progress.replies.iter().map(|it| {
+            let verb = if author == Some(it.by.node) { Verb::Add } else { Verb::Manage };
+            origin(&it.by, leaf_of_reply(&self.name, &task.spec, it), &it.signature, verb)
+        });
+        let origins: Arc<[Option<Origin>]> = of_checkpoint.chain(of_replies).collect();
+        if origins.is_empty() {
+            return Ok(());
+        }
+        let (queue, worker) =
+            (self.name.text.clone(), (source == Source::Take).then(|| Arc::clone(&self.authors)));
+        let judge = move |node: &Node| {
+            Vec::from_iter(origins.iter().map(|it| {
+                it.map_or(Err(RejectionCause::Forged), |it| {
+                    it.judge(node, &queue, worker.as_deref())
+                })
+            }))
+        };
+        let judged = judge.clone();
+        let is_known = self.mesh.handle().wait_until(move |view| {
+            !judged(view.node).iter().any(|it| it.as_ref().is_err_and(RejectionCause::may_be_lag))
+        });
+        drop(timeout_at(self.verifier().gossip_deadline(source == Source::Take), is_known).await);
+        let verdicts =
+            self.mesh.handle().read_now(move |view| judge(view.node)).await.ok_or(Stopped)?;
+        if source == Source::Take && verdicts.iter().any(Result::is_err) {
+            let (queue, id) = (&self.name.text, &task.spec.id);
+            tracing::warn!(target: "knhk_mesh", queue, id, "a worker does not get a checkpoint or a reply, because its signer is not accepted");
+        }
+        let mut accepted = verdicts.iter().map(Result::is_ok);
+        progress.checkpoint.take_if(|_| accepted.next() != Some(true));
+        progress.replies.retain(|_| accepted.next() == Some(true));
+        Ok(())
+    }
+
     fn attempt_of(&self, task: &Task, fence: u64) -> Hash {
         let agent = task.holder.as_ref().map_or("", |holder| &holder.agent);
         hash_of_attempt(&self.name, &task.spec, fence, agent)
@@ -214,19 +277,19 @@ impl Queue {
     fn origins(&self, task: &Task, source: Source) -> Origins {
         let Details { author, priority, after_batches, signature, result_signature, .. } =
             &task.details;
-        let signed_by = |node: Option<NodeId>, leaf, signature, of_result| {
+        let signed_by = |node: Option<NodeId>, leaf, signature, verb| {
             let is_valid = self.verifier().verify(&self.mesh.inner.mesh, &node?, leaf, signature);
-            is_valid.then_some(Origin { node, is_signed: true, of_result })
+            is_valid.then_some(Origin { node, is_signed: true, verb })
         };
         let (node, agent) =
             author.as_ref().map_or((None, ""), |by| (Some(NodeId(by.node)), &by.agent[..]));
         let of_task = match signature.as_deref() {
-            None => Some(Origin { node, is_signed: false, of_result: false }),
+            None => Some(Origin { node, is_signed: false, verb: Verb::Add }),
             Some(signature) => {
                 let after = hash_of_dependencies(task.spec.after.iter().chain(after_batches));
                 let has_all = matches!(source, Source::Get | Source::List);
                 let leaf = signature.leaf_of_task(&self.name, &task.spec, agent, *priority);
-                signed_by(node, leaf, signature, false)
+                signed_by(node, leaf, signature, Verb::Add)
                     .filter(|_| after == signature.dependencies.filter(|_| has_all))
             }
         };
@@ -234,10 +297,10 @@ impl Queue {
         let of_result = match (&task.result, result_signature.as_deref(), task.state()) {
             (Some(result), Some(signature), TaskState::Done) => {
                 let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
-                Some(signed_by(node, leaf, signature, true))
+                Some(signed_by(node, leaf, signature, Verb::Work))
             }
             (Some(_), None, TaskState::Done) => {
-                Some(Some(Origin { node, is_signed: false, of_result: true }))
+                Some(Some(Origin { node, is_signed: false, verb: Verb::Work }))
             }
             (Some(_), ..) | (None, _, TaskState::Done) => Some(None),
             (None, ..) => None,
@@ -333,6 +396,9 @@ impl Queue {
                 }
                 sleep(backoff.next_delay()).await;
             };
+            for task in tasks.iter_mut().filter(|task| task.details.progress.is_some()) {
+                Box::pin(self.verify_progress(task, source)).await?;
+            }
             let checked =
                 tasks.into_iter().zip(verdicts).map(|(mut task, [of_task, of_result])| {
                     let of_task = match source {
@@ -385,6 +451,7 @@ fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
             info.body_hash = None;
             info.after = Vec::new();
             info.trace = None;
+            (info.body_type, info.question, info.checkpoint, info.replies) = Default::default();
             Rejection { of_result: false, cause }
         }
         (_, Err(cause)) => Rejection { of_result: true, cause },
@@ -392,6 +459,7 @@ fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
     };
     info.result = None;
     info.result_hash = None;
+    info.result_type = None;
     info.is_result_signed = false;
     info.node = None;
     info.agent = String::new();

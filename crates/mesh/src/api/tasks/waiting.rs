@@ -42,7 +42,7 @@ impl Queue {
     }
 
     /// Repeats `read` while no leader answers.
-    async fn until_answered<T, F: Future<Output = Result<T, TaskError>>>(
+    pub(super) async fn until_answered<T, F: Future<Output = Result<T, TaskError>>>(
         &self,
         read: impl Fn() -> F,
     ) -> Result<T, TaskError> {
@@ -106,6 +106,16 @@ impl Queue {
             counts = self.read_until(Awaited::Empty, || self.counts(), Counts::is_empty) => counts,
             counts = progress => counts,
         }
+    }
+
+    /// Waits until the number of open questions is another than `known`, or may be.
+    #[doc(hidden)]
+    pub async fn wait_for_questions(&self, known: u64) -> Result<(), TaskError> {
+        let read = || async {
+            sleep(PROGRESS_INTERVAL).await;
+            self.obstacles().await
+        };
+        self.read_until(Awaited::AnyTask, read, |it| it.questions != known).await.map(drop)
     }
 
     /// Like [`Queue::log`], but waits until there is output or the attempt has ended. Cancel safe.

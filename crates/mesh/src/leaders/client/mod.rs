@@ -42,7 +42,7 @@ pub(crate) struct Client {
     pub(crate) context: Arc<Context>,
     batcher: Batcher,
     pub(crate) renewer: Renewer,
-    tasks: TaskRequests,
+    pub(crate) tasks: TaskRequests,
     subscriptions: Subscriptions,
     probes: Probes,
     pub(crate) holds: Holds,

@@ -18,7 +18,7 @@ use crate::leaders::members::label;
 use crate::leaders::rights::error_of;
 use crate::leaders::timeouts::LONG_POLL;
 use crate::leaders::validation::check_request;
-use crate::leaders::verifier::accepts_unsigned;
+use crate::leaders::verifier::{Cache, accepts_unsigned};
 use crate::members::{labels, members};
 use crate::node_task::budget::Class;
 use crate::protocol::attempts::TakeRequest;
@@ -46,8 +46,25 @@ pub(crate) struct TaskRequests {
     refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
     /// The id of the workers in this process, once one has asked.
     worker_id: OnceLock<u64>,
+    /// For each recent take from several queues, the position of the one that was asked last.
+    pub(crate) last_asked: Mutex<Cache<usize, u64>>,
     /// Workers that wait for the same condition share a lock, so that only one long poll is open.
     poll_locks: Mutex<BTreeMap<(Name, bool), Weak<PollLock>>>,
+}
+
+/// Restores the fields that the encodings of version 3 lack.
+fn unflatten(outcome: Outcome) -> Outcome {
+    Outcome::Task(match outcome {
+        Outcome::Task(TaskOutcome::NeedsInput(mut counts)) => {
+            counts.needs_input = true;
+            TaskOutcome::Empty(counts)
+        }
+        Outcome::Task(TaskOutcome::Blamed { mut pause, counts }) => {
+            pause.others_succeed = true;
+            TaskOutcome::Paused { pause, counts }
+        }
+        outcome => return outcome,
+    })
 }
 
 impl Client {
@@ -188,7 +205,7 @@ impl Client {
                 }
             };
             self.note_result(&name.region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
-            let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
+            let outcome = unflatten(read_reply(answer?).ok_or(ClaimError::Unavailable)?);
             if let Outcome::Refused(refusal) = outcome {
                 return Err(error_of(&request, refusal));
             }
@@ -236,7 +253,10 @@ impl Client {
                     action:
                         TaskAction::Finish(fence, _)
                         | TaskAction::Fail(fence, _)
-                        | TaskAction::Release(fence),
+                        | TaskAction::Release(fence)
+                        | TaskAction::RetryLater(fence, _)
+                        | TaskAction::GiveUp(fence, _)
+                        | TaskAction::NeedsInput(fence, _),
                 }
                 | TaskOp::Finish { id, fence, .. },
                 _,
@@ -344,7 +364,7 @@ impl Client {
                 () = replaced => return,
             };
             let Ok(counts) = answer else { break };
-            if counts.ready > 0 || (until_empty && counts.is_empty()) {
+            if counts.ready > 0 || (until_empty && counts.is_over()) {
                 return;
             }
         }

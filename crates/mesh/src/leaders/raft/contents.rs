@@ -45,9 +45,12 @@ fn missing_in(
             _ => continue,
         };
         let worker = task.holder.as_ref().map(|holder| holder.node);
-        for (payload, by) in
-            [(Some(&task.spec.body), task.author()), (task.result.as_ref(), worker)]
-        {
+        let checkpoint = task.details.checkpoint();
+        for (payload, by) in [
+            (Some(&task.spec.body), task.author()),
+            (task.result.as_ref(), worker),
+            (checkpoint.map(|it| &it.state), checkpoint.map(|it| it.by.node)),
+        ] {
             let Some(stored) = payload.and_then(Payload::stored) else { continue };
             let content = content_of(&stored, scope);
             if store.is_none_or(|store| !store.is_whole(&content)) {

@@ -4,7 +4,7 @@
 use knhk_mesh_core::admission::{Rights, Verb};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Queue, Table};
 
 use super::merge_check::screen_merge;
 use super::regions::keep_in_region;
@@ -104,6 +104,14 @@ pub(super) async fn admit_task_request(
         }
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
         TaskOp::MergeCopy(merge) => screen_merge(voter, &request.name, merge).await?,
+        TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Prefetch(_) => {
+            check_reads_tasks(voter, from.node, &request.name).await?
+        }
+        TaskOp::FinishAndTake(both)
+            if check_reads_tasks(voter, from.node, &request.name).await.is_err() =>
+        {
+            request.op = both.without_take()
+        }
         _ => {}
     }
     if request.op.adds_tasks() && voter.log.blocks.as_ref().is_some_and(|it| !it.has_room_for(0)) {
@@ -113,6 +121,18 @@ pub(super) async fn admit_task_request(
         return Err(RefusalCause::DiskFull { caller_reads_it: reads_it.await.ok_or(Stopped)? });
     }
     keep_in_region(voter, from, request).await
+}
+
+/// A node of an older release may join a mesh that has moved on. It must not hold a task that it
+/// cannot decode.
+async fn check_reads_tasks(voter: &Voter, from: NodeId, queue: &Name) -> Result<(), RefusalCause> {
+    let matters = from.0 != voter.context.me
+        && voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
+    match matters && voter.context.handle.protocol_of(from).await.flatten().is_some_and(|it| it < 4)
+    {
+        true => Err(RefusalCause::Outdated { needed: 4 }),
+        false => Ok(()),
+    }
 }
 
 /// A lower budget forgets the results of all members, so not each of them may set it.
@@ -152,10 +172,11 @@ fn narrow_to_own_tasks(voter: &Voter, request: &mut TaskRequest) -> Result<bool,
     check_decides(&state.table, &request.name)?;
     let Some(queue) = state.table.tasks.queue(&request.name) else { return Ok(false) };
     let own = Some(request.holder.node);
-    if let TaskOp::Act { id, .. } = &request.op {
+    if let TaskOp::Act { id, .. } | TaskOp::Reply { id, .. } = &request.op {
         return Ok(queue.find_shown(id).is_some_and(|task| task.author() == own));
     }
-    let has_finished = queue.finished(own).next().is_some();
+    let clears = matches!(request.op, TaskOp::Clear | TaskOp::ClearOwn);
+    let has_finished = clears && queue.finished(own).next().is_some();
     if has_finished {
         request.op = TaskOp::ClearOwn;
     }

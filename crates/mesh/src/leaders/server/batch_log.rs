@@ -51,7 +51,10 @@ fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
         Outcome::Task(TaskOutcome::Unknown { .. }) => "the queue has no task with this id",
         Outcome::Task(TaskOutcome::State { .. }) => "the state of the task does not allow that",
         Outcome::Task(TaskOutcome::Blocked { .. }) => "a dependency has to be done first",
-        Outcome::Task(TaskOutcome::Paused { .. }) => "the worker is paused after its failures",
+        Outcome::Task(TaskOutcome::NoQuestion) => "the task does not wait for this reply",
+        Outcome::Task(TaskOutcome::Paused { .. } | TaskOutcome::Blamed { .. }) => {
+            "the worker is paused after its failures"
+        }
         Outcome::Task(TaskOutcome::Merged(all)) if all.contains(&MergeOutcome::Rejected) => {
             "a merged task or claim has a wrong signature, or its signer lacks the right"
         }
@@ -102,6 +105,11 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
             TaskAction::Retry => "retry task of",
             _ => "change task of",
         },
+        TaskOp::Checkpoint { .. } => "save checkpoint of task of",
+        TaskOp::Reply { .. } => "reply to task of",
+        TaskOp::Throttle(_) | TaskOp::LiftHold => "throttle queue",
+        TaskOp::Withdraw { .. } => "withdraw tasks of",
+        TaskOp::WorkerEnded { .. } => "report dead worker of",
         TaskOp::Log { .. } => "store output of task of",
         TaskOp::Clear | TaskOp::ClearOwn => "clear queue",
         TaskOp::Merge { .. } | TaskOp::MergeCopy { .. } => "merge into",

@@ -22,7 +22,7 @@ use super::raft::learners::until_copied;
 use super::raft::log::State;
 use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
-use crate::protocol::tasks::TaskRequest;
+use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskRequest};
 use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{
     admit_budget, admit_claim, admit_task_request, check_decides, check_holder, check_name,
@@ -30,6 +30,9 @@ use access::{
 };
 use batch_log::{BatchLog, describe_claim, describe_task_request};
 use queues::QueueService;
+
+/// The most bytes of tasks in the answer to one batch, which has to fit into a message.
+const MAX_TAKEN_BYTES: usize = 4 * PART_BYTES;
 
 /// Answers the queries of members at one voter, while that leads.
 pub(crate) struct Service {
@@ -177,6 +180,15 @@ impl Service {
             checked.push(check.map(|()| request));
         }
         let results = self.queues.on_requests(checked).await;
-        Ok(log.finish(&self.voter.context.refusals, from, results))
+        let mut outcomes = log.finish(&self.voter.context.refusals, from, results);
+        let mut bytes = 0;
+        for outcome in &mut outcomes {
+            if let Some(Outcome::Task(TaskOutcome::Taken(task))) = outcome {
+                bytes += task.weight();
+                // The worker asks again with the same nonce, and gets its task then.
+                outcome.take_if(|_| bytes > MAX_TAKEN_BYTES);
+            }
+        }
+        Ok(outcomes)
     }
 }

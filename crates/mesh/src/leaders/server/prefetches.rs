@@ -82,7 +82,8 @@ impl WaitingPrefetches {
         }
         let registration = Registration { prefetches: self, request: &request };
         // A task may also be ready already, or become so without being added.
-        let has_task = |tasks: &Tasks| tasks.counts_if_no_task_for(&request).is_none();
+        let has_task =
+            |tasks: &Tasks| tasks.counts_if_no_task_for(&request, Duration::ZERO).is_none();
         let limit = voter.context.settings.failover / 4;
         let is_ready = tokio::select! {
             biased;

@@ -17,6 +17,7 @@ use crate::fs::blocking;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::{CommitError, RefusalCause};
 use crate::leaders::timeouts::LONG_POLL;
+use crate::leaders::validation::MAX_IDS;
 use crate::protocol::attempts::{TakeRequest, worker_key};
 use crate::protocol::results::ResultCursor;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
@@ -155,6 +156,7 @@ impl QueueService {
         let state = self.voter.log.state();
         let mut workers = self.workers.lock();
         let mut requests = Vec::with_capacity(all.len());
+        let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
         let decide = |checked: Checked| {
             let mut request = match checked {
                 Ok(request) => request,
@@ -164,7 +166,13 @@ impl QueueService {
             if needed > version {
                 return Step::Answered(Err(RefusalCause::Outdated { needed }));
             }
-            match answer_without_commit(&state.table, &mut workers, &mut request, is_current) {
+            match answer_without_commit(
+                &state.table,
+                &mut workers,
+                &mut request,
+                is_current,
+                elapsed,
+            ) {
                 Some(outcome) => Step::Answered(Ok(outcome)),
                 None => {
                     let report = AttemptReport::of(&request);
@@ -174,7 +182,6 @@ impl QueueService {
             }
         };
         let steps = all.into_iter().map(decide).collect();
-        let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
         let now = self.voter.context.clock.now().0;
         let table_ms = state.table.unix_ms(elapsed);
         let is_off = table_ms.is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
@@ -239,12 +246,25 @@ impl QueueService {
                 }
                 _ => false,
             };
-            if !goes_on
-                || !matches!(timeout_at(began + LONG_POLL, changes.changed()).await, Ok(Ok(())))
-            {
+            if !goes_on {
                 return Ok(reply);
             }
+            let end = began + LONG_POLL;
+            let start = self.next_start(name).filter(|_| matches!(query, TaskQuery::Wait { .. }));
+            let start = start.filter(|start| *start < end);
+            match timeout_at(start.unwrap_or(end), changes.changed()).await {
+                Ok(Ok(())) => {}
+                Err(_) if start.is_some() => {}
+                _ => return Ok(reply),
+            }
         }
+    }
+
+    /// When a throttle or a hold lets the next task begin, which happens without a commit.
+    fn next_start(&self, name: &Name) -> Option<Instant> {
+        let state = self.voter.log.state();
+        let start = state.last_batch?.checked_add(state.table.tasks.next_start(name)?)?;
+        Some(start.max(Instant::now() + Duration::from_millis(1)))
     }
 
     fn read(&self, name: &Name, query: &TaskQuery) -> Result<TaskReply, RefusalCause> {
@@ -256,6 +276,7 @@ impl QueueService {
             TaskQuery::Search { search, .. } if !search.is_bounded() => {
                 Err(RefusalCause::SearchTooLong)
             }
+            TaskQuery::InOrder(ids) if ids.len() > MAX_IDS => Err(RefusalCause::SearchTooLong),
             TaskQuery::Workers => {
                 let rows = self.workers.lock().list(&state.table.tasks, name, Instant::now());
                 Ok(TaskReply::Workers(rows))
@@ -332,6 +353,7 @@ fn answer_without_commit(
     workers: &mut Workers,
     request: &mut TaskRequest,
     is_current: bool,
+    elapsed: Duration,
 ) -> Option<Outcome> {
     let TaskRequest { name, holder, op } = request;
     let pause = match op {
@@ -355,6 +377,12 @@ fn answer_without_commit(
             workers.on_renew(&table.tasks, name, id, *fence);
             None
         }
+        TaskOp::WorkerEnded { worker } => {
+            let key = worker_key(holder, *worker);
+            workers.on_end(name, key, Instant::now());
+            let held = table.tasks.queue(name).and_then(|it| it.numbers_held_by(key).next());
+            return (is_current && held.is_none()).then_some(Outcome::Applied);
+        }
         TaskOp::GiveBack => {
             workers.on_give_back(name, holder, Instant::now());
             None
@@ -366,9 +394,16 @@ fn answer_without_commit(
     }
     let yields = matches!(op, TaskOp::TakeAs(take)
         if workers.yields_to_holder(&table.tasks, name, holder, take, Instant::now()));
+    let leaves = op.take_request().is_some_and(|take| take.until_empty);
     Some(Outcome::Task(match pause {
+        Some(pause) if pause.others_succeed && table.version() >= 4 => {
+            TaskOutcome::Blamed { pause, counts: table.tasks.counts(name) }
+        }
         Some(pause) => TaskOutcome::Paused { pause, counts: table.tasks.counts(name) },
         None if yields => TaskOutcome::Empty(table.tasks.counts(name)),
-        None => TaskOutcome::Empty(table.tasks.counts_if_no_task_for(request)?),
+        None => match table.tasks.counts_if_no_task_for(request, elapsed)? {
+            counts if counts.needs_input && leaves => TaskOutcome::NeedsInput(counts),
+            counts => TaskOutcome::Empty(counts),
+        },
     }))
 }

@@ -43,7 +43,8 @@ struct Worker {
     present_until: Instant,
     /// When it first asked, or asked again after an absence.
     arrived_at: Instant,
-    has_succeeded: bool,
+    /// When it last succeeded.
+    succeeded_at: Option<Instant>,
     /// Whether it takes only the tasks of some authors, so that no task may wait for it.
     is_selective: bool,
     streak: Option<Streak>,
@@ -57,6 +58,7 @@ struct Worker {
 struct Streak {
     failures: u32,
     last_fence: u64,
+    began_at: Instant,
     /// When the last pause began, and how many there were.
     paused_at: Instant,
     pauses: u32,
@@ -100,7 +102,10 @@ impl AttemptReport {
             TaskOp::Act { id, action: TaskAction::Finish(fence, _) } => {
                 (id, *fence, Ending::Success)
             }
-            TaskOp::Act { id, action: TaskAction::Fail(fence, _) } => (id, *fence, Ending::Failure),
+            TaskOp::Act {
+                id,
+                action: TaskAction::Fail(fence, _) | TaskAction::GiveUp(fence, _),
+            } => (id, *fence, Ending::Failure),
             TaskOp::Act { id, action: TaskAction::Release(fence) } => (id, *fence, Ending::Stop),
             TaskOp::Finish { id, fence, .. } => (id, *fence, Ending::Success),
             TaskOp::FinishAndTake(both) => (&both.id, both.fence, Ending::Success),
@@ -146,7 +151,10 @@ impl View<'_> {
         // After a pause, it tries one task at a time.
         let is_paused =
             (!left.is_zero() || self.is_busy(key)) && (streak.is_broken() || has_healthy());
-        is_paused.then_some(Pause::new(streak.failures, left))
+        let mut pause = is_paused.then_some(Pause::new(streak.failures, left))?;
+        let succeeds = |worker: &Worker| worker.succeeded_at >= Some(streak.began_at);
+        pause.others_succeed = streak.done_elsewhere > 0 || self.workers.values().any(succeeds);
+        Some(pause)
     }
 }
 
@@ -163,7 +171,7 @@ impl Workers {
     ) -> Option<Pause> {
         let key = worker_key(holder, take.worker);
         let queue = tasks.queue(name);
-        let leaves = take.until_empty && tasks.counts(name).is_empty();
+        let leaves = take.until_empty && tasks.counts(name).is_over();
         self.expire(tasks, now);
         if let Some(worker) = self.register(name, key, holder, now) {
             if worker.present_until <= now {
@@ -182,7 +190,7 @@ impl Workers {
         if pause.is_none() && queue.is_some_and(Queue::has_retries) {
             let has_healthy = view.has_healthy();
             let has_only_failed =
-                |worker: &Worker| worker.streak.is_some() && !worker.has_succeeded;
+                |worker: &Worker| worker.streak.is_some() && worker.succeeded_at.is_none();
             take.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
             let others = view.present().filter(|(other, worker)| {
                 *other != key
@@ -212,7 +220,7 @@ impl Workers {
             worker.holder.nonce = own_nonce.unwrap_or(0);
             worker.prefetched_at = Some(now);
         }
-        pause.is_none()
+        pause.is_none() && !tasks.is_limited(name)
     }
 
     pub(crate) fn prefetches(&mut self, name: &Name, key: WorkerKey, now: Instant) -> bool {
@@ -265,7 +273,7 @@ impl Workers {
                 holder,
                 present_until: now,
                 arrived_at: now,
-                has_succeeded: false,
+                succeeded_at: None,
                 is_selective: false,
                 streak: None,
                 prefetched_at: None,
@@ -306,6 +314,11 @@ impl Workers {
         workers
             .filter(|worker| worker.holder == *holder)
             .for_each(|worker| worker.present_until = now);
+    }
+
+    /// The process of a worker has ended, so no task waits for it.
+    pub(super) fn on_end(&mut self, name: &Name, key: WorkerKey, now: Instant) {
+        self.find(name, key).into_iter().for_each(|worker| worker.present_until = now);
     }
 
     /// The connection between the worker with this `id` and its node has ended.
@@ -349,7 +362,7 @@ impl Workers {
         match report.ending {
             Ending::Stop => worker.present_until = now,
             Ending::Success => {
-                worker.has_succeeded = true;
+                worker.succeeded_at = Some(now);
                 worker.streak = None;
                 for other in &earlier {
                     let streak = workers.get_mut(other).and_then(|worker| worker.streak.as_mut());
@@ -358,7 +371,9 @@ impl Workers {
             }
             // The task also fails at a worker that can succeed, so it is the task's fault.
             Ending::Failure
-                if worker.has_succeeded && worker.streak.is_none() && !earlier.is_empty() =>
+                if worker.succeeded_at.is_some()
+                    && worker.streak.is_none()
+                    && !earlier.is_empty() =>
             {
                 for other in &earlier {
                     if let Some(other) = workers.get_mut(other) {
@@ -421,9 +436,15 @@ impl Workers {
 
 impl Worker {
     fn count_failure(&mut self, fence: u64, now: Instant) {
-        let limit = if self.has_succeeded { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
-        let new =
-            Streak { failures: 0, last_fence: 0, paused_at: now, pauses: 0, done_elsewhere: 0 };
+        let limit = if self.succeeded_at.is_some() { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
+        let new = Streak {
+            failures: 0,
+            last_fence: 0,
+            began_at: now,
+            paused_at: now,
+            pauses: 0,
+            done_elsewhere: 0,
+        };
         let streak = self.streak.get_or_insert(new);
         if std::mem::replace(&mut streak.last_fence, fence) != fence {
             streak.failures = streak.failures.saturating_add(1);

@@ -6,6 +6,7 @@ use indicatif::{HumanDuration, ProgressBar};
 use knhk_mesh_gateway::operations::ListWorkers;
 use knhk_mesh_gateway::queues::Queue;
 
+use super::super::throttle::obstacles;
 use super::Job;
 use crate::output::eprint;
 use crate::output::formatting::counted;
@@ -76,11 +77,14 @@ impl Progress {
 
     fn obstacle(&self, job: &Job, queue: &Queue) -> Option<String> {
         let (name, is_idle) = (&job.queue, self.active.elapsed() >= WORKERS_INTERVAL);
+        let obstacles = obstacles(queue);
         if let Some(why) = job.stalled.borrow().as_deref() {
             Some(escaped(why))
         } else if self.paused > 0 {
             let paused = counted(self.paused, "worker");
             Some(format!("{paused} paused after failures: see `knhk-mesh task workers {name}`"))
+        } else if queue.questions > 0 || (is_idle && queue.ready == 0 && !obstacles.is_empty()) {
+            Some(format!("{obstacles}: see `knhk-mesh task list {name}`"))
         } else if is_idle && queue.ready > 0 {
             Some("nobody works on the queue: see `knhk-mesh work`".into())
         } else if job.is_full.get() {

@@ -25,6 +25,7 @@ use crate::control::retry::Retry;
 use crate::control::work_options::TOO_LONG;
 use crate::control::worker::Worker;
 use crate::failure::{Code, Failure};
+use crate::flags::millis;
 use crate::output::stdout;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::process::spawn_blocking;
@@ -44,6 +45,8 @@ const SPACE_RETRY: Duration = Duration::from_secs(2);
 pub(super) enum Outcome {
     Done(Vec<u8>),
     Failed(String),
+    /// It ends with `give_up` or `retry_later`.
+    Declared(Box<TaskAct>),
     TimedOut,
     Lost,
     /// The worker stops, which is not the fault of the task.
@@ -264,9 +267,23 @@ impl<'a> Attempt<'a> {
             }
             End::Exited { status, was_signalled } => {
                 let status = ExitStatus::from_raw(status);
-                let is_ok = options.ok_exit.iter().any(|ok| status.code() == Some((*ok).into()));
+
                 let may_be_stop = was_signalled || ended_by_stop_signal(status);
-                if !is_ok {
+                let is_among =
+                    |codes: &[u8]| codes.iter().any(|it| status.code() == Some((*it).into()));
+                let verb = [
+                    (&options.retry_exit, TaskVerb::RetryLater),
+                    (&options.fail_exit, TaskVerb::GiveUp),
+                ]
+                .into_iter()
+                .find(|(codes, _)| is_among(codes));
+                if let Some((_, verb)) = verb
+                    && !self.shared.is_in(Phase::Stopping)
+                    && !(may_be_stop && self.is_stop_signalled().await)
+                {
+                    return Ok(self.declare(verb, &status.to_string()));
+                }
+                if !is_among(&options.ok_exit) {
                     (format!("{status}{hint}"), may_be_stop)
                 } else if may_be_stop && self.is_stop_signalled().await {
                     // It may have exited early, with a part of its output.
@@ -293,6 +310,15 @@ impl<'a> Attempt<'a> {
         Ok(Outcome::Failed(self.logs.error(&cause)))
     }
 
+    /// The outcome of a command whose exit code says why it has stopped.
+    fn declare(&self, verb: TaskVerb, cause: &str) -> Outcome {
+        let mut act = TaskAct::new(verb, self.task.fence);
+        act.error = Some(self.logs.error(cause));
+        act.delay_ms = self.logs.retry_after().filter(|_| verb == TaskVerb::RetryLater).map(millis);
+        act.hold_queue = act.delay_ms.is_some();
+        Outcome::Declared(Box::new(act))
+    }
+
     /// Whether the worker has got a stop signal, or gets one within [`SIGNAL_DELAY`].
     pub(super) async fn is_stop_signalled(&self) -> bool {
         timeout(SIGNAL_DELAY, self.shared.until(Phase::Draining)).await.is_ok()
@@ -316,6 +342,19 @@ impl<'a> Attempt<'a> {
                 Err(why) => format!("the result cannot be stored: {why}"),
             },
             Outcome::Failed(error) => error,
+            Outcome::Declared(act) => {
+                let word = if act.action == TaskVerb::GiveUp { "failed" } else { "postponed" };
+                let error = act.error.clone().unwrap_or_default();
+                match self.end(*act).await {
+                    Ok(()) => return Ok((word, Some(error))),
+                    Err(why) if why.is_any(&[Code::Lost, Code::NotFound]) => {
+                        return Ok(("refused", Some(why.message)));
+                    }
+                    Err(why) => {
+                        format!("{error}; --retry-exit and --fail-exit have no effect: {why}")
+                    }
+                }
+            }
             Outcome::TimedOut => {
                 // The leaders have ended the attempt already, and take only the error.
                 let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;

@@ -100,6 +100,17 @@ impl<'a> Logs<'a> {
         }
     }
 
+    /// The seconds in the last line `Retry-After: N` of standard error, up to seven days.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        let tail = self.stderr.borrow();
+        String::from_utf8_lossy(&tail.bytes).lines().rev().find_map(|line| {
+            let (name, seconds) = line.split_once(':')?;
+            let seconds: f64 =
+                name.eq_ignore_ascii_case("retry-after").then(|| seconds.trim().parse().ok())??;
+            Some(Duration::try_from_secs_f64(seconds).ok()?.min(Duration::from_secs(7 * 86_400)))
+        })
+    }
+
     /// `cause`, and the end of standard error, or of standard output if that is empty.
     pub(super) fn error(&self, cause: &str) -> String {
         let ends = [&self.stderr, &self.stdout].map(|tail| tail.borrow().last_text());

@@ -20,15 +20,16 @@ use std::time::Duration;
 use clap::Args;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_gateway::operations::GetQueue;
+use knhk_mesh_gateway::progress::Question;
 use knhk_mesh_gateway::tasks::{Paused, Rejected, Taken};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 
-use super::SCOPE;
 use super::git::repository::Repository;
 use super::read::has_no_tasks;
+use super::{SCOPE, questions};
 use crate::control::link::Link;
 use crate::control::retry::Retry;
 use crate::control::work_options::WorkOptions;
@@ -59,11 +60,12 @@ const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 // Its alias `--agent` is an option of its own here.
 #[command(mut_arg("number", |arg| arg.alias(None)))]
 pub(crate) struct Work {
-    /// The name of the queue
-    queue: String,
+    /// The name of the queue, or several in the order of preference, as in gpu,cpu
+    #[arg(value_name = "QUEUE", required = true, value_delimiter = ',')]
+    queues: Vec<String>,
     #[command(flatten)]
     options: WorkOptions,
-    /// End when no task waits or is held
+    /// End when no task waits or is held, or only those that depend on a reply
     #[arg(long)]
     until_empty: bool,
     #[command(flatten)]
@@ -101,6 +103,8 @@ struct Shared {
     has_reported_outage: Cell<bool>,
     /// The number of failures for which the user was last told of a pause.
     paused_for: Cell<Option<u32>>,
+    /// The questions for which the last job has left its queues.
+    questions: Cell<Vec<Question>>,
 }
 
 pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
@@ -125,12 +129,14 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     };
     let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
     // Only now does a missing node end the command. Later it means that the node restarts.
-    match link.call(GetQueue::new(&work.queue)).await {
-        Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
-        Ok(queue) if has_no_tasks(&queue) && !json => {
-            eprint(&format!("the queue {} has no tasks yet\n", work.queue));
+    for name in &work.queues {
+        match link.call(GetQueue::new(name)).await {
+            Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
+            Ok(queue) if has_no_tasks(&queue) && !json => {
+                eprint(&format!("the queue {name} has no tasks yet\n"));
+            }
+            _ => {}
         }
-        _ => {}
     }
     let authors = ids_of_authors(&link, &work.options.authors).await?;
     let signals = StopSignals::listen()?;
@@ -147,6 +153,7 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         failures: Failures::default(),
         has_reported_outage: Cell::new(false),
         paused_for: Cell::new(None),
+        questions: Cell::default(),
     });
     let background = async {
         let signals = shared.handle_signals(signals);
@@ -179,6 +186,11 @@ impl Shared {
             result = result.and(ended);
         }
         result?;
+        for Question { queue, id, question, .. } in self.questions.take() {
+            self.stderr
+                .write(questions::describe(&queue, &id, &question, self.json).as_bytes())
+                .await;
+        }
         if self.is_in(Phase::Stopping) { Err(Failure::interrupted()) } else { Ok(()) }
     }
 
@@ -241,7 +253,7 @@ impl Shared {
 
     /// Says once for each pause that the leaders have paused this worker.
     async fn note_pause(&self, taken: &Taken) {
-        let Some(Paused { failures, left_ms, .. }) = taken.paused else {
+        let Some(Paused { failures, left_ms, others_succeed, .. }) = taken.paused else {
             self.paused_for.set(self.paused_for.get().filter(|_| taken.task.is_none()));
             return;
         };
@@ -253,10 +265,13 @@ impl Shared {
         let line = match self.json {
             true => json!({ "paused": { "failures": failures, "left_ms": left_ms } }).to_string(),
             false => format!(
-                "paused for {} s: this worker has failed {} in a row while others succeed; check \
-                 the command on this machine",
+                "paused for {} s: this worker has failed {} in a row{}",
                 left_ms.div_ceil(1_000),
                 counted(failures as usize, "attempt"),
+                match others_succeed {
+                    true => " while others succeed; check the command on this machine",
+                    false => ", and it is not known yet whether the tasks succeed elsewhere",
+                },
             ),
         };
         self.stderr.write(format!("{line}\n").as_bytes()).await;
@@ -285,9 +300,11 @@ impl Shared {
         }
         self.notify(&format!("paused for {time:?}: {why}; {}", why.help)).await;
         let until_empty = async {
-            let counts = || self.link.call(GetQueue::new(&self.work.queue));
-            while !counts().await.is_ok_and(|queue| queue.waiting + queue.held == 0) {
-                sleep(EMPTY_POLL_INTERVAL).await;
+            for name in &self.work.queues {
+                let counts = || self.link.call(GetQueue::new(name));
+                while !counts().await.is_ok_and(|queue| queue.waiting + queue.held == 0) {
+                    sleep(EMPTY_POLL_INTERVAL).await;
+                }
             }
         };
         tokio::select! {
@@ -299,10 +316,13 @@ impl Shared {
 
     /// Does one task after the other.
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
-        let Work { queue, options, until_empty, .. } = &self.work;
+        let Work { queues, options, until_empty, .. } = &self.work;
         let (mut slot, mut backoff) = (Slot::default(), BACKOFF);
         while !self.is_in(Phase::Draining) {
-            let mut worker = Worker::new(&self.link, queue, options.ttl);
+            let mut worker = Worker::new(&self.link, &queues[0], options.ttl);
+            worker.also = queues[1..].into();
+            let session = slot.session().await.map(|pid| pid.as_raw_nonzero());
+            worker.ends_with = session.map(|session| format!("{},{session}", std::process::id()));
             worker.authors.clone_from(&self.authors);
             let taken = tokio::select! {
                 biased;
@@ -318,9 +338,14 @@ impl Shared {
             }
             let task = match taken.task {
                 Some(task) => task,
-                None if taken.empty && *until_empty => break,
+                None if taken.empty && *until_empty => {
+                    self.questions.set(taken.questions);
+                    break;
+                }
                 None => continue,
             };
+            worker.also.clear();
+            worker.queue = taken.queue.unwrap_or(worker.queue);
             match Attempt::new(&self, &worker, &task).run(&mut slot).await {
                 Ok(()) => backoff.reset(),
                 Err(why) if why.is(Local::AgentUnavailable) => {

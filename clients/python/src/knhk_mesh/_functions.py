@@ -1,0 +1,191 @@
+"""The methods of `Mesh` that treat a function as a task."""
+
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, Literal
+
+from . import _futures, _map, _queues, _values
+from ._attempt import Attempt, current_task
+from ._client import Client, escape, insist
+from ._futures import Future
+from ._queues import NewTask
+from ._session import Session
+from ._time import Duration, seconds
+from ._worker import Function, Queues, Worker
+from .models import Queue
+
+
+class Functions:
+    _session: Session
+    _client: Client
+
+    def _worker(
+        self,
+        queue: Queues,
+        function: Function | None = None,
+        *,
+        concurrency: int = 1,
+        chunk_size: int | None = None,
+        until_empty: bool = False,
+        ttl: Duration = 30,
+        authors: Sequence[str] | None = None,
+    ) -> Worker:
+        attempt = partial(
+            Attempt,
+            self._session,
+            ttl=seconds(ttl),
+            until_empty=until_empty,
+            authors=authors,
+            is_loop=True,
+        )
+        return Worker(self._session, queue, function, concurrency, chunk_size, attempt)
+
+    async def work(
+        self,
+        queue: Queues,
+        function: Function | None = None,
+        *,
+        concurrency: int = 1,
+        chunk_size: int | None = None,
+        until_empty: bool = False,
+        ttl: Duration = 30,
+        authors: Sequence[str] | None = None,
+    ) -> int:
+        """Calls `function` with the body of each task, and makes what it returns the result.
+
+        An exception fails only its attempt; see also `RetryLater`, `GiveUp` and `NeedsInput`. The
+        annotation of the parameter, such as a dataclass, decodes the body. `concurrency` calls run
+        at a time, on threads unless the function is async. With `chunk_size`, it gets a list of up
+        to so many bodies, and returns a list of as many results.
+
+        `queue` may be a list in the order of preference, or a mapping from queues to functions.
+        With `until_empty`, it returns the number of its results once no task waits or is held, or
+        only those that depend on a reply. `ttl` and `authors` are those of `take`.
+        """
+        worker = self._worker(
+            queue,
+            function,
+            concurrency=concurrency,
+            chunk_size=chunk_size,
+            until_empty=until_empty,
+            ttl=ttl,
+            authors=authors,
+        )
+        return await worker.run()
+
+    def _mapper(
+        self,
+        queue: str,
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        batch: str | None = None,
+        returns: object = None,
+        return_exceptions: bool = False,
+        timeout: Duration | None = None,
+        window: int = 4096,
+        progress: bool = True,
+        attempts: int = 3,
+        limit: Duration = 1800,
+        priority: int = 0,
+        weight: int | Callable[[Any], int] = 1,
+    ) -> _map.Mapper:
+        task = NewTask("", None, (), attempts, limit, priority)
+        options = _map.Options(
+            task, weight, batch, window, returns, return_exceptions, timeout, progress
+        )
+        return _map.Mapper(self._session, queue, items, options)
+
+    def map(
+        self,
+        queue: str,
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        batch: str | None = None,
+        returns: object = None,
+        return_exceptions: bool = False,
+        timeout: Duration | None = None,
+        window: int = 4096,
+        progress: bool = True,
+        attempts: int = 3,
+        limit: Duration = 1800,
+        priority: int = 0,
+        weight: int | Callable[[Any], int] = 1,
+    ) -> AsyncGenerator[Any, None]:
+        """Runs a task for each item, and yields the results in order while the job runs.
+
+        It reads `items` at most `window` ahead, forgets each task that it has yielded, and cancels
+        the rest if it is abandoned. With `batch="x"`, the tasks `x-1`, `x-2` and so on stay, and a
+        second run does only those without a result.
+
+        It raises `TaskFailed`, or yields that with `return_exceptions`, and raises `WaitTimeout`
+        if one result takes longer than `timeout`. `returns` is a type that decodes the results.
+        `weight` may be a function of the item. The other options are those of `add_task`.
+        """
+        mapper = self._mapper(
+            queue,
+            items,
+            batch=batch,
+            returns=returns,
+            return_exceptions=return_exceptions,
+            timeout=timeout,
+            window=window,
+            progress=progress,
+            attempts=attempts,
+            limit=limit,
+            priority=priority,
+            weight=weight,
+        )
+        return _map.results(mapper, items)
+
+    async def submit(
+        self,
+        queue: str,
+        item: object,
+        *,
+        returns: object = None,
+        id: str | None = None,
+        after: Sequence[str] = (),
+        attempts: int = 3,
+        limit: Duration = 1800,
+        priority: int = 0,
+        delay: Duration = 0,
+        weight: int = 1,
+    ) -> Future:
+        """Adds one task as `map` does, with the options of `add_task`, and returns its future."""
+        body, media_type = _values.encode(item)
+        await _futures.require_functions(self._client)
+        task = NewTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
+        (id,) = await _queues.add_part(
+            self._client, queue, await _queues.all_fields(self._client, queue, [task])
+        )
+        return Future(self._client, queue, id, _values.Decoder(returns))
+
+    async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:
+        """Saves a value that later attempts get as `Attempt.checkpoint`, for the current task."""
+        await (task or current_task())._save(self._client, value)
+
+    async def reply_to_task(self, queue: str, id: str, text: str) -> None:
+        """Answers the question of a task, which then runs again."""
+        path = f"{escape(queue)}/{escape(id)}"
+        # With the fence, a repetition answers no later question.
+        fence = (await insist(self._client, "GET", f"tasks/{path}"))["fence"]
+        await insist(self._client, "POST", f"replies/{path}", {"text": text, "fence": fence})
+
+    async def throttle(
+        self,
+        queue: str,
+        *,
+        rate: str | None = None,
+        burst: int | None = None,
+        concurrency: int | Literal["off"] | None = None,
+        lift_hold: bool = False,
+    ) -> Queue:
+        """Limits a queue for all its workers together, and returns it. None changes nothing.
+
+        `rate` is like `"60/m"`, or `"off"`. Tasks are spaced evenly unless there is a `burst`.
+        A `concurrency` of 0 pauses the queue. `lift_hold` ends the wait that `RetryLater` began.
+        """
+        change = {"rate": rate, "burst": burst, "concurrency": concurrency, "lift_hold": lift_hold}
+        return Queue.model_validate(
+            await insist(self._client, "PUT", f"throttles/{escape(queue)}", change)
+        )

@@ -1,0 +1,414 @@
+"""`map`: keeps a window of tasks in a queue, and gives their results in order.
+
+The tasks are numbered from 1, and each passes these counters in turn:
+
+    pushed -> sent -> added -> read -> consumed -> forgotten
+
+The program pushes and consumes, on any thread. Three coroutines on the client's loop do the rest.
+"""
+
+import asyncio
+import math
+import secrets
+import threading
+import time
+from collections import deque
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sized,
+)
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from . import _futures, _payloads, _progress, _queues, _stalls
+from ._client import RETRY, Client, Json, escape, insist, outlast
+from ._errors import MeshError, TaskFailed
+from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, NewTask
+from ._session import Session
+from ._time import Duration, seconds
+from ._values import Decoder, encode
+from .models import Data
+
+# The most bytes of the bodies in the window, and of the results that wait for the program.
+MAX_BYTES = 64 << 20
+# Consumed tasks are collected for so long before they are forgotten together.
+FORGET_DELAY = 0.05
+# How long the end of a map waits for the answer to its last request.
+CLOSE_TIMEOUT = 5.0
+# For how long items are taken from the iterable while results wait.
+FILL_TIME = 0.01
+
+
+@dataclass
+class Options:
+    task: NewTask
+    """All but the body."""
+    weight: int | Callable[[Any], int]
+    batch: str | None
+    window: int
+    returns: object
+    return_exceptions: bool
+    timeout: Duration | None
+    progress: bool
+
+
+class _Signal:
+    """Wakes one coroutine from any thread, with one system call at most for each wait."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop, self._event, self._is_set = loop, asyncio.Event(), False
+
+    def set(self) -> None:
+        if not self._is_set:
+            self._is_set = True
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._event.set)
+
+    async def wait(self) -> None:
+        await self._event.wait()
+        self._event.clear()
+        self._is_set = False
+
+
+class Mapper:
+    """It is a lease of its session, so that its tasks are cancelled when the program ends."""
+
+    _is_granted, _promises_exclusion = True, False
+
+    def __init__(self, session: Session, queue: str, items: object, options: Options) -> None:
+        if isinstance(items, str | bytes):
+            raise TypeError("items is a list; `submit` takes a single one")
+        if isinstance(items, Mapping):
+            raise TypeError("items is a mapping: pass its .values(), .keys() or .items()")
+        if options.window < 1:
+            raise ValueError("the window is at least 1")
+        self._session, self._client, self._queue = session, session.client, queue
+        self._options, self._decode = options, Decoder(options.returns)
+        self.timeout = math.inf if options.timeout is None else seconds(options.timeout)
+        self._prefix = options.batch or f"map-{secrets.token_hex(6)}"
+        self._pushed = self._sent = self._added = self._read = self._consumed = self._forgotten = 0
+        self._unsent: deque[NewTask] = deque()
+        self._sizes: deque[int] = deque()
+        self.ready: deque[tuple[Data, str | None] | TaskFailed] = deque()
+        # Each counter of bytes is changed by one thread only.
+        self._bytes_pushed = self._bytes_freed = self._bytes_read = self._bytes_consumed = 0
+        # The number of a failed task that was raised, and stays for `task logs`.
+        self._kept = 0
+        self.error: BaseException | None = None
+        signals = (_Signal(self._client.loop) for _ in range(4))
+        self._on_push, self._on_add, self._on_space, self._on_consume = signals
+        self._running: list[asyncio.Task[None]] = []
+        self._is_closing = False
+        self._settling: asyncio.Task[None] | None = None
+        self._notify: Callable[[], object] = lambda: None
+        self._progress: _progress.Progress | None = None
+        self._total = len(items) if isinstance(items, Sized) else None
+
+    async def start(self, notify: Callable[[], object]) -> None:
+        """`notify` is called when there is a result or an error."""
+        self._client.check_caller()
+        await _futures.require_functions(self._client)
+        self._notify = notify
+        if self._options.progress and _progress.is_terminal():
+            self._progress = _progress.Progress(self._queue, self._total)
+        self._session.leases.add(self)
+        loops = (self._send_all, self._read_all, self._forget_all)
+        self._running = [asyncio.create_task(self._guard(it)) for it in loops]
+
+    async def _guard(self, loop: Callable[[], Coroutine[None, None, None]]) -> None:
+        try:
+            await loop()
+        except Exception as error:
+            self.error = self.error or error
+            self._notify()
+
+    @property
+    def has_room(self) -> bool:
+        is_light = self._bytes_pushed - self._bytes_freed < MAX_BYTES
+        return is_light and self._pushed - self._consumed < self._options.window
+
+    @property
+    def is_drained(self) -> bool:
+        return self._consumed == self._pushed
+
+    def push(self, item: object) -> None:
+        weight, number = self._options.weight, self._pushed + 1
+        body, media_type = encode(item)
+        weight = weight(item) if callable(weight) else weight
+        task = replace(self._options.task, body=body, id=f"{self._prefix}-{number}", weight=weight)
+        task.media_type = media_type
+        self._sizes.append(len(body))
+        self._bytes_pushed += len(body)
+        self._unsent.append(task)
+        self._pushed = number
+        self._on_push.set()
+
+    def consume(self) -> object:
+        """Returns the first of `ready`."""
+        outcome = self.ready.popleft()
+        self._bytes_freed += self._sizes.popleft()
+        if isinstance(outcome, TaskFailed):
+            if not self._options.return_exceptions:
+                self._kept = self._consumed + 1
+                raise outcome
+            value: object = outcome
+        else:
+            self._bytes_consumed += len(outcome[0])
+            value = self._decode(*outcome)
+        self._consumed += 1
+        self._on_consume.set()
+        self._on_space.set()
+        if self._progress:
+            self._progress.update(self._consumed)
+            self._progress.hide()
+        return value
+
+    def idle_time(self, since: float) -> float:
+        """How long the program may sleep before it calls this again; 0 after the timeout."""
+        left = max(0, since + self.timeout - time.monotonic())
+        if self._progress:
+            self._progress.update(self._consumed)
+        return min(left, _progress.INTERVAL if self._progress else 3600)
+
+    async def timed_out(self) -> Exception:
+        return await _stalls.timed_out(self._client, self._queue, self.timeout)
+
+    def _ids(self, after: int, last: int) -> list[str]:
+        return [f"{self._prefix}-{n}" for n in range(after + 1, last + 1) if n != self._kept]
+
+    async def _send_all(self) -> None:
+        client, queue = self._client, self._queue
+        retried = await self._unsuccessful() if self._options.batch else set()
+        while not self._is_closing:
+            group: list[NewTask] = []
+            size = 0
+            while self._unsent and len(group) < MAX_BATCH_TASKS and size < MAX_GROUP_BYTES:
+                group.append(self._unsent.popleft())
+                size += len(group[-1].body)
+            if not group:
+                await self._on_push.wait()
+                continue
+            for part in _queues.parts(await _queues.all_fields(client, queue, group)):
+                self._sent += len(part)
+                try:
+                    await outlast(partial(_queues.add_part, client, queue, part))
+                except MeshError as error:
+                    # Tasks with other bodies under these ids are not this map's to cancel.
+                    self._sent = self._added if error.code == "conflict" else self._sent
+                    raise
+                again = (str(it["id"]) for it in part if it["id"] in retried)
+                await asyncio.gather(*map(self._retry, again))
+                self._added = self._sent
+                self._on_add.set()
+
+    async def _unsuccessful(self) -> set[str]:
+        """The ids of the batch that have failed or were cancelled in an earlier run."""
+        ids: set[str] = set()
+        for state in ("failed", "cancelled"):
+            after = 0
+            while page := await outlast(
+                partial(_queues.page, self._client, self._queue, state, after)
+            ):
+                ids.update(it["id"] for it in page if it["id"].startswith(self._prefix))
+                after = page[-1]["number"]
+        return ids
+
+    async def _retry(self, id: str) -> None:
+        path = f"tasks/{escape(self._queue)}/{escape(id)}"
+        try:
+            await outlast(lambda: insist(self._client, "POST", path, {"action": "retry"}))
+        except MeshError as error:
+            # Somebody else has retried it, and it is done.
+            if error.code != "conflict":
+                raise
+
+    async def _read_all(self) -> None:
+        client, queue, count = self._client, self._queue, 16
+        while True:
+            while self._read == self._added:
+                await self._on_add.wait()
+            ids = self._ids(self._read, min(self._added, self._read + count))
+            with _stalls.watching(client, queue):
+                tasks = await _futures.next_finished(client, queue, ids)
+            count = min(2 * len(tasks) + 16, MAX_BATCH_TASKS)
+            for at in range(0, len(tasks), PARALLEL_TRANSFERS):
+                await self._load(tasks[at : at + PARALLEL_TRANSFERS])
+            self._notify()
+
+    async def _load(self, tasks: list[Json]) -> None:
+        while self._bytes_read - self._bytes_consumed > MAX_BYTES:
+            self._notify()
+            await self._on_space.wait()
+        if all(it["state"] == "done" and not it["result_file"] for it in tasks):
+            outcomes = [await self._outcome(it) for it in tasks]
+        else:
+            self._notify()
+            outcomes = await asyncio.gather(*map(self._outcome, tasks))
+        self._bytes_read += sum(len(it[0]) for it in outcomes if isinstance(it, tuple))
+        self._read += len(outcomes)
+        self.ready.extend(outcomes)
+
+    async def _outcome(self, task: Json) -> tuple[Data, str | None] | TaskFailed:
+        if task["state"] != "done":
+            return await _futures.failure_of(self._client, self._queue, task)
+        return await _payloads.load(self._client, task, "result") or "", task.get("result_type")
+
+    async def _forget_all(self) -> None:
+        while self._options.batch is None:
+            await asyncio.sleep(FORGET_DELAY)
+            await self._on_consume.wait()
+            await outlast(lambda: self._withdraw(self._client, self._consumed))
+
+    async def _withdraw(self, client: Client, last: int) -> None:
+        """Cancels the tasks up to `last`, and forgets them unless they are a batch."""
+        forget = self._options.batch is None
+        if not forget:
+            self._forgotten = max(self._forgotten, self._consumed)
+        while self._forgotten < last:
+            end = min(last, self._forgotten + MAX_BATCH_TASKS)
+            if ids := self._ids(self._forgotten, end):
+                await _queues.withdraw(client, self._queue, ids, forget=forget)
+            self._forgotten = end
+
+    async def close(self) -> None:
+        """Withdraws what is left. If that fails or is cancelled, the keeper does it."""
+        if self._progress:
+            self._progress.close()
+        if self not in self._session.leases or self._client.is_inherited:
+            return
+        self._is_closing = True
+        self._on_push.set()
+        sender, *others = self._running
+        try:
+            for one in others:
+                one.cancel()
+            # A request that adds tasks has to end before they can be withdrawn.
+            is_quiet = self._sent == self._added
+            if is_quiet or (await asyncio.wait([sender], timeout=CLOSE_TIMEOUT))[0]:
+                sender.cancel()
+                with suppress(MeshError):
+                    await self._withdraw(self._client, self._sent)
+                    self._session.leases.discard(self)
+        finally:
+            sender.cancel()
+            if self in self._session.leases:
+                self._session.keeper.loop.call_soon_threadsafe(self._hand_over)
+
+    def _abort(self) -> None:
+        for one in self._running:
+            one.cancel()
+        self.error = MeshError("usage", "the mesh is used after its block", "connect again")
+        self._notify()
+
+    def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
+        self._is_closing = True
+
+    def _hand_over(self) -> asyncio.Task[None]:
+        if self._settling is None:
+            self._settling = self._session.keeper.spawn(self._settle())
+        return self._settling
+
+    async def _settle(self) -> None:
+        try:
+            if self._sent > self._added:
+                # The node may still be working on the request that adds them.
+                await asyncio.sleep(RETRY)
+            with suppress(MeshError):
+                await outlast(lambda: self._withdraw(self._session.spare, self._sent))
+        finally:
+            self._session.leases.discard(self)
+
+
+async def _feed(
+    mapper: Mapper, items: Iterable[Any] | AsyncIterable[Any], room: asyncio.Event
+) -> None:
+    async def until_room() -> None:
+        while not mapper.has_room:
+            room.clear()
+            await room.wait()
+
+    if isinstance(items, AsyncIterable):
+        async for item in items:
+            mapper.push(item)
+            await until_room()
+        return
+    pause_at = time.monotonic() + FILL_TIME
+    for item in items:
+        mapper.push(item)
+        await until_room()
+        if time.monotonic() >= pause_at:
+            await asyncio.sleep(0)
+            pause_at = time.monotonic() + FILL_TIME
+
+
+async def results(
+    mapper: Mapper, items: Iterable[Any] | AsyncIterable[Any]
+) -> AsyncGenerator[Any, None]:
+    """The results for asyncio. An error of `items` comes after the results before it."""
+    woken, room = asyncio.Event(), asyncio.Event()
+    await mapper.start(woken.set)
+    feeding = asyncio.create_task(_feed(mapper, items, room))
+    feeding.add_done_callback(lambda _: woken.set())
+    try:
+        since = time.monotonic()
+        while not (feeding.done() and mapper.is_drained):
+            if mapper.ready:
+                room.set()
+                yield mapper.consume()
+                since = time.monotonic()
+                continue
+            if mapper.error:
+                raise mapper.error
+            if mapper.is_drained:
+                # The wait for an item is no wait for a result.
+                since = time.monotonic()
+            if not (idle := mapper.idle_time(since)) and not mapper.is_drained:
+                raise await mapper.timed_out()
+            woken.clear()
+            timer = asyncio.get_running_loop().call_later(max(idle, FILL_TIME), woken.set)
+            await woken.wait()
+            timer.cancel()
+        feeding.result()
+    finally:
+        feeding.cancel()
+        await asyncio.gather(feeding, mapper.close(), return_exceptions=True)
+
+
+def blocking_results(
+    mapper: Mapper, items: Iterable[Any], woken: threading.Event, timed_out: Callable[[], Exception]
+) -> Iterator[Any]:
+    """The results for a program without asyncio, whose own thread reads `items`."""
+    source: Iterator[Any] | None = iter(items)
+    error: Exception | None = None
+    while source is not None or not mapper.is_drained:
+        end = time.monotonic() + FILL_TIME
+        while source is not None and mapper.has_room and not mapper.error:
+            try:
+                mapper.push(next(source))
+            except StopIteration:
+                source = None
+            except Exception as raised:
+                source, error = None, raised
+            if mapper.ready and time.monotonic() >= end:
+                break
+        since = time.monotonic()
+        while not (mapper.ready or mapper.error or mapper.is_drained):
+            if not (idle := mapper.idle_time(since)):
+                raise timed_out()
+            woken.wait(idle)
+            woken.clear()
+        if mapper.error and not mapper.ready:
+            raise mapper.error
+        for _ in range(min(len(mapper.ready), MAX_BATCH_TASKS)):
+            yield mapper.consume()
+    if error:
+        raise error

@@ -1,0 +1,90 @@
+"""Tells a program that waits for tasks why nothing happens, and ends its wait at a timeout."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from ._client import Client, escape, logger
+from ._errors import MeshError, WaitTimeout
+from ._time import Duration, seconds
+
+# A wait looks for a cause after so many seconds, and then at this interval.
+FIRST_CHECK, CHECK_INTERVAL = 3.0, 30.0
+# How long a timeout waits for its cause.
+EXPLAIN_WITHIN = 2.0
+MAX_REMEMBERED = 1_024
+
+T = TypeVar("T")
+
+
+async def _cause(client: Client, queue: str) -> str | None:
+    """What a person has to do before the tasks of the queue can finish."""
+    try:
+        counts = await client.ask("GET", f"queues/{escape(queue)}", patient=False)
+        if (counts.get("throttle") or {}).get("concurrency") == 0:
+            return f"the queue {queue} is paused: see `knhk-mesh task throttle {queue}`"
+        if count := counts.get("questions"):
+            return (
+                f"{count} of the tasks of {queue} need a reply: see `knhk-mesh task list {queue}`"
+            )
+        if counts["waiting"] and not await client.ask("GET", "workers", patient=False, queue=queue):
+            return f"no worker serves the queue {queue}"
+    except MeshError:
+        pass
+    return None
+
+
+async def _check(client: Client, queue: str, told: str | None) -> None:
+    cause = await _cause(client, queue)
+    client.stalls[queue] = (time.monotonic(), cause, None)
+    if cause and cause != told:
+        logger.warning("waiting: %s", cause)
+
+
+@contextmanager
+def watching(client: Client, queue: str) -> Iterator[None]:
+    """Logs the cause if the block takes long. All waits for one queue share their checks."""
+
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        timer = client.loop.call_later(CHECK_INTERVAL, check)
+        at, told, _ = client.stalls.get(queue, (None, None, None))
+        if not client.is_stopping and (at is None or time.monotonic() - at > CHECK_INTERVAL / 2):
+            if len(client.stalls) >= MAX_REMEMBERED:
+                client.stalls.clear()
+            checking = client.loop.create_task(_check(client, queue, told))
+            client.stalls[queue] = (time.monotonic(), told, checking)
+
+    timer = client.loop.call_later(FIRST_CHECK, check)
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+async def timed_out(client: Client, queue: str, timeout: float) -> WaitTimeout:
+    try:
+        cause = await asyncio.wait_for(_cause(client, queue), EXPLAIN_WITHIN)
+    except asyncio.TimeoutError:
+        cause = None
+    message = f"the wait for {queue} has timed out after {timeout:g} s"
+    help = f"wait longer, or see `knhk-mesh task workers {queue}`"
+    return WaitTimeout("timeout", f"{message}: {cause}" if cause else message, help)
+
+
+async def within(client: Client, queue: str, timeout: Duration | None, wait: Awaitable[T]) -> T:
+    with watching(client, queue):
+        if timeout is None:
+            return await wait
+        waiting = asyncio.ensure_future(wait)
+        try:
+            # Even with no time, the node is asked once.
+            if (await asyncio.wait([waiting], timeout=max(seconds(timeout), 0.1)))[0]:
+                return waiting.result()
+        finally:
+            waiting.cancel()
+    raise await timed_out(client, queue, seconds(timeout))

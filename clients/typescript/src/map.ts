@@ -1,0 +1,248 @@
+// `map`: keeps a window of tasks in a queue, and gives their results in order.
+//
+// The tasks are numbered from 1, and each passes these counters in turn:
+//
+//     pushed -> sent -> added -> consumed -> forgotten
+
+import { randomBytes } from "node:crypto";
+import { EventEmitter, once } from "node:events";
+
+import type { Action } from "./actions.js";
+import { addPart, MAX_BATCH_TASKS, toParts, type Prepared, type TaskOptions } from "./adding.js";
+import type { Client } from "./client.js";
+import { requireList, type Input } from "./data.js";
+import { hasCode, TaskFailed } from "./errors.js";
+import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
+import { nextId } from "./keeper.js";
+import { taskPath } from "./logs.js";
+import { QueueReader } from "./queues.js";
+import type { Held, Session } from "./session.js";
+import { within, type WaitOptions } from "./stalls.js";
+import { abortable, ignore, TIMEOUT } from "./time.js";
+import { encodeValue } from "./values.js";
+
+/** The most bytes of the bodies in the window. */
+const MAX_BYTES = 64 << 20;
+/** How many long results are downloaded at a time. */
+const PARALLEL_LOADS = 8;
+
+export interface MapOptions<I = Input>
+    extends WaitOptions, Pick<TaskOptions, "attempts" | "limit" | "priority"> {
+    /** The tasks `x-1`, `x-2` and so on stay, and a second run does only those without a result. */
+    batch?: string;
+    /** Yields a `TaskFailed` in the place of a result, instead of throwing it. */
+    returnErrors?: boolean;
+    /** How many items are read ahead. The default is 4,096. */
+    window?: number;
+    /** How many tokens of a throttle the task of an item takes. The default is 1. */
+    weight?: number | ((item: I) => number);
+}
+
+export const MAP_OPTIONS = [
+    "batch",
+    "returnErrors",
+    "window",
+    "weight",
+    "timeout",
+    "attempts",
+    "limit",
+    "priority",
+] as const;
+
+/** It is a lease of its session, so that its tasks are cancelled when the program ends. */
+export class Mapper<I extends Input> implements Held {
+    readonly isGranted = true;
+    readonly #client: Client;
+    readonly #prefix: string;
+    readonly #changes = new EventEmitter();
+    readonly #closing = new AbortController();
+    readonly #unsent: Prepared[] = [];
+    /** The bytes of each body in the window, by its number. */
+    readonly #sizes = new Map<number, number>();
+    #bytes = 0;
+    #pushed = 0;
+    #sent = 0;
+    #added = 0;
+    #consumed = 0;
+    #forgotten = 0;
+    /** The number of a failed task that was thrown, and stays for `task logs`. */
+    #kept = 0;
+    #isFed = false;
+    #isSent = false;
+
+    constructor(
+        private readonly session: Session,
+        private readonly queue: string,
+        private readonly items: Iterable<I> | AsyncIterable<I>,
+        private readonly options: MapOptions<I>,
+    ) {
+        requireList("items", items);
+        if (!((options.window ?? 1) >= 1)) throw new RangeError("the window is at least 1");
+        this.#client = session.client;
+        this.#prefix = options.batch ?? `map-${randomBytes(6).toString("hex")}`;
+    }
+
+    /** An error of the items, or of adding one, comes after the results before it. */
+    async *results(): AsyncGenerator<unknown, void> {
+        const [id, { signal }] = [nextId(), this.options];
+        await this.#client.requireProtocol(4, "functions as tasks", signal);
+        this.session.useKeeper();
+        this.session.leases.set(id, this);
+        const feeding = this.#feed().finally(() => this.#change(() => (this.#isFed = true)));
+        const sending = this.#send().finally(() => this.#change(() => (this.#isSent = true)));
+        const forgetting = this.#forget();
+        for (const it of [feeding, sending, forgetting]) it.catch(ignore);
+        try {
+            for (;;) {
+                await this.#until(() => this.#added > this.#consumed || this.#isSent, signal);
+                if (this.#added === this.#consumed) break;
+                yield* this.#next();
+            }
+            await sending;
+            await feeding;
+        } finally {
+            this.#closing.abort();
+            // A request that adds tasks has to end before they can be withdrawn.
+            await abortable(sending, AbortSignal.timeout(TIMEOUT)).catch(ignore);
+            // After a failure, the end of the session tries again.
+            await this.#withdraw(this.#sent).then(() => this.session.leases.delete(id), ignore);
+        }
+    }
+
+    stop(): Action[] {
+        this.#closing.abort();
+        return this.#withdrawals(this.#sent);
+    }
+
+    #change(change: () => unknown): void {
+        change();
+        this.#changes.emit("change");
+    }
+
+    async #until(isTrue: () => boolean, signal: AbortSignal | undefined): Promise<void> {
+        signal?.throwIfAborted();
+        while (!isTrue()) await abortable(once(this.#changes, "change"), signal);
+    }
+
+    #ids(after: number, last: number): string[] {
+        const numbers = Array.from({ length: last - after }, (_, at) => after + at + 1);
+        return numbers.filter((it) => it !== this.#kept).map((it) => `${this.#prefix}-${it}`);
+    }
+
+    async #feed(): Promise<void> {
+        const { attempts, limit, priority, weight, window = 4096 } = this.options;
+        const hasRoom = (): boolean =>
+            this.#pushed - this.#consumed < window && this.#bytes < MAX_BYTES;
+        for await (const item of this.items) {
+            const { data: body, type } = encodeValue(item);
+            const own = {
+                id: `${this.#prefix}-${this.#pushed + 1}`,
+                weight: typeof weight === "function" ? weight(item) : weight,
+            };
+            this.#sizes.set(++this.#pushed, body.length);
+            this.#bytes += body.length;
+            this.#change(() =>
+                this.#unsent.push({ attempts, limit, priority, body, type, ...own }),
+            );
+            await this.#until(hasRoom, this.#closing.signal);
+        }
+    }
+
+    async #send(): Promise<void> {
+        const [client, { queue }, { signal }] = [this.#client, this, this.#closing];
+        const retried = await this.#unsuccessful();
+        for (;;) {
+            await this.#until(() => this.#unsent.length > 0 || this.#isFed, signal);
+            const group = this.#unsent.splice(0, MAX_BATCH_TASKS);
+            if (group.length === 0) return;
+            for (const part of await toParts(client, queue, group, signal)) {
+                signal.throwIfAborted();
+                this.#sent += part.length;
+                try {
+                    const ids = await client.untilAnswered(
+                        () => addPart(client, queue, part),
+                        signal,
+                    );
+                    await Promise.all(
+                        ids.filter((id) => retried.has(id)).map((id) => this.#retry(id)),
+                    );
+                } catch (error) {
+                    // Tasks with other bodies under these ids are not this map's to cancel.
+                    if (hasCode(error, "conflict")) this.#sent = this.#added;
+                    throw error;
+                }
+                this.#change(() => (this.#added = this.#sent));
+            }
+        }
+    }
+
+    /** The ids that have failed or were cancelled in an earlier run. */
+    async #unsuccessful(): Promise<Set<string>> {
+        if (this.options.batch === undefined) return new Set();
+        const reader = new QueueReader(this.#client, this.queue, this.#closing.signal);
+        const tasks = [...(await reader.list("failed")), ...(await reader.list("cancelled"))];
+        return new Set(tasks.map((it) => it.id));
+    }
+
+    async #retry(id: string): Promise<void> {
+        try {
+            await this.#client.askRetrying("POST", taskPath("tasks", this.queue, id), {
+                json: { action: "retry" },
+            });
+        } catch (error) {
+            // Somebody else has retried it, and it is done.
+            if (!hasCode(error, "conflict")) throw error;
+        }
+    }
+
+    async *#next(): AsyncGenerator<unknown, void> {
+        const [client, { queue, options }] = [this.#client, this];
+        const ids = this.#ids(
+            this.#consumed,
+            Math.min(this.#added, this.#consumed + MAX_BATCH_TASKS),
+        );
+        const tasks = await within(client, queue, options, (it) =>
+            nextFinished(client, queue, ids, it),
+        );
+        while (tasks.length > 0) {
+            const loads = tasks
+                .splice(0, PARALLEL_LOADS)
+                .map((it) => outcomeOf(client, queue, it, options.signal));
+            for (const outcome of await Promise.all(loads)) {
+                if (outcome instanceof TaskFailed && !options.returnErrors) {
+                    this.#kept = this.#consumed + 1;
+                    throw outcome;
+                }
+                this.#bytes -= this.#sizes.get(this.#consumed + 1) ?? 0;
+                this.#change(() => this.#sizes.delete(++this.#consumed));
+                yield outcome;
+            }
+        }
+    }
+
+    async #forget(): Promise<void> {
+        const { signal } = this.#closing;
+        while (this.options.batch === undefined) {
+            await this.#until(() => this.#consumed > this.#forgotten, signal);
+            await this.#client.untilAnswered(() => this.#withdraw(this.#consumed), signal);
+        }
+    }
+
+    /** Cancels the tasks up to `last`, and forgets them unless they are a batch. */
+    #withdrawals(last: number): Action[] {
+        const forget = this.options.batch === undefined;
+        const [ids, actions] = [this.#ids(forget ? this.#forgotten : this.#consumed, last), []] as [
+            string[],
+            Action[],
+        ];
+        while (ids.length > 0)
+            actions.push(withdrawal(this.queue, ids.splice(0, MAX_BATCH_TASKS), forget));
+        return actions;
+    }
+
+    async #withdraw(last: number): Promise<void> {
+        for (const { method, path, json } of this.#withdrawals(last))
+            await this.#client.askRetrying(method, path, { json });
+        this.#forgotten = Math.max(this.#forgotten, last);
+    }
+}

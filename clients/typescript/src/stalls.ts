@@ -1,0 +1,89 @@
+// Tells a program that waits for tasks why nothing happens, and ends its wait at a timeout.
+
+import type { Client } from "./client.js";
+import { escape, type Wire } from "./data.js";
+import { MeshError } from "./errors.js";
+import { MAX_TIMER, ms, now, onAbort, type Abortable, type Duration } from "./time.js";
+
+/** A wait looks for a cause after the first of these times, and then at the second as an interval. */
+const [FIRST_CHECK, CHECK_INTERVAL] = [3000, 30_000];
+/** How long the search for a cause may take. */
+const EXPLAIN_WITHIN = 2000;
+/** Even with no time, the node is asked once. */
+const MIN_TIMEOUT = 100;
+const MAX_REMEMBERED = 1024;
+
+export interface WaitOptions extends Abortable {
+    /** After so long, the wait ends with the code `timeout` and its cause. By default there is no limit. */
+    timeout?: Duration;
+}
+
+/** For each queue: when a wait has last looked for a cause, and that cause. */
+const checks = new Map<string, { at: number; cause?: string }>();
+
+/** What a person has to do before the tasks of the queue can finish. */
+async function causeOf(client: Client, queue: string): Promise<string | undefined> {
+    const request = { once: true, signal: AbortSignal.timeout(EXPLAIN_WITHIN) };
+    try {
+        const counts = await client.ask<Wire["Queue"]>("GET", `queues/${escape(queue)}`, request);
+        if (counts.throttle?.concurrency === 0)
+            return `the queue ${queue} is paused: see \`knhk-mesh task throttle ${queue}\``;
+        if (counts.questions)
+            return `${counts.questions} of the tasks of ${queue} need a reply: see \`knhk-mesh task list ${queue}\``;
+        if (!counts.waiting) return undefined;
+        const workers = await client.ask<unknown[]>("GET", "workers", {
+            ...request,
+            query: { queue },
+        });
+        return workers.length === 0 ? `no worker serves the queue ${queue}` : undefined;
+    } catch {
+        return undefined;
+    }
+}
+
+/** All waits for one queue share their checks. */
+async function check(client: Client, queue: string): Promise<void> {
+    const last = checks.get(queue);
+    if (last && now() - last.at < CHECK_INTERVAL / 2) return;
+    if (checks.size >= MAX_REMEMBERED) checks.clear();
+    checks.set(queue, { ...last, at: now() });
+    const cause = await causeOf(client, queue);
+    checks.set(queue, { at: now(), cause });
+    if (cause && cause !== last?.cause) client.warn(`waiting: ${cause}`);
+}
+
+/** Runs `wait` with a signal that also aborts at the timeout, and warns of the cause of a stall. */
+export async function within<T>(
+    client: Client,
+    queue: string,
+    { timeout, signal }: WaitOptions,
+    wait: (signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+    const [limit, stop] = [ms(timeout ?? Infinity), new AbortController()];
+    signal?.throwIfAborted();
+    const stopListening = onAbort(signal, () => stop.abort(signal?.reason));
+    let checker = setTimeout(function again() {
+        checker = setTimeout(again, CHECK_INTERVAL).unref();
+        void check(client, queue);
+    }, FIRST_CHECK).unref();
+    const timer =
+        limit <= MAX_TIMER
+            ? setTimeout(() => stop.abort(), Math.max(limit, MIN_TIMEOUT))
+            : undefined;
+    try {
+        return await wait(stop.signal);
+    } catch (error) {
+        if (signal?.aborted || !stop.signal.aborted) throw error;
+    } finally {
+        clearTimeout(checker);
+        clearTimeout(timer);
+        stopListening();
+    }
+    const cause = await causeOf(client, queue);
+    const summary = `the wait for ${queue} has timed out after ${limit / 1000} s${cause ? `: ${cause}` : ""}`;
+    throw new MeshError(
+        "timeout",
+        summary,
+        `wait longer, or see \`knhk-mesh task workers ${queue}\``,
+    );
+}

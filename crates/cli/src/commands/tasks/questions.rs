@@ -1,0 +1,104 @@
+//! `task reply`, and how commands show the questions of tasks.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::io::{self, Read};
+
+use clap::Args;
+use indicatif::ProgressBar;
+use knhk_mesh_gateway::operations::{ListTasks, WaitForQueue};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::SCOPE;
+use super::read::PAGE_SIZE;
+use super::waiting::{DISPLAY_INTERVAL, LONG_POLL};
+use crate::control::link::Link;
+use crate::control::worker;
+use crate::failure::{Failure, Local};
+use crate::flags::InScope;
+use crate::output::terminal::{continued, escaped, escaped_json};
+use crate::output::{eprint, stdout};
+
+/// How much of standard input is read, which is more than the node takes.
+const MAX_INPUT: u64 = 64 << 10;
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+pub(crate) struct Reply {
+    /// The name of the queue
+    queue: String,
+    /// The id of the task
+    id: String,
+    /// The answer, up to 4,096 bytes; - reads standard input to its end
+    #[arg(allow_negative_numbers = true)]
+    text: String,
+    #[command(flatten)]
+    at: InScope,
+}
+
+pub(super) async fn reply(
+    Reply { queue, id, mut text, at }: Reply,
+    json: bool,
+) -> Result<(), Failure> {
+    if text == "-" {
+        let mut input = String::new();
+        let help = "give a text in UTF-8";
+        io::stdin()
+            .take(MAX_INPUT)
+            .read_to_string(&mut input)
+            .map_err(|why| Failure::new(Local::Input, &why, help))?;
+        text = input.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).into();
+    }
+    worker::reply(&Link::in_scope(&at)?, &format!("{queue}/{id}"), text).await?;
+    match json {
+        true => stdout::print_line(&json!({ "replied": id }).to_string()),
+        false => stdout::print_line(&escaped(&format!("{id} has its reply, and runs again"))),
+    }
+}
+
+/// The lines for standard error that show a question.
+pub(super) fn describe(queue: &str, id: &str, question: &str, json: bool) -> String {
+    if json {
+        let asked = json!({ "question": { "queue": queue, "id": id, "question": question } });
+        return format!("{}\n", escaped_json(&asked.to_string()));
+    }
+    let (id, question) = (escaped(id), continued(question.trim_end()));
+    format!("{id} asks: {question}\n  help: knhk-mesh task reply {queue} {id} TEXT\n")
+}
+
+/// Prints each question of the tasks that are wanted once. It fails at an older node.
+pub(super) async fn announce(
+    link: &Link,
+    bar: &ProgressBar,
+    queue: &str,
+    is_wanted: impl Fn(&str) -> bool,
+    json: bool,
+) -> Result<Infallible, Failure> {
+    let (mut known, mut shown) = (0, HashSet::new());
+    let link = link.with_extra_timeout(LONG_POLL).reporting_outages(false);
+    let quiet = ProgressBar::hidden();
+    loop {
+        let counts =
+            link.call_until_answered(&quiet, WaitForQueue::new(queue).questions(known)).await?;
+        known = counts.questions;
+        let mut open = HashSet::new();
+        let mut after = (known > 0).then_some(0);
+        while let Some(number) = after {
+            let list = ListTasks::new().queue(queue.to_owned()).questions(true).limit(PAGE_SIZE);
+            let page = link.call_until_answered(&quiet, list.after(number)).await?;
+            after = page.last().filter(|_| page.len() == PAGE_SIZE).map(|last| last.number);
+            for task in page.into_iter().filter(|task| is_wanted(&task.id)) {
+                if let Some(question) = task.question.filter(|_| !shown.contains(&task.fence)) {
+                    bar.suspend(|| eprint(&describe(queue, &task.id, &question, json)));
+                }
+                open.insert(task.fence);
+            }
+        }
+        shown = open;
+        // An empty queue answers at once, and each new question would list all others again.
+        if counts.waiting + counts.held == 0 || known > 0 {
+            sleep(DISPLAY_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Checkpoints, questions and replies: how a task goes on where it was (ADR 0123).
+
+use knhk_mesh_core::identity::NodeId;
+
+use super::verify::Source;
+use super::{Payload, Purpose, Queue, TaskError, TaskInfo};
+use crate::leaders::validation::check_queue;
+use crate::protocol::attempts::Author;
+use crate::protocol::progress::{self, Checkpoint};
+use crate::protocol::signatures::{Signature, leaf_of_checkpoint, leaf_of_reply};
+use crate::protocol::tasks::{TaskOp, TaskQuery};
+use crate::protocol::typed;
+
+/// A question of a task, and its answer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Reply {
+    /// Its position among all replies of the task, from 1.
+    pub number: u32,
+    /// What an attempt has asked.
+    pub question: String,
+    /// The answer.
+    pub text: String,
+    /// The node that has signed the answer.
+    pub node: NodeId,
+    /// Its agent; empty for the node itself.
+    pub agent: String,
+}
+
+impl Queue {
+    fn signer(&self) -> Author {
+        let holder = self.mesh.holder(0);
+        Author { node: holder.node, agent: holder.agent }
+    }
+
+    /// Replaces the checkpoint of a task, which each later attempt gets. It may be as long as a
+    /// result.
+    ///
+    /// # Errors
+    /// [`TaskError::Lost`] if the fence is not that of a current attempt of this node.
+    pub async fn save_checkpoint(
+        &self,
+        id: &str,
+        fence: u64,
+        state: impl Into<Payload>,
+    ) -> Result<(), TaskError> {
+        let mut state = state.into();
+        self.store_if_long(&mut state, Purpose::Result).await?;
+        let uploads = self.uploads([&state]);
+        let signature =
+            Signature::for_leaf(leaf_of_checkpoint(&self.own_attempt(id, fence).await?, &state));
+        let by = self.signer();
+        let checkpoint = Box::new(Checkpoint { state, by, fence, signature });
+        let request = self.request(0, TaskOp::Checkpoint { id: id.into(), checkpoint });
+        Box::pin(self.with_uploads(&uploads, request)).await.map(drop)
+    }
+
+    /// Up to `limit` tasks that wait for a reply, whose [numbers](TaskInfo::number) follow `after`.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    pub async fn questions(
+        &self,
+        mut after: u64,
+        limit: usize,
+    ) -> Result<Vec<TaskInfo>, TaskError> {
+        let mut all = Vec::new();
+        while all.len() < limit {
+            let mut page = self.task_query(typed::tasks(TaskQuery::Questions { after })).await?;
+            page.truncate(limit - all.len());
+            let page = self.verified(page, Source::List).await?;
+            let Some(last) = page.last().filter(|last| last.number > after) else { break };
+            after = last.number;
+            all.extend(page);
+        }
+        Ok(all)
+    }
+
+    /// Answers the question of a task, which then runs again. With the [`TaskInfo::fence`] that
+    /// came with the question, it answers no later one, and can be repeated.
+    ///
+    /// # Errors
+    /// [`TaskError::NoQuestion`] if the task does not wait for that reply. It needs the right
+    /// `manage`, or `add` at the node that has added the task.
+    pub async fn reply(&self, id: &str, fence: Option<u64>, text: &str) -> Result<(), TaskError> {
+        check_queue(&self.name.text)?;
+        let task = Box::pin(self.unverified(id)).await?;
+        let progress = task.details.progress.as_deref().cloned().unwrap_or_default();
+        let fence = fence.unwrap_or(task.fence);
+        if progress.replies.iter().any(|it| it.fence == fence && it.text == text) {
+            return Ok(());
+        }
+        let number = progress.next_reply();
+        let question =
+            progress.question.filter(|_| fence == task.fence).ok_or(TaskError::NoQuestion)?;
+        let (by, signature) = (self.signer(), Box::default());
+        let mut reply =
+            Box::new(progress::Reply { number, fence, question, text: text.into(), by, signature });
+        reply.signature = Signature::for_leaf(leaf_of_reply(&self.name, &task.spec, &reply));
+        self.request(0, TaskOp::Reply { id: id.into(), reply }).await.map(drop)
+    }
+}

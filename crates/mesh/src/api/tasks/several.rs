@@ -1,0 +1,70 @@
+//! One take from several queues, in an order of preference.
+
+use futures_util::future::select_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::attempt::{FOREVER, RESERVED_CHECK};
+use super::{Counts, Next, Queue, TakeOptions, TaskError};
+use crate::leaders::timeouts::REFRESH;
+use crate::protocol::tasks::TaskOutcome;
+use crate::protocol::{ClaimError, Outcome};
+
+/// The most queues of one worker.
+pub const MAX_QUEUES_OF_WORKER: usize = 16;
+
+/// Like [`Queue::take_with`], from the first of `queues` that has a task for the worker. Also
+/// returns the position of that queue. With `until_empty`, all of them have to be empty.
+///
+/// # Errors
+/// Fails like [`Queue::take_with`]. Give the nonce back at each queue then, or repeat the call.
+pub async fn take_from_any(
+    queues: &[Queue],
+    options: TakeOptions,
+) -> Result<(usize, Next), TaskError> {
+    let first = match queues {
+        [only] => return Ok((0, only.take_with(options).await?)),
+        [first, ..] if queues.len() <= MAX_QUEUES_OF_WORKER => first,
+        _ => return Err(ClaimError::Invalid("a worker serves 1 to 16 queues").into()),
+    };
+    let client = &first.mesh.inner.leaders.client;
+    let last_asked = &client.tasks.last_asked;
+    let end = Instant::now() + options.wait.min(FOREVER);
+    // If the call is repeated, the leader may hold a task for it in the queue that was asked last.
+    let mut repeated = last_asked.lock().get(&options.nonce).filter(|at| *at < queues.len());
+    let mut was_woken = false;
+    loop {
+        let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
+        let mut answers = vec![(Counts::default(), None); queues.len()];
+        for at in repeated.take().into_iter().chain(0..queues.len()) {
+            last_asked.lock().insert(options.nonce, at);
+            answers[at] = match queues[at].ask_for_task(TakeOptions { wait, ..options }).await? {
+                Outcome::Task(TaskOutcome::Taken(task)) => {
+                    return Ok((at, Box::pin(queues[at].accept(*task, options)).await?));
+                }
+                Outcome::Task(TaskOutcome::Empty(counts)) => (counts, None),
+                Outcome::Task(TaskOutcome::Paused { pause, counts }) => (counts, Some(pause)),
+                _ => return Err(ClaimError::Unavailable.into()),
+            };
+        }
+        let is_over = |at: &usize| answers[*at].0.is_over();
+        let all = 0..queues.len();
+        let busy = all.clone().find(|at| !is_over(at));
+        let told = busy.or_else(|| all.clone().find(|at| answers[*at].0.needs_input)).unwrap_or(0);
+        if wait.is_zero() || (options.until_empty && busy.is_none()) {
+            return Ok((told, Next::Nothing(answers[told].0)));
+        }
+        // Ready tasks that it has not got are reserved for others, or of other authors.
+        let has_others = std::mem::take(&mut was_woken) && !first.authors.is_empty();
+        if has_others || answers.iter().any(|(counts, _)| counts.ready > 0) {
+            sleep(wait.min(RESERVED_CHECK)).await;
+        } else {
+            let until_work = |at: usize| {
+                Box::pin(client.until_work(&queues[at].name, options.until_empty && !is_over(&at)))
+            };
+            was_woken = timeout(wait, select_all(all.clone().map(until_work))).await.is_ok();
+        }
+        if let Some((at, pause)) = all.clone().find_map(|at| Some((at, answers[at].1?))) {
+            return Ok((at, Next::Paused(pause, answers[told].0)));
+        }
+    }
+}

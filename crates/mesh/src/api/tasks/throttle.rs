@@ -1,0 +1,108 @@
+//! The throttle of a queue, and why its tasks wait (ADR 0124).
+
+use std::time::Duration;
+
+use knhk_mesh_core::config::is_name;
+use knhk_mesh_core::identity::NodeId;
+
+use super::types::checked_name;
+use super::{Queue, TaskError, Throttle};
+use crate::api::Mesh;
+use crate::protocol::tasks::TaskOp;
+use crate::protocol::{ClaimError, PAGE, throttle, typed};
+
+/// Why the tasks of a queue may wait although workers are idle.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Obstacles {
+    /// The limits of the queue.
+    pub throttle: Throttle,
+    /// Set while a worker holds it back.
+    pub hold: Option<Hold>,
+    /// How many tasks wait for a [reply](Queue::reply).
+    pub questions: u64,
+}
+
+/// A worker has told the whole queue to [retry later](super::RetryLater).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Hold {
+    /// The node of the worker.
+    pub node: NodeId,
+    /// Its agent; empty for the node itself.
+    pub agent: String,
+    /// The time until the queue goes on.
+    pub left: Duration,
+}
+
+fn named(row: throttle::Obstacles) -> (String, Obstacles) {
+    let throttle::Obstacles { queue, throttle, hold, questions } = row;
+    let hold = hold.map(|it| Hold {
+        node: NodeId(it.by.node),
+        agent: checked_name(it.by.agent),
+        left: it.until,
+    });
+    (queue, Obstacles { throttle, hold, questions })
+}
+
+/// Leaders before protocol version 4 know no obstacles.
+fn none_if_outdated<T>(answer: Result<Vec<T>, ClaimError>) -> Result<Vec<T>, ClaimError> {
+    if matches!(answer, Err(ClaimError::Version(_))) { Ok(Vec::new()) } else { answer }
+}
+
+impl Mesh {
+    /// The queues of the handle's scope that have obstacles, sorted by name. One with a throttle
+    /// may have no tasks.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time.
+    pub async fn queue_obstacles(&self) -> Result<Vec<(String, Obstacles)>, TaskError> {
+        let mut all: Vec<(String, Obstacles)> = Vec::new();
+        let region = self.name_of_claim("");
+        loop {
+            let after = all.last().map(|last| last.0.clone()).unwrap_or_default();
+            let page =
+                self.inner.leaders.client.task_query(&region, typed::obstacles(after.clone()));
+            let mut page = none_if_outdated(page.await)?;
+            page.retain(|row| is_name(&row.queue) && row.queue > after);
+            let is_last = page.len() < PAGE;
+            all.extend(page.into_iter().map(named));
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+}
+
+impl Queue {
+    /// Its throttle, its hold, and the number of its open questions.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time.
+    pub async fn obstacles(&self) -> Result<Obstacles, TaskError> {
+        let mut rows = none_if_outdated(self.task_query(typed::obstacles(String::new())).await)?;
+        Ok(rows.pop().map(|row| named(row).1).unwrap_or_default())
+    }
+
+    /// Replaces its limits. They hold for all workers together, and stay while the queue is empty.
+    ///
+    /// # Errors
+    /// Fails without the right `manage`, if no leader with a majority answers in time, or if the
+    /// mesh needs an upgrade.
+    pub async fn set_throttle(&self, throttle: Throttle) -> Result<(), TaskError> {
+        match self.request(0, TaskOp::Throttle(throttle)).await {
+            Err(TaskError::Full) => {
+                Err(ClaimError::Invalid("up to 16,384 queues have a throttle").into())
+            }
+            outcome => outcome.map(drop),
+        }
+    }
+
+    /// Ends its [`Hold`], if it has one. Postponed tasks keep their own delays.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::set_throttle`].
+    pub async fn lift_hold(&self) -> Result<(), TaskError> {
+        self.request(0, TaskOp::LiftHold).await.map(drop)
+    }
+}

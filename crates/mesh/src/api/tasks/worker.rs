@@ -1,0 +1,145 @@
+//! A worker loop that runs a function for each task.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::attempt::attempt_from;
+use super::{Attempt, Payload, Queue, RetryLater, TaskError, TaskInfo};
+use crate::storage::blob_store::FileError;
+
+/// The pause before a long body is read again, if no node that holds it has answered.
+const READ_RETRY: Duration = Duration::from_secs(1);
+
+/// Why an attempt ends without a result. `?` turns any error into [`Stop::Fail`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Stop {
+    /// The attempt has failed. The task is tried again while it has attempts left.
+    Fail(String),
+    /// The task waits, and the attempt does not count.
+    RetryLater(RetryLater),
+    /// The task fails at once.
+    GiveUp(String),
+    /// The task waits for a [reply](Queue::reply) to this question, and the attempt does not count.
+    NeedsInput(String),
+}
+
+impl<E: Display> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Stop::Fail(error.to_string())
+    }
+}
+
+/// What the function of a [`Worker`] gets.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Work {
+    /// The queue of the task. Its [`Queue::read`] fetches the checkpoint.
+    pub queue: Queue,
+    /// The task, with its checkpoint and its replies.
+    pub task: TaskInfo,
+    /// The bytes of its body.
+    pub body: Vec<u8>,
+}
+
+impl Work {
+    /// Saves a state that each later attempt gets.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::save_checkpoint`].
+    pub async fn save_checkpoint(&self, state: impl Into<Payload>) -> Result<(), TaskError> {
+        self.queue.save_checkpoint(&self.task.id, self.task.fence, state).await
+    }
+}
+
+/// Does the tasks of some queues with a function. `examples/job.rs` has a whole job.
+#[derive(Clone, Debug)]
+#[must_use = "a worker does nothing until it is run"]
+pub struct Worker {
+    queues: Vec<Queue>,
+    concurrency: usize,
+    until_empty: bool,
+}
+
+impl Worker {
+    /// A worker that takes from the first of `queues` that has a task.
+    pub fn new(queues: impl IntoIterator<Item = Queue>) -> Self {
+        Worker { queues: queues.into_iter().collect(), concurrency: 1, until_empty: false }
+    }
+
+    /// Sets how many tasks run at a time (default 1, which is also the minimum).
+    pub fn concurrency(self, concurrency: usize) -> Self {
+        Worker { concurrency: concurrency.max(1), ..self }
+    }
+
+    /// Lets it end when no task waits or is held, or only those that depend on a reply.
+    pub fn until_empty(self) -> Self {
+        Worker { until_empty: true, ..self }
+    }
+
+    /// Runs `function` for each task on a tokio task of its own, renews the lease meanwhile, and
+    /// aborts it if the attempt is lost. An error or a panic ends only its attempt. Dropping the
+    /// future gives the tasks back. Returns how many it has finished.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::take_until_empty`].
+    pub async fn run<F, R, W>(self, function: F) -> Result<u64, TaskError>
+    where
+        F: Fn(Work) -> W + Send + Sync + 'static,
+        W: Future<Output = Result<R, Stop>> + Send + 'static,
+        R: Into<Payload> + Send + 'static,
+    {
+        let function = Arc::new(function);
+        let slot = async || {
+            let mut finished = 0;
+            while let Some(attempt) = Box::pin(attempt_from(&self.queues, self.until_empty)).await?
+            {
+                let (queue, task) = (attempt.queue().clone(), attempt.task().clone());
+                let function = Arc::clone(&function);
+                let mut running = JoinSet::new();
+                running.spawn(async move { function(load(queue, task).await?).await.map(R::into) });
+                finished += u64::from(Box::pin(report(attempt, running)).await);
+            }
+            Ok::<u64, TaskError>(finished)
+        };
+        Ok(try_join_all((0..self.concurrency).map(|_| slot())).await?.into_iter().sum())
+    }
+}
+
+async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
+    if let Some(parent) = task.trace {
+        queue.mesh = queue.mesh.in_trace(parent);
+    }
+    loop {
+        match queue.read(&task.body).await {
+            Ok(body) => return Ok(Work { queue, task, body }),
+            // Its holders may come back. The limit of the attempt ends this loop.
+            Err(TaskError::File(FileError::Unavailable(_))) => sleep(READ_RETRY).await,
+            Err(error) => return Err(Stop::Fail(format!("the body cannot be read: {error}"))),
+        }
+    }
+}
+
+/// Keeps the attempt until its function ends. Returns whether its result counts.
+async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>>) -> bool {
+    let outcome = tokio::select! {
+        ended = running.join_next() => ended.and_then(Result::ok),
+        () = attempt.keep() => return false,
+    };
+    let id = attempt.task().id.clone();
+    let is_result = matches!(outcome, Some(Ok(_)));
+    let reported = match outcome {
+        Some(Ok(result)) => attempt.finish(result).await,
+        Some(Err(stop)) => attempt.stop(stop).await,
+        None => attempt.fail("the worker panicked").await,
+    };
+    if let Err(error) = &reported {
+        tracing::warn!(target: "knhk_mesh", id, %error, "the end of an attempt was not accepted");
+    }
+    is_result && reported.is_ok()
+}

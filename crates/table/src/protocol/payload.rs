@@ -1,0 +1,139 @@
+//! The body, the result or the checkpoint of a task.
+
+use serde::{Deserialize, Serialize};
+
+use super::StoredName;
+use super::attempts::Fingerprint;
+
+/// The body or the result of a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Payload {
+    /// The bytes themselves.
+    Bytes(#[serde(with = "byte_string")] Vec<u8>),
+    /// A name under which the bytes can be read as a file, in the scope of the queue.
+    File(String),
+    /// Inline bytes after their media type. Since protocol version 4, like the next one.
+    #[doc(hidden)]
+    TypedBytes(Box<str>, #[serde(with = "byte_string")] Vec<u8>),
+    /// The name of a file after its media type.
+    #[doc(hidden)]
+    TypedFile(Box<str>, String),
+}
+
+/// A borrowed [`Payload`]. Other crates match on this, so that the compiler finds every place that
+/// a new variant concerns.
+#[derive(Clone, Copy)]
+pub enum PayloadRef<'a> {
+    /// The bytes themselves.
+    Bytes(&'a [u8]),
+    /// The name of a file.
+    File(&'a str),
+}
+
+impl Payload {
+    /// Gives it a media type such as `application/json`, which is signed with it. Readers get the
+    /// bytes as they are, and the type beside them. This needs protocol version 4.
+    #[must_use]
+    pub fn with_type<'a>(self, media_type: impl Into<Option<&'a str>>) -> Self {
+        match (self, media_type.into()) {
+            (Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes), None) => Payload::Bytes(bytes),
+            (Payload::File(name) | Payload::TypedFile(_, name), None) => Payload::File(name),
+            (Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes), Some(of)) => {
+                Payload::TypedBytes(of.into(), bytes)
+            }
+            (Payload::File(name) | Payload::TypedFile(_, name), Some(of)) => {
+                Payload::TypedFile(of.into(), name)
+            }
+        }
+    }
+
+    /// What [`Payload::with_type`] has set.
+    #[doc(hidden)]
+    pub fn media_type(&self) -> Option<&str> {
+        match self {
+            Payload::Bytes(_) | Payload::File(_) => None,
+            Payload::TypedBytes(of, _) | Payload::TypedFile(of, _) => Some(of),
+        }
+    }
+
+    /// Whether it has a media type.
+    #[doc(hidden)]
+    pub const fn is_typed(&self) -> bool {
+        matches!(self, Payload::TypedBytes(..) | Payload::TypedFile(..))
+    }
+
+    /// Borrows it for an exhaustive match.
+    #[doc(hidden)]
+    pub fn borrowed(&self) -> PayloadRef<'_> {
+        match self {
+            Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes) => PayloadRef::Bytes(bytes),
+            Payload::File(name) | Payload::TypedFile(_, name) => PayloadRef::File(name),
+        }
+    }
+
+    /// Its length in the log, in bytes.
+    #[doc(hidden)]
+    pub const fn weight(&self) -> usize {
+        match self {
+            Payload::Bytes(bytes) => bytes.len(),
+            Payload::File(name) => name.len(),
+            Payload::TypedBytes(of, bytes) => 1 + of.len() + bytes.len(),
+            Payload::TypedFile(of, name) => 1 + of.len() + name.len(),
+        }
+    }
+
+    /// Its name in the blob store, if it is not inline and not an ordinary file.
+    #[doc(hidden)]
+    pub fn stored(&self) -> Option<StoredName> {
+        match self.borrowed() {
+            PayloadRef::Bytes(_) => None,
+            PayloadRef::File(name) => StoredName::parse(name),
+        }
+    }
+
+    /// Equal bytes have the same fingerprint, whether they are inline, stored, or in a file that
+    /// is named after their hash, as in version 2.
+    #[doc(hidden)]
+    pub fn fingerprint(&self) -> Fingerprint {
+        let name = match self.borrowed() {
+            PayloadRef::Bytes(bytes) => return fingerprint(blake3::hash(bytes).as_bytes()),
+            PayloadRef::File(name) => name,
+        };
+        let in_name = || {
+            let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
+            data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+        };
+        let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
+        self.stored()
+            .map(|stored| fingerprint(&stored.hash))
+            .or_else(in_name)
+            .unwrap_or_else(of_name)
+    }
+}
+
+/// The fingerprint of the bytes with this BLAKE3 hash.
+pub fn fingerprint(hash: &[u8; 32]) -> Fingerprint {
+    std::array::from_fn(|at| hash[at])
+}
+
+impl<T: Into<Vec<u8>>> From<T> for Payload {
+    fn from(bytes: T) -> Self {
+        Payload::Bytes(bytes.into())
+    }
+}
+
+/// Encodes a byte vector with one copy. By default, serde visits each byte.
+pub mod byte_string {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    /// Writes the length and the bytes.
+    pub fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    /// Reads what [`serialize`] has written.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        <&[u8]>::deserialize(from).map(<[u8]>::to_vec)
+    }
+}

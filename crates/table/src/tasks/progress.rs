@@ -1,0 +1,181 @@
+//! The ends of an attempt that version 4 adds, and the checkpoints and replies of a task
+//! (ADR 0123).
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
+
+use super::attempts::{MAX_BACKOFF, backoff, end_attempt};
+use super::prefetch::is_prefetched;
+use super::queue::Queue;
+use super::queue_mut::QueueMut;
+use crate::protocol::attempts::{AttemptEnd, Author, worker_key};
+use crate::protocol::progress::{
+    Checkpoint, MAX_POSTPONEMENTS, MAX_REPLY_BYTES, Reply, RetryLater,
+};
+use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
+use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
+use crate::protocol::throttle::Hold;
+use crate::protocol::{Holder, Outcome};
+
+/// The longest time for which one worker holds back a queue.
+const MAX_HOLD: Duration = Duration::from_secs(600);
+/// How much of a question the history has, in characters.
+const QUESTION_IN_HISTORY: usize = 200;
+/// So many questions are named to the waiters of a queue. For older ones, all waiters look again.
+const RECENT_QUESTIONS: usize = 1_024;
+/// The shortest lease after a checkpoint.
+const CHECKPOINT_LEASE: Duration = Duration::from_secs(1);
+/// The error of an attempt whose worker is known to be dead.
+pub(super) const PROCESS_ENDED: &str = "the process of the worker has ended";
+
+/// When the last questions were asked, and by which tasks. Voters may differ in it, because it only
+/// makes waiters look again.
+#[derive(Clone, Default)]
+pub(super) struct RecentQuestions(VecDeque<(Duration, u64)>);
+
+impl fmt::Debug for RecentQuestions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RecentQuestions")
+    }
+}
+
+impl Queue {
+    /// The numbers of the tasks that have asked after this time.
+    pub(super) fn asked_after(&self, time: Duration) -> impl Iterator<Item = u64> {
+        self.recent_questions.0.iter().rev().take_while(move |it| it.0 > time).map(|it| it.1)
+    }
+}
+
+fn author(holder: &Holder) -> Author {
+    Author { node: holder.node, agent: holder.agent.clone() }
+}
+
+impl QueueMut<'_> {
+    /// Ends the running attempt so that it does not count.
+    fn suspend(&mut self, number: u64, why: &str, not_before: Option<Duration>) {
+        let clock = self.clock;
+        self.change(number, |task| {
+            end_attempt(task, AttemptEnd::Released, why, clock);
+            task.attempts = task.attempts.saturating_sub(1);
+            task.status = Status::Waiting { not_before };
+        });
+    }
+
+    pub(super) fn retry_later(&mut self, task: &Task, request: RetryLater) {
+        let RetryLater { delay, holds_queue, reason } = request;
+        let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
+        let count = task.details.progress.as_ref().map_or(0, |it| it.postponements);
+        let delay = delay.unwrap_or_else(|| backoff(count as usize + 1).min(MAX_BACKOFF));
+        let until = self.clock.saturating_add(delay.min(MAX_HOLD));
+        if let Some(holder) = task.holder.as_ref().filter(|_| holds_queue)
+            && self.queue.hold.as_ref().is_none_or(|hold| hold.until < until)
+        {
+            self.queue.hold = Some(Hold { by: author(holder), until });
+        }
+        if count >= MAX_POSTPONEMENTS {
+            let error = format!("it was postponed more than {MAX_POSTPONEMENTS} times{reason}");
+            return self.fail(task.number, AttemptEnd::Failed, error);
+        }
+        let not_before = Some(self.clock.saturating_add(delay));
+        self.suspend(task.number, &format!("retry later{reason}"), not_before);
+        self.change(task.number, |task| task.details.change_progress(|it| it.postponements += 1));
+        self.fail_if_blocked(task.number);
+    }
+
+    pub(super) fn give_up(&mut self, number: u64, error: String) {
+        let clock = self.clock;
+        self.finish(number, Failed, |task| {
+            end_attempt(task, AttemptEnd::Failed, &error, clock);
+            task.error = error;
+        });
+    }
+
+    pub(super) fn ask(&mut self, number: u64, question: String) {
+        let start: String = question.chars().take(QUESTION_IN_HISTORY).collect();
+        self.suspend(number, &format!("needs input: {start}"), None);
+        self.change(number, |task| task.details.change_progress(|it| it.question = Some(question)));
+        let recent = &mut self.queue.recent_questions.0;
+        recent.push_back((self.clock, number));
+        if recent.len() > RECENT_QUESTIONS
+            && let Some((time, _)) = recent.pop_front()
+        {
+            self.queue.removals.note_time(time);
+        }
+        self.fail_if_blocked(number);
+    }
+
+    pub(super) fn reply(&mut self, id: String, reply: Reply) -> Outcome {
+        let Some(task) = self.queue.find_shown(&id) else {
+            return Outcome::Task(TaskOutcome::Unknown { id });
+        };
+        let progress = task.details.progress.as_deref().cloned().unwrap_or_default();
+        if progress.replies.iter().any(|it| (it.fence, &it.text) == (reply.fence, &reply.text)) {
+            return Outcome::Applied;
+        }
+        let open = (task.state(), task.fence, progress.next_reply(), progress.question.as_ref());
+        if open != (Waiting, reply.fence, reply.number, Some(&reply.question)) {
+            return Outcome::Task(TaskOutcome::NoQuestion);
+        }
+        self.change(task.number, |task| {
+            task.details.change_progress(|progress| {
+                let replies = &mut progress.replies;
+                replies.push(reply);
+                while replies.iter().map(Reply::weight).sum::<usize>() > MAX_REPLY_BYTES {
+                    replies.remove(0);
+                }
+                progress.question = None;
+            });
+        });
+        Outcome::Applied
+    }
+
+    /// A checkpoint also shows that its worker is alive, so it counts if a renewal would.
+    pub(super) fn save(&mut self, id: String, by: &Holder, checkpoint: Checkpoint) -> Outcome {
+        let number = self.queue.find(&id).map(|task| task.number);
+        let outcome = self.act(id, by, TaskAction::Renew(checkpoint.fence, CHECKPOINT_LEASE));
+        if let Some(number) = number.filter(|_| outcome == Outcome::Applied) {
+            self.change(number, |task| {
+                task.details.change_progress(|it| it.checkpoint = Some(checkpoint));
+            });
+        }
+        outcome
+    }
+
+    /// Cancels, and perhaps forgets, those of `ids` that `by` has added.
+    pub(super) fn withdraw(&mut self, ids: &[String], by: &Holder, forgets: bool) -> Outcome {
+        let clock = self.clock;
+        for id in ids {
+            let is_own = |task: &Task| {
+                task.details.author.as_ref().is_some_and(|it| self.acts_for(by, it.node, &it.agent))
+            };
+            let Some(task) = self.queue.find_shown(id).filter(|it| is_own(it)) else { continue };
+            if !task.state().is_finished() {
+                self.finish(task.number, Cancelled, |task| {
+                    end_attempt(task, AttemptEnd::Cancelled, "", clock);
+                });
+            }
+            if forgets {
+                self.remove(task.number);
+            }
+        }
+        Outcome::Applied
+    }
+
+    /// Ends the attempts of a dead worker. After its first loss, a task is ready at once.
+    pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64) -> Outcome {
+        for task in Vec::from_iter(self.queue.held_by(worker_key(by, worker))) {
+            if is_prefetched(&task) {
+                self.expire_prefetch(task.number);
+            } else if task.state() == Held {
+                self.fail(task.number, AttemptEnd::Lost, PROCESS_ENDED.into());
+                self.change(task.number, |task| {
+                    if task.state() == Waiting && task.details.losses() == 1 {
+                        task.status = Status::Waiting { not_before: None };
+                    }
+                });
+            }
+        }
+        Outcome::Applied
+    }
+}
