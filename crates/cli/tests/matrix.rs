@@ -155,7 +155,16 @@ const ROWS: &[Row] = &[
         2,
         "usage",
     ),
+    row(
+        "task-throttle",
+        "task throttle slow --rate 60/m --data-dir A",
+        "name waiting ready held done failed cancelled throttle",
+        "task throttle q --rate fast --data-dir A",
+        2,
+        "usage",
+    ),
     // tests/tasks.rs and tests/setup.rs show success, because these need a command or a home.
+    row("task-reply", "", "", "task reply none a yes --data-dir A", 5, "not_found"),
     row("task-wait", "", "", "task wait none --data-dir A", 5, "not_found"),
     row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),
     row("task-run", "", "", "task run q --from DIR/none --data-dir A", 1, "input"),

@@ -201,7 +201,7 @@ fn the_attempts_of_a_task_and_their_output_can_be_followed_and_read_afterwards()
 }
 
 #[test]
-fn a_worker_that_was_killed_is_not_listed_while_its_lease_lasts() {
+fn a_worker_that_was_killed_is_not_listed_and_loses_its_task_before_its_lease_ends() {
     let folder = Folder::new();
     let ada = leader(&folder);
     ada.tell(&["task", "add", "q", "x", "--id", "t"]);
@@ -210,8 +210,44 @@ fn a_worker_that_was_killed_is_not_listed_while_its_lease_lasts() {
     worker.signal(Signal::KILL);
     worker.wait();
     until("an empty list", || (ada.json(&["task", "workers"]) == json!([])).then_some(()));
-    await_count(&ada, "held", 1);
+    await_count(&ada, "waiting", 1);
+    assert_eq!(ada.json(&["task", "show", "q", "t"])["history"][0]["end"], "lost");
     folder.write("gate", "");
+}
+
+#[test]
+fn exit_codes_postpone_a_task_or_fail_it_at_once() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "busy", "--id", "busy", "--attempts", "1"]);
+    ada.tell(&["task", "add", "q", "bad", "--id", "bad"]);
+    let script = format!(
+        "[ $(cat) = bad ] && exit 65; [ -e {0} ] || {{ touch {0}; exit 75; }}",
+        folder.at("tried")
+    );
+    work(&ada, &["--until-empty", "--retry-exit", "75", "--fail-exit", "65"], &script).finish();
+    for (id, state) in [("busy", "done"), ("bad", "failed")] {
+        let task = ada.json(&["task", "show", "q", id]);
+        assert_eq!(json!([task["state"], task["attempts"]]), json!([state, 1]));
+    }
+}
+
+#[test]
+fn a_worker_takes_from_its_next_queue_while_the_first_is_paused() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    assert_eq!(ada.tell(&["task", "throttle", "gpu", "--concurrency", "0"]), "gpu: paused\n");
+    for queue in ["gpu", "cpu"] {
+        ada.tell(&["task", "add", queue, "x", "--id", "t"]);
+    }
+    let mut command = ada.command(&["work", "gpu,cpu", "--", "sh", "-c", "echo $KNHK_QUEUE"]);
+    let _worker = command.stdout(Stdio::null()).stderr(Stdio::null()).start();
+    ada.tell(&["task", "wait", "cpu"]);
+    assert!(ada.tell(&["task", "list"]).contains("paused"));
+    assert_eq!(ada.json(&["task", "show", "gpu", "t"])["waits_for"], "throttle");
+    ada.tell(&["task", "throttle", "gpu", "--off"]);
+    ada.tell(&["task", "wait", "gpu"]);
+    assert_eq!(ada.tell(&["task", "result", "gpu", "t"]), "gpu\n");
 }
 
 #[test]

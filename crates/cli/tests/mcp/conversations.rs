@@ -224,3 +224,22 @@ fn max_wait_ends_each_wait_and_a_slow_answer_comes_later() {
     });
     assert_eq!(late[0]["untrusted"]["text"], "so");
 }
+
+#[test]
+fn an_agent_asks_a_person_and_goes_on_from_its_checkpoint() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "release", "--id", "a"]);
+    let mut eve = Client::start(&ada.data, &["--name", "eve"]);
+    eve.call("task_take", json!({ "queue": "q" }));
+    let asking = json!({ "queue": "q", "id": "a", "question": "Deploy?", "checkpoint": "built" });
+    assert_eq!(eve.call("task_finish", asking)["error"], json!(null));
+    assert!(ada.tell(&["task", "list", "q"]).contains("Deploy?"));
+    let left = crate::tasks::work(&ada, &["--until-empty"], "exit 1").finish();
+    assert!(knhk_mesh_testkit::text(&left.stderr).contains("a asks: Deploy?"));
+    ada.tell(&["task", "reply", "q", "a", "yes, tonight"]);
+    let again = eve.call("task_reply", json!({ "queue": "q", "id": "a", "text": "no" }));
+    assert_eq!(again["error"]["code"], "conflict");
+    let taken = eve.call("task_take", json!({ "queue": "q" })).to_string();
+    assert!(taken.contains("built") && taken.contains("yes, tonight"), "{taken}");
+}

@@ -117,7 +117,8 @@ fn two_sessions_start_one_node_and_share_tasks_notes_and_topics() {
     let tools = one.request("tools/list", &json!({})).result();
     let tools = tools["tools"].as_array().unwrap().iter().filter_map(|tool| tool["name"].as_str());
     let all = "whoami agents send ask inbox reply publish read claim release note_get note_set \
-               note_list task_add task_take task_finish task_list reserve file_put file_get";
+               note_list task_add task_take task_finish task_list task_reply task_throttle reserve \
+               file_put file_get";
     assert_eq!(Vec::from_iter(tools).join(" "), all);
 
     let holder = one.address();

@@ -373,6 +373,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::task_vectors::of_inspection())
         .chain(super::merge_vectors::all())
         .chain(super::result_vectors::all())
+        .chain(super::progress_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
         .chain(of_renewals())

@@ -13,6 +13,7 @@ mod refusals;
 mod rollback;
 mod slow;
 mod tasks;
+mod throttles;
 mod voters;
 mod waiting;
 

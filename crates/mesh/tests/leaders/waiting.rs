@@ -13,12 +13,12 @@ use super::{HOUR, seconds};
 /// A few round trips of the cluster, and less than any interval of polling.
 const AT_ONCE: Duration = Duration::from_millis(20);
 
-fn batch(count: usize) -> Vec<NewTask> {
+pub(super) fn batch(count: usize) -> Vec<NewTask> {
     (1..=count).map(|number| NewTask::new("x").id(format!("b-{number}"))).collect()
 }
 
 /// The queue at the two followers, and the leader.
-async fn at_followers(cluster: &Cluster) -> ([Queue; 2], usize) {
+pub(super) async fn at_followers(cluster: &Cluster) -> ([Queue; 2], usize) {
     let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
     let queues = [1, 2].map(|i| cluster.nodes[(leader + i) % 3].queue("q"));
     eventually(|| async { queues[0].counts().await.is_ok() }).await;

@@ -6,7 +6,9 @@ mod fairness;
 mod inspection;
 mod merge;
 mod paging;
+mod progress;
 mod results;
+mod throttle;
 
 use proptest::prelude::*;
 

@@ -97,7 +97,7 @@ impl Worker<'_> {
     fn file(&self) -> Result<PathBuf, Failure> {
         let (Node { folder, init }, of_node) = (self.node, self.node.file()?);
         let of_node = of_node.file_stem().unwrap_or_default().display();
-        let stem = format!("{of_node}-work-{}", self.queue);
+        let stem = format!("{of_node}-work-{}", self.queue.replace(',', "-"));
         let file = init.find_worker(folder, self.queue).or_else(|| init.free_file(&stem));
         file.ok_or_else(|| failed(&"there is no place for the unit"))
     }

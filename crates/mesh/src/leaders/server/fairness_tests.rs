@@ -187,7 +187,8 @@ fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
     }
     leader.pass(9 * SECOND);
     leader.workers.on_give_back(&name(), &holder(leader.nonce), leader.now);
-    assert!(leader.ask(2).is_err(), "it is known to be broken, also without the other one");
+    let pause = leader.ask(2).expect_err("it is known to be broken, also without the other one");
+    assert!(pause.others_succeed);
     leader.pass(SECOND);
     assert_eq!(leader.take(2), "c");
     leader.finish("c");
