@@ -168,6 +168,25 @@ def test_one_bad_input_fails_no_other_of_its_chunk(mesh):
     assert [it.id for it in mesh.tasks("q", state="failed")] == [futures[5].id]
 
 
+def test_a_chunk_is_repeated_with_unchanged_inputs_and_has_to_give_a_list(mesh):
+    def count(items):
+        for item in items:
+            item["n"] += 1
+        return [item["n"] // item["d"] for item in items]
+
+    futures = [mesh.submit("q", {"n": 0, "d": d}, attempts=1) for d in (1, 1, 0, 1)]
+    mesh.work("q", count, chunk_size=4, until_empty=True)
+    assert [futures[at].result() for at in (0, 1, 3)] == [1, 1, 1]
+    mesh.submit("sets", "a", attempts=1)
+    assert mesh.work("sets", set, chunk_size=4, until_empty=True) == 0
+
+
+def test_a_batch_goes_on_when_its_map_ends(mesh):
+    with pytest.raises(WaitTimeout):
+        list(mesh.map("q", [1], batch="b", timeout=0.5))
+    assert mesh.work("q", str, until_empty=True) == len(mesh.tasks("q"))
+
+
 def test_a_timeout_names_its_cause(mesh):
     future = mesh.submit("q", 1)
     waits = [future.result, lambda timeout: mesh.wait_for_tasks("q", timeout=timeout)]

@@ -228,15 +228,12 @@ export class Mapper<I extends Input> implements Held {
         }
     }
 
-    /** Cancels the tasks up to `last`, and forgets them unless they are a batch. */
+    /** Cancels and forgets the tasks up to `last`. Those of a batch go on for its next run. */
     #withdrawals(last: number): Action[] {
-        const forget = this.options.batch === undefined;
-        const [ids, actions] = [this.#ids(forget ? this.#forgotten : this.#consumed, last), []] as [
-            string[],
-            Action[],
-        ];
+        if (this.options.batch !== undefined) return [];
+        const [ids, actions] = [this.#ids(this.#forgotten, last), []] as [string[], Action[]];
         while (ids.length > 0)
-            actions.push(withdrawal(this.queue, ids.splice(0, MAX_BATCH_TASKS), forget));
+            actions.push(withdrawal(this.queue, ids.splice(0, MAX_BATCH_TASKS), true));
         return actions;
     }
 

@@ -15,7 +15,10 @@ scenario("map keeps types and order, and forgets its tasks", 1, async ({ mesh })
     const values = ["1", 1, bytes(49), null, "", { a: [true] }, "x".repeat(99_999), ...range(600)];
     assert.deepEqual(await all(mesh.map("q", values)), values);
     assert.deepEqual(await mesh.tasks("q"), []);
-    assert.deepEqual(await (await mesh.submit("q", { a: 1 })).result(), { a: 1 });
+    assert.deepEqual(await (await mesh.submit("q", { a: new Float32Array([0.5]) })).result(), {
+        a: [0.5],
+    });
+    await fails(mesh.submit("q", [NaN]), TypeError);
 });
 
 scenario("maps form a lazy pipeline, and leave nothing when abandoned", 1, async ({ mesh }) => {

@@ -2,6 +2,8 @@
 //!
 //! `cargo run --example job`
 
+#![allow(clippy::print_stdout, reason = "an example talks to people")]
+
 use std::time::Duration;
 
 use knhk_mesh::Mesh;

@@ -114,8 +114,8 @@ class Functions:
         """Runs a task for each item, and yields the results in order while the job runs.
 
         It reads `items` at most `window` ahead, forgets each task that it has yielded, and cancels
-        the rest if it is abandoned. With `batch="x"`, the tasks `x-1`, `x-2` and so on stay, and a
-        second run does only those without a result.
+        the rest if it is abandoned. With `batch="x"`, the tasks `x-1`, `x-2` and so on stay
+        and go on, and a second run does only those without a result.
 
         It raises `TaskFailed`, or yields that with `return_exceptions`, and raises `WaitTimeout`
         if one result takes longer than `timeout`. `returns` is a type that decodes the results.

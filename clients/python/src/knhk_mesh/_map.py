@@ -103,6 +103,7 @@ class Mapper:
         self._bytes_pushed = self._bytes_freed = self._bytes_read = self._bytes_consumed = 0
         # The number of a failed task that was raised, and stays for `task logs`.
         self._kept = 0
+        self._busy_since = 0.0
         self.error: BaseException | None = None
         signals = (_Signal(self._client.loop) for _ in range(4))
         self._on_push, self._on_add, self._on_space, self._on_consume = signals
@@ -141,6 +142,10 @@ class Mapper:
         return self._consumed == self._pushed
 
     def push(self, item: object) -> None:
+        if isinstance(item, TaskFailed):
+            raise item
+        if self.is_drained:
+            self._busy_since = time.monotonic()
         weight, number = self._options.weight, self._pushed + 1
         body, media_type = encode(item)
         weight = weight(item) if callable(weight) else weight
@@ -163,7 +168,12 @@ class Mapper:
             value: object = outcome
         else:
             self._bytes_consumed += len(outcome[0])
-            value = self._decode(*outcome)
+            try:
+                value = self._decode(*outcome)
+            except ValueError as error:
+                if not self._options.return_exceptions:
+                    raise
+                value = error
         self._consumed += 1
         self._on_consume.set()
         self._on_space.set()
@@ -174,7 +184,7 @@ class Mapper:
 
     def idle_time(self, since: float) -> float:
         """How long the program may sleep before it calls this again; 0 after the timeout."""
-        left = max(0, since + self.timeout - time.monotonic())
+        left = max(0, max(since, self._busy_since) + self.timeout - time.monotonic())
         if self._progress:
             self._progress.update(self._consumed)
         return min(left, _progress.INTERVAL if self._progress else 3600)
@@ -269,14 +279,11 @@ class Mapper:
             await outlast(lambda: self._withdraw(self._client, self._consumed))
 
     async def _withdraw(self, client: Client, last: int) -> None:
-        """Cancels the tasks up to `last`, and forgets them unless they are a batch."""
-        forget = self._options.batch is None
-        if not forget:
-            self._forgotten = max(self._forgotten, self._consumed)
-        while self._forgotten < last:
+        """Cancels and forgets the tasks up to `last`. Those of a batch go on for its next run."""
+        while self._options.batch is None and self._forgotten < last:
             end = min(last, self._forgotten + MAX_BATCH_TASKS)
             if ids := self._ids(self._forgotten, end):
-                await _queues.withdraw(client, self._queue, ids, forget=forget)
+                await _queues.withdraw(client, self._queue, ids, forget=True)
             self._forgotten = end
 
     async def close(self) -> None:

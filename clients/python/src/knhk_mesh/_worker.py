@@ -11,7 +11,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -237,6 +237,8 @@ class Worker:
             results, error = await self._call(name, [it.value for it in chunk])
         if error is None:
             try:
+                if isinstance(results, str | bytes | Mapping | Set):
+                    raise TypeError(f"the function gave a {type(results).__name__}, and no list")
                 results = list(results)
                 if len(results) != len(chunk):
                     raise ValueError(f"the function gave {len(results)} results for {len(chunk)}")
@@ -247,6 +249,9 @@ class Worker:
             and len(chunk) > 1
             and not (isinstance(error, RetryLater) and error.checkpoint is None)
         ):
+            for item in chunk:
+                # The function may have changed its arguments.
+                item.value = self._argument(item.attempt)
             await self._run_chunk(name, chunk[: len(chunk) // 2])
             return await self._run_chunk(name, chunk[len(chunk) // 2 :])
         for at, item in enumerate(chunk):

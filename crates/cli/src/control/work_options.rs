@@ -45,7 +45,7 @@ pub(crate) struct WorkOptions {
     /// The exit codes with which a task is done, such as 0,1
     #[arg(long, value_name = "CODES", value_delimiter = ',', default_value = "0")]
     pub(crate) ok_exit: Vec<u8>,
-    /// The exit codes with which a task is tried again later, without losing an attempt, such as 75.
+    /// The exit codes with which a task runs again later, at no cost of an attempt, such as 75.
     /// With a line `Retry-After: SECONDS` on standard error, the whole queue waits that long
     #[arg(long, value_name = "CODES", value_delimiter = ',')]
     pub(crate) retry_exit: Vec<u8>,

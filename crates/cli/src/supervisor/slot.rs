@@ -30,7 +30,7 @@ struct Supervisor {
 }
 
 impl Slot {
-    /// The process that supervises the next command, and leads its session. It is started if need be.
+    /// The process that supervises the next command, and leads its session. This may start it.
     pub(crate) async fn session(&mut self) -> Option<Pid> {
         if self.0.is_none() {
             self.0 = Supervisor::start().await.ok();

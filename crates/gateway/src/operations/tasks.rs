@@ -101,8 +101,8 @@ pub struct Task {
     /// How many tokens of a throttle each attempt takes, unless that is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for a
-    /// worker or a dependency.
+    /// Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for
+    /// a worker or a dependency.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// What its last attempt has asked, until that has a reply.
@@ -440,7 +440,7 @@ pub struct TaskAct {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(pattern(MEDIA_TYPE))]
     pub result_type: Option<String>,
-    /// For `retry_later`. By default, the wait begins at 1 s, and doubles each time up to 5 minutes.
+    /// For `retry_later`. By default, the wait is 1 s, and doubles each time up to 5 minutes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(max = 604_800_000))]
     pub delay_ms: Option<u64>,

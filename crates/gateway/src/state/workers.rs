@@ -54,12 +54,8 @@ impl ConnectedWorkers {
     /// them. If there are none, its attempts keep their leases.
     pub(crate) fn add(&self, key: WorkerKey, queue: &Queue, processes: &[i32]) {
         let State { workers, sessions } = &mut *self.state.lock();
-        // In another PID namespace, the ids of its sessions would mean nothing here.
-        let is_known = match processes {
-            [] => false,
-            [_] => true,
-            [own, ..] => pid(*own) == self.peer,
-        };
+        // The peer may be a proxy, and the ids of another PID namespace mean nothing here.
+        let is_known = processes.first().is_some_and(|own| pid(*own) == self.peer);
         for session in processes.iter().skip(1).filter(|_| is_known).filter_map(|it| pid(*it)) {
             sessions.retain(|other| *other != session);
             sessions.push(session);

@@ -72,7 +72,10 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let outcomes = [TaskOutcome::NoQuestion, TaskOutcome::NeedsInput(counts), blamed];
     let mut answers = Vec::from(queries.clone().map(|(name, query)| (name, reply(query))));
     answers.push(("needs_input", encode(&Answer::TaskReply(TaskReply::NeedsInput(counts)))));
-    answers.push(("progress", encode(&Answer::Outcomes(outcomes.map(Outcome::Task).into()))));
+    answers.push((
+        "progress",
+        encode(&Answer::Outcomes(outcomes.map(|it| Some(Outcome::Task(it))).into())),
+    ));
     [
         ("request", queries.map(|(name, query)| (name, request(query))).into()),
         ("answer", answers),

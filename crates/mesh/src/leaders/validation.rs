@@ -229,6 +229,12 @@ pub(super) fn check_request(request: &TaskRequest) -> Checked {
     }
     check_claim(name, holder, action)?;
     op.take_request().map_or(Ok(()), check_take)?;
+    check_contents(request)
+}
+
+/// Checks what a request carries beside its name and its holder.
+fn check_contents(request: &TaskRequest) -> Checked {
+    let TaskRequest { name, holder, op } = request;
     match op {
         TaskOp::Add(specs) => {
             require(request.weight() <= 2 * PART_BYTES, "too many tasks are added at once")?;

@@ -102,7 +102,7 @@ pub enum TaskQuery {
         /// The state that the asker has seen.
         state: TaskState,
     },
-    /// The obstacles of the queue. If the name is empty, a page of those of all queues that have any.
+    /// The obstacles of the queue. If the name is empty, a page of those of all queues.
     Obstacles {
         /// Only queues whose names follow this one.
         after: String,

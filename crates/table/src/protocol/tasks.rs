@@ -220,11 +220,8 @@ impl TaskOp {
                 4
             }
             TaskOp::FinishAndTake(both) if both.result.is_typed() => 4,
-            Act {
-                action:
-                    TaskAction::RetryLater(..) | TaskAction::GiveUp(..) | TaskAction::NeedsInput(..),
-                ..
-            } => 4,
+            Act { action: TaskAction::RetryLater(..) | TaskAction::GiveUp(..), .. } => 4,
+            Act { action: TaskAction::NeedsInput(..), .. } => 4,
             Add(_) | Take { .. } | GiveBack | Act { .. } | Clear => 2,
             Paths { .. } | DoneFor(_) | Reopen => 2,
             TaskOp::MergeCopy(_) | TaskOp::Checkpoint { .. } | TaskOp::Reply { .. } => 4,

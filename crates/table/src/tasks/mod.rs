@@ -321,7 +321,7 @@ impl Tasks {
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
     }
 
-    /// The counts of the queue, if the request is for a task and would get none, `elapsed` after the
+    /// The counts of the queue, if the request for a task would get none, `elapsed` after the
     /// last batch.
     pub fn counts_if_no_task_for(
         &self,
@@ -382,22 +382,16 @@ impl Tasks {
             TaskQuery::AllCounts => {
                 // The voter fills in the epoch.
                 let forgotten = queue.map_or(0, |queue| queue.forgotten);
-                return TaskReply::AllCounts {
-                    counts: self.counts_at(name, clock),
-                    forgotten,
-                    epoch: 0,
-                };
+                let counts = self.counts_at(name, clock);
+                return TaskReply::AllCounts { counts, forgotten, epoch: 0 };
             }
-            TaskQuery::Compare(tasks) => {
-                let novelty = |(id, body): &(String, Fingerprint)| {
-                    queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
-                };
-                return TaskReply::Compared(tasks.iter().map(novelty).collect());
-            }
+            TaskQuery::Compare(tasks) => return TaskReply::Compared(self.novelties(name, tasks)),
             TaskQuery::InUse(contents) => {
                 let are_used = contents.iter().map(|it| self.uses(&name.region, *it)).collect();
-                let digest = self.totals.in_use_digest;
-                return TaskReply::InUse(ContentUse { are_used, digest });
+                return TaskReply::InUse(ContentUse {
+                    are_used,
+                    digest: self.totals.in_use_digest,
+                });
             }
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
@@ -413,8 +407,8 @@ impl Tasks {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
             TaskQuery::Search { search, limit } => {
-                let step = queue.map(|queue| queue.search(search, (*limit).into(), clock));
-                let mut step = step.unwrap_or_default();
+                let search = |queue: &Queue| queue.search(search, (*limit).into(), clock);
+                let mut step = queue.map(search).unwrap_or_default();
                 self.mark_throttled(name, &mut step.found, clock);
                 return TaskReply::Found(step);
             }
@@ -440,6 +434,14 @@ impl Tasks {
             self.mark_throttled(name, &mut tasks, clock);
         }
         TaskReply::Tasks(tasks)
+    }
+
+    fn novelties(&self, name: &Name, tasks: &[(String, Fingerprint)]) -> Vec<Novelty> {
+        let queue = self.queues.get(name);
+        let novelty = |(id, body): &(String, Fingerprint)| {
+            queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
+        };
+        tasks.iter().map(novelty).collect()
     }
 
     /// A page of the queues that follow `name` in its region, with their counts.

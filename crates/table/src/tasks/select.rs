@@ -1,7 +1,7 @@
 //! Which task a worker gets: the first ready one, except that
 //!
 //! - a task avoids the workers at which it failed, while another one has not tried it;
-//! - a task whose workers died twice runs alone, so that it cannot take others with it again. Before
+//! - a task whose workers died twice runs alone, so that it takes no others with it again. Before
 //!   version 4, once is enough;
 //! - a throttle or a hold may delay it.
 

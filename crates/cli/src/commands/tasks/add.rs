@@ -79,7 +79,7 @@ pub(super) struct Settings {
     /// Start no earlier than after this time, such as 10m
     #[arg(long = "in", value_name = "D", value_parser = duration)]
     delay: Option<Duration>,
-    /// How much of the --rate of `task throttle` each attempt takes, such as its tokens [default: 1]
+    /// How much of the rate of `task throttle` each attempt takes, such as tokens [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     weight: Option<u32>,
 }

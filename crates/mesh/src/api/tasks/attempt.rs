@@ -92,7 +92,7 @@ impl Queue {
         }
     }
 
-    /// Does the same, but returns `None` when no task waits or is held, or only those that depend on
+    /// Does the same, but gives `None` when no task waits or is held, or only those that depend on
     /// a [reply](Queue::reply).
     ///
     /// # Errors

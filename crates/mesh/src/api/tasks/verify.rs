@@ -260,7 +260,8 @@ impl Queue {
             self.mesh.handle().read_now(move |view| judge(view.node)).await.ok_or(Stopped)?;
         if source == Source::Take && verdicts.iter().any(Result::is_err) {
             let (queue, id) = (&self.name.text, &task.spec.id);
-            tracing::warn!(target: "knhk_mesh", queue, id, "a worker does not get a checkpoint or a reply, because its signer is not accepted");
+            tracing::warn!(target: "knhk_mesh", queue, id,
+                "a checkpoint or a reply is dropped: it is forged, or its signer is not accepted");
         }
         let mut accepted = verdicts.iter().map(Result::is_ok);
         progress.checkpoint.take_if(|_| accepted.next() != Some(true));

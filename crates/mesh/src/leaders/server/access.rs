@@ -18,8 +18,8 @@ use crate::leaders::rights::{names, needed, revocation};
 use crate::leaders::validation::{check_budget, check_claim, check_request};
 use crate::protocol::copies::Origin;
 use crate::protocol::quotas::Size;
-use crate::protocol::tasks::{TaskOp, TaskRequest};
-use crate::protocol::{Action, Holder, Name};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskReply, TaskRequest};
+use crate::protocol::{Action, Holder, Name, Outcome};
 
 /// For how long after a recovery any member that may lead can merge the tasks of its backup.
 const MERGE_WITHIN_MS: u64 = 24 * 3_600 * 1_000;
@@ -105,12 +105,12 @@ pub(super) async fn admit_task_request(
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
         TaskOp::MergeCopy(merge) => screen_merge(voter, &request.name, merge).await?,
         TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Prefetch(_) => {
-            check_reads_tasks(voter, from.node, &request.name).await?
+            check_reads_tasks(voter, from.node, &request.name).await?;
         }
         TaskOp::FinishAndTake(both)
             if check_reads_tasks(voter, from.node, &request.name).await.is_err() =>
         {
-            request.op = both.without_take()
+            request.op = both.without_take();
         }
         _ => {}
     }
@@ -128,10 +128,36 @@ pub(super) async fn admit_task_request(
 async fn check_reads_tasks(voter: &Voter, from: NodeId, queue: &Name) -> Result<(), RefusalCause> {
     let matters = from.0 != voter.context.me
         && voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
-    match matters && voter.context.handle.protocol_of(from).await.flatten().is_some_and(|it| it < 4)
-    {
+    match matters && is_older(voter, from).await {
         true => Err(RefusalCause::Outdated { needed: 4 }),
         false => Ok(()),
+    }
+}
+
+async fn is_older(voter: &Voter, node: NodeId) -> bool {
+    node.0 != voter.context.me
+        && voter.context.handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4)
+}
+
+/// Tells such a node of a pause in the form that it can decode.
+pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Option<Outcome>]) {
+    for outcome in all.iter_mut().flatten() {
+        if let Outcome::Task(own) = outcome
+            && let TaskOutcome::Blamed { pause, counts } = *own
+            && is_older(voter, to).await
+        {
+            *own = TaskOutcome::Paused { pause, counts };
+        }
+    }
+}
+
+/// Leaves out the checkpoints, questions and throttles of tasks for such a node.
+pub(super) async fn downgrade_reply(voter: &Voter, to: NodeId, reply: &mut TaskReply) {
+    if let TaskReply::Tasks(tasks) = reply
+        && tasks.iter().any(|task| task.details.progress.is_some())
+        && is_older(voter, to).await
+    {
+        tasks.iter_mut().for_each(|task| task.details.progress = None);
     }
 }
 

@@ -77,12 +77,16 @@ impl Service {
             }
             Query::Claims(all) => self.on_claims(from, all).await.map(Answer::Outcomes),
             Query::TaskRequests(all) => {
-                self.on_task_requests(from, all).await.map(Answer::Outcomes)
+                let mut outcomes = self.on_task_requests(from, all).await?;
+                access::downgrade_outcomes(voter, from.node, &mut outcomes).await;
+                Ok(Answer::Outcomes(outcomes))
             }
             Query::Renew(all) => self.on_renewals(from, all).await.map(Answer::Outcome),
             Query::ReadQueue { name, query } => {
                 check_name(voter, from, &name)?;
-                self.queues.on_query(&name, &query).await.map(Answer::TaskReply)
+                let mut reply = self.queues.on_query(&name, &query).await?;
+                access::downgrade_reply(voter, from.node, &mut reply).await;
+                Ok(Answer::TaskReply(reply))
             }
             Query::List { prefix, after } => self.read(from, &prefix, |state| {
                 let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());

@@ -396,6 +396,9 @@ fn answer_without_commit(
         if workers.yields_to_holder(&table.tasks, name, holder, take, Instant::now()));
     let leaves = op.take_request().is_some_and(|take| take.until_empty);
     Some(Outcome::Task(match pause {
+        Some(_) if leaves && table.tasks.counts(name).needs_input => {
+            TaskOutcome::NeedsInput(table.tasks.counts(name))
+        }
         Some(pause) if pause.others_succeed && table.version() >= 4 => {
             TaskOutcome::Blamed { pause, counts: table.tasks.counts(name) }
         }
