@@ -79,7 +79,7 @@ pub struct ThrottleChange {
     pub burst: Option<u32>,
     /// How many attempts run at a time, or `off`.
     pub concurrency: Option<Concurrency>,
-    /// Ends the hold that a worker has put on the queue.
+    /// Ends the hold that a worker has put on the queue, and forgives the debt of a heavy task.
     pub lift_hold: bool,
 }
 

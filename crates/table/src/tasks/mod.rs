@@ -209,10 +209,7 @@ impl Tasks {
             TaskOp::Checkpoint { id, checkpoint } => edit.save(id, &holder, *checkpoint),
             TaskOp::Reply { id, reply } => edit.reply(id, *reply),
             TaskOp::Throttle(throttle) => edit.set_throttle(throttle),
-            TaskOp::LiftHold => {
-                edit.queue.hold = None;
-                Outcome::Applied
-            }
+            TaskOp::LiftHold => edit.lift_hold(),
             TaskOp::Withdraw { ids, forgets } => edit.withdraw(&ids, &holder, forgets),
             TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker),
             TaskOp::Clear => edit.clear(None),

@@ -98,6 +98,17 @@ impl QueueMut<'_> {
         }
     }
 
+    /// Also forgives a debt, which a mistaken weight can make days long. The bucket is empty then.
+    pub(super) fn lift_hold(&mut self) -> Outcome {
+        self.queue.hold = None;
+        if let Some(Bucket { throttle: Throttle { rate: Some(rate), .. }, full_at }) =
+            self.totals.buckets.get_mut(self.name)
+        {
+            *full_at = self.clock.saturating_add(rate.time_for(rate.burst)).min(*full_at);
+        }
+        Outcome::Applied
+    }
+
     pub(super) fn set_throttle(&mut self, throttle: Throttle) -> Outcome {
         let buckets = &mut self.totals.buckets;
         let old = buckets.remove(self.name).unwrap_or_default();

@@ -59,7 +59,8 @@ pub async fn take_from_any(
             sleep(wait.min(RESERVED_CHECK)).await;
         } else {
             let until_work = |at: usize| {
-                Box::pin(client.until_work(&queues[at].name, options.until_empty && !is_over(&at)))
+                let until_empty = options.until_empty && !is_over(&at);
+                Box::pin(client.join_poll_for_work(&queues[at].name, until_empty))
             };
             was_woken = timeout(wait, select_all(all.clone().map(until_work))).await.is_ok();
         }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use super::Client;
 use super::renewer::{Grant, LeaseKey};
@@ -50,6 +51,8 @@ pub(crate) struct TaskRequests {
     pub(crate) last_asked: Mutex<Cache<usize, u64>>,
     /// Workers that wait for the same condition share a lock, so that only one long poll is open.
     poll_locks: Mutex<BTreeMap<(Name, bool), Weak<PollLock>>>,
+    /// The long polls of workers with several queues. A channel closes when its poll ends.
+    open_polls: Mutex<BTreeMap<(Name, bool), watch::Receiver<()>>>,
 }
 
 /// Restores the fields that the encodings of version 3 lack.
@@ -369,6 +372,25 @@ impl Client {
             }
         }
         self.pause_before_retry(RETRY).await;
+    }
+
+    /// Like [`Self::until_work`], for a caller that often stops waiting. The next call joins the
+    /// same long poll, because the leader would keep each abandoned one until its timeout.
+    pub(crate) async fn join_poll_for_work(self: &Arc<Self>, name: &Name, until_empty: bool) {
+        let start = || {
+            let (client, name, (open, ended)) = (self.clone(), name.clone(), watch::channel(()));
+            tokio::spawn(boxed(timeout(LONG_POLL, async move {
+                client.until_work(&name, until_empty).await;
+                drop(open);
+            })));
+            ended
+        };
+        let mut ended = {
+            let mut polls = self.tasks.open_polls.lock();
+            polls.retain(|_, ended| ended.has_changed().is_ok());
+            polls.entry((name.clone(), until_empty)).or_insert_with(start).clone()
+        };
+        let _ = ended.changed().await;
     }
 
     pub(crate) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {

@@ -45,6 +45,16 @@ fn a_task_that_is_heavier_than_the_burst_runs_and_leaves_a_debt() {
 }
 
 #[test]
+fn lifting_the_hold_forgives_a_debt() {
+    let mut bench = throttled(Throttle::default().rate(Rate::new(1, SECOND)), &[1_000_000, 1]);
+    bench.take(1);
+    bench.request(0, TaskOp::LiftHold);
+    assert_eq!(bench.take(2), None);
+    bench.pass(SECOND);
+    assert!(bench.take(2).is_some());
+}
+
+#[test]
 fn a_concurrency_limits_the_held_tasks_and_zero_pauses() {
     let mut bench = throttled(Throttle::default().concurrency(2), &[1; 4]);
     assert_eq!([1, 2, 3].map(|nonce| bench.take(nonce).is_some()), [true, true, false]);
