@@ -55,6 +55,9 @@ pub(crate) struct GitTask {
     /// The BLAKE3 hash of a long prompt, which is stored under [`prompt_file`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prompt_hash: Option<String>,
+    /// Whether the agent may end an attempt with a question.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_ask: bool,
     #[serde(default)]
     notice: String,
 }
@@ -64,10 +67,10 @@ pub(crate) fn prompt_file(hash: &str) -> String {
 }
 
 impl GitTask {
-    pub(crate) fn new(prompt: &str, base: &Oid) -> Self {
+    pub(crate) fn new(prompt: &str, base: &Oid, may_ask: bool) -> Self {
         let (base, notice) = (base.clone(), NOTICE.into());
         let mut task =
-            GitTask { version: 1, prompt: prompt.into(), base, prompt_hash: None, notice };
+            GitTask { version: 1, prompt: prompt.into(), base, prompt_hash: None, may_ask, notice };
         if task.encode().len() > MAX_BODY {
             task.prompt = prompt.chars().take(PROMPT_START).collect();
             task.prompt_hash = Some(blake3::hash(prompt.as_bytes()).to_string());
@@ -114,7 +117,7 @@ pub(crate) struct Size {
     pub(crate) deletions: u64,
 }
 
-/// The first line of a result. A diff and a bundle follow it.
+/// The first line of a result, or of the checkpoint with unfinished work. A diff and a bundle follow it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct GitResult {
     #[serde(rename = "knhk_mesh_git_result")]
@@ -130,11 +133,39 @@ pub(crate) struct GitResult {
     /// The tools for which the agent had no permission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) denied: Vec<String>,
+    /// The parent of `commit`, if the worker has made that. Unfinished work goes on from there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) head: Option<Oid>,
+    /// Whether the worker's clone has hooks for commits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_hooks: bool,
+    /// In unfinished work: why its attempt has ended.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) reason: String,
     pub(crate) diff_bytes: usize,
     pub(crate) diff_truncated: bool,
 }
 
 impl GitResult {
+    pub(crate) fn new(start: Oid, commit: Oid) -> Self {
+        let (message, size, tokens, denied, head, has_hooks, reason, diff_bytes, diff_truncated) =
+            Default::default();
+        GitResult {
+            version: 1,
+            message,
+            start,
+            commit,
+            size,
+            tokens,
+            denied,
+            head,
+            has_hooks,
+            reason,
+            diff_bytes,
+            diff_truncated,
+        }
+    }
+
     pub(crate) fn encode(&self, diff: &[u8], bundle: &[u8]) -> Vec<u8> {
         [&serde_json::to_vec(self).unwrap_or_default()[..], b"\n", diff, bundle].concat()
     }
@@ -183,29 +214,21 @@ mod tests {
 
     #[test]
     fn a_body_is_always_short_and_its_base_is_always_a_hash() {
-        let body = GitTask::new(&"\u{1}".repeat(9_000), &oid()).encode();
+        let body = GitTask::new(&"\u{1}".repeat(9_000), &oid(), false).encode();
         assert!(body.len() <= MAX_BODY && GitTask::parse(&body).unwrap().prompt_hash.is_some());
-        let body = String::from_utf8(GitTask::new("x", &oid()).encode()).unwrap();
+        let body = String::from_utf8(GitTask::new("x", &oid(), false).encode()).unwrap();
         for base in ["--output=x", "HEAD", "aaaaaaa", &"-".repeat(40)] {
             assert!(GitTask::parse(body.replace(&*oid(), base).as_bytes()).is_none(), "{base}");
         }
-        let task = GitTask { prompt_hash: Some("../a b".into()), ..GitTask::new("x", &oid()) };
+        let task =
+            GitTask { prompt_hash: Some("../a b".into()), ..GitTask::new("x", &oid(), false) };
         assert!(GitTask::parse(&task.encode()).is_none());
     }
 
     #[test]
     fn a_result_that_is_cut_before_its_bundle_is_refused() {
-        let header = GitResult {
-            version: 1,
-            message: "a\nb".into(),
-            start: oid(),
-            commit: oid(),
-            size: Size::default(),
-            tokens: None,
-            denied: Vec::new(),
-            diff_bytes: 4,
-            diff_truncated: false,
-        };
+        let header =
+            GitResult { message: "a\nb".into(), diff_bytes: 4, ..GitResult::new(oid(), oid()) };
         let result = header.encode(b"diff", b"B");
         assert_eq!(GitResult::decode(&result).unwrap().1, b"B");
         assert!((0..result.len() - 1).all(|end| GitResult::decode(&result[..end]).is_none()));

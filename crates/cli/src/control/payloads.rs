@@ -89,6 +89,10 @@ impl Payload {
         Payload { data: data.clone(), file: file.clone(), hash: hash.clone() }
     }
 
+    pub(crate) fn of_checkpoint(task: &Task) -> Self {
+        Payload { data: task.checkpoint.clone(), file: task.checkpoint_file.clone(), hash: None }
+    }
+
     /// The ordinary file `name`, which has to have `hash`.
     pub(crate) fn of_file(name: String, hash: String) -> Self {
         Payload { data: None, file: Some(name), hash: Some(hash) }

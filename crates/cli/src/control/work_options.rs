@@ -73,6 +73,12 @@ pub(crate) struct WorkOptions {
     /// A shell command that has to succeed after the command, such as 'cargo test'
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) check: Option<String>,
+    /// A shell command that prepares each worktree before the command, such as 'npm ci'
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) setup: Option<String>,
+    /// With --worktree, go on from the unfinished work of an earlier attempt, as --agent does
+    #[arg(long)]
+    resume: bool,
 }
 
 impl WorkOptions {
@@ -91,6 +97,8 @@ impl WorkOptions {
             worktree,
             agent: _,
             check,
+            setup,
+            resume,
         } = self;
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
@@ -104,11 +112,17 @@ impl WorkOptions {
         all.extend(worktree.then(|| "--worktree".into()));
         all.extend(self.client().map(|client| format!("--agent={}", client.program())));
         all.extend(check.iter().map(|command| format!("--check={command}")));
+        all.extend(setup.iter().map(|command| format!("--setup={command}")));
+        all.extend(resume.then(|| "--resume".into()));
         all
     }
 
     pub(crate) fn has_worktrees(&self) -> bool {
         self.worktree || self.client().is_some()
+    }
+
+    pub(crate) fn resumes(&self) -> bool {
+        self.resume || self.client().is_some()
     }
 
     pub(crate) fn client(&self) -> Option<Client> {
@@ -143,6 +157,13 @@ impl WorkOptions {
             let message = format!("the exit code {code} has two meanings");
             let help = "give it to only one of --ok-exit, --retry-exit and --fail-exit";
             return Err(Failure::new(Code::Usage, &message, help));
+        }
+        if (self.setup.is_some() || self.resume) && !self.has_worktrees() {
+            return Err(Failure::new(
+                Code::Usage,
+                &"--setup and --resume are for worktrees",
+                "add --worktree or --agent",
+            ));
         }
         if self.client().is_none() && command.is_empty() {
             return Err(Failure::new(Code::Usage, &"there is no command", "name it after --"));

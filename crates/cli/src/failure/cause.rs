@@ -41,6 +41,7 @@ pub(crate) enum Local {
     Membership,
     MissingCommit,
     NeedsWorktree,
+    UnreadyWorktree,
     NoSystemd,
     NodeStopped,
     NotAMember,

@@ -13,7 +13,7 @@ use crate::protocol::attempts::{AttemptEnd, Author, worker_key};
 use crate::protocol::progress::{
     Checkpoint, MAX_POSTPONEMENTS, MAX_REPLY_BYTES, Reply, RetryLater,
 };
-use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
+use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::throttle::Hold;
 use crate::protocol::{Holder, Outcome};
@@ -130,16 +130,24 @@ impl QueueMut<'_> {
         Outcome::Applied
     }
 
-    /// A checkpoint also shows that its worker is alive, so it counts if a renewal would.
+    /// A checkpoint also shows that its worker is alive, as a renewal does. After the end of its
+    /// attempt, it counts until the next one begins.
     pub(super) fn save(&mut self, id: String, by: &Holder, checkpoint: Checkpoint) -> Outcome {
-        let number = self.queue.find(&id).map(|task| task.number);
+        let is_of_last_attempt = |task: &Task| {
+            let is_own =
+                task.holder.as_ref().is_some_and(|it| self.acts_for(by, it.node, &it.agent));
+            is_own && task.fence == checkpoint.fence && task.state() != Done
+        };
+        let number =
+            self.queue.find_shown(&id).filter(|it| is_of_last_attempt(it)).map(|task| task.number);
         let outcome = self.act(id, by, TaskAction::Renew(checkpoint.fence, CHECKPOINT_LEASE));
-        if let Some(number) = number.filter(|_| outcome == Outcome::Applied) {
-            self.change(number, |task| {
-                task.details.change_progress(|it| it.checkpoint = Some(checkpoint));
-            });
-        }
-        outcome
+        let Some(number) = number else {
+            return if outcome == Outcome::Applied { Outcome::Lost } else { outcome };
+        };
+        self.change(number, |task| {
+            task.details.change_progress(|it| it.checkpoint = Some(checkpoint))
+        });
+        Outcome::Applied
     }
 
     /// Cancels, and perhaps forgets, those of `ids` that `by` has added.

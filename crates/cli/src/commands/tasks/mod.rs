@@ -94,8 +94,9 @@ pub(crate) enum Task {
     Results(results::Results),
     /// Make the local branch mesh/QUEUE/ID for each result of `task add --git`
     ///
-    /// It prints each branch with the size of its change and its prompt. No branch that exists is
-    /// moved. The exit code is 1 if a task is done and gets no branch.
+    /// It prints each branch with the size of its change and its prompt, and what a reviewer has to
+    /// know. No branch with your commits is moved.
+    /// The exit code is 1 if a task is done and gets no branch.
     Fetch(git::fetch::Fetch),
     /// Show a task with its author, and each attempt with its worker, times and end
     Show(read::OneTask),
@@ -117,7 +118,8 @@ pub(crate) enum Task {
     /// Answer the question of a task, which then runs again
     ///
     /// `task list` and `task wait` show the questions. The next attempt gets the answer, and the
-    /// checkpoint of the task.
+    /// checkpoint of the task. For a finished git task, this adds a new one that starts from your
+    /// branch mesh/QUEUE/ID.
     Reply(questions::Reply),
     /// Show or change how fast the tasks of a queue run, for all its workers together
     ///

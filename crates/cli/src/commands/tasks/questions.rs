@@ -6,18 +6,20 @@ use std::io::{self, Read};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use knhk_mesh_gateway::operations::{ListTasks, WaitForQueue};
+use knhk_mesh_gateway::operations::{GetTask, ListTasks, WaitForQueue};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::SCOPE;
+use super::git::follow_up;
 use super::read::PAGE_SIZE;
 use super::waiting::{DISPLAY_INTERVAL, LONG_POLL};
+use crate::control::git_task::{GitTask, branch};
 use crate::control::link::Link;
 use crate::control::worker;
 use crate::failure::{Failure, Local};
 use crate::flags::InScope;
-use crate::output::terminal::{continued, escaped, escaped_json};
+use crate::output::terminal::{continued, escaped, escaped_json, escaped_lines};
 use crate::output::{eprint, stdout};
 
 /// How much of standard input is read, which is more than the node takes.
@@ -50,7 +52,20 @@ pub(super) async fn reply(
             .map_err(|why| Failure::new(Local::Input, &why, help))?;
         text = input.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).into();
     }
-    worker::reply(&Link::in_scope(&at)?, &format!("{queue}/{id}"), text).await?;
+    let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
+    let task = link.call_retrying(GetTask::new(&path)).await?;
+    if let Some(git) = GitTask::of(&task).filter(|_| !["waiting", "held"].contains(&&*task.state)) {
+        let new = Box::pin(follow_up::add(&link, &queue, (&task, &git), &text)).await?;
+        if json {
+            return stdout::print_line(&json!({ "replied": id, "added": new }).to_string());
+        }
+        eprint(&escaped_lines(&format!(
+            "{id} is finished, so a new task goes on from {}\n",
+            branch(&queue, &id)
+        )));
+        return stdout::print_line(&escaped(&new));
+    }
+    worker::reply(&link, &path, text).await?;
     match json {
         true => stdout::print_line(&json!({ "replied": id }).to_string()),
         false => stdout::print_line(&escaped(&format!("{id} has its reply, and runs again"))),

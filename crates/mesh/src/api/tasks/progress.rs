@@ -37,7 +37,7 @@ impl Queue {
     /// result.
     ///
     /// # Errors
-    /// [`TaskError::Lost`] if the fence is not that of a current attempt of this node.
+    /// [`TaskError::Lost`] if the fence is not that of the last attempt, or the task is done.
     pub async fn save_checkpoint(
         &self,
         id: &str,

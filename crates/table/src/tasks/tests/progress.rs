@@ -58,12 +58,13 @@ fn a_question_waits_without_a_limit_and_the_next_attempt_has_checkpoint_and_repl
     bench.act("a", TaskAction::NeedsInput(1, "Deploy?".into()));
     bench.pass(2 * RETENTION);
     bench.0 = Table::decode(&bench.0.freeze().encode()).unwrap();
-    assert_eq!((bench.take(1), bench.request(0, save("late"))), (None, Outcome::Lost));
+    assert_eq!((bench.take(1), bench.request_in(2, "q", save("foreign"))), (None, Outcome::Lost));
     let replies = [("Other?", "yes"), ("Deploy?", "yes"), ("Deploy?", "yes"), ("Deploy?", "no")];
     let accepted =
         replies.map(|(asked, text)| bench.request(0, reply(asked, text)) == Outcome::Applied);
     assert_eq!(accepted, [false, true, true, false]);
     assert_eq!((bench.take(1), bench.task("a").attempts), (Some(("a".into(), 2)), 1));
+    assert_eq!(bench.request(0, save("late")), Outcome::Lost);
     let progress = bench.task("a").details.progress.clone().unwrap();
     assert_eq!((progress.checkpoint.unwrap().state, progress.replies.len()), ("plan".into(), 1));
 }

@@ -4,12 +4,15 @@ use std::io::{Seek, Write};
 
 use clap::Args;
 use indicatif::HumanBytes;
+use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::operations::GetTask;
 
-use super::super::warn;
+use super::super::{batch, warn};
 use super::base::upload;
 use super::repository::{Repository, unwritable};
-use crate::control::git_task::{GitTask, prompt_file};
+use crate::control::git_task::{GitResult, GitTask, Oid, branch, prompt_file};
 use crate::control::link::Link;
+use crate::control::payloads::Payload;
 use crate::failure::{Code, Failure};
 use crate::output::eprint;
 use crate::output::formatting::counted;
@@ -22,6 +25,9 @@ pub(crate) struct GitOptions {
     /// The workers have this commit, so send the later ones [default: those that origin lacks]
     #[arg(long, value_name = "REV", requires = "git")]
     since: Option<String>,
+    /// Let the agent ask a question, and wait for `task reply`
+    #[arg(long, requires = "git")]
+    may_ask: bool,
 }
 
 impl GitOptions {
@@ -29,6 +35,7 @@ impl GitOptions {
     pub(crate) async fn bodies(
         &self,
         link: &Link,
+        (queue, after): (&str, &[String]),
         prompts: Vec<Vec<u8>>,
         json: bool,
     ) -> Result<Vec<Vec<u8>>, Failure> {
@@ -47,11 +54,14 @@ impl GitOptions {
         if prompts.is_empty() {
             return Ok(Vec::new());
         }
-        for warning in warnings(&repository).await {
+        let left_out = left_out(&repository, link, (queue, after), &head).await;
+        for warning in warnings(&repository).await.into_iter().chain(left_out) {
             warn(&format!("warning: {warning}"), json);
         }
         let mut said = format!("starting from {}", head.short());
-        if let Some((count, file)) = repository.send_base(link, &head, since.as_ref()).await? {
+        if let Some((count, file)) =
+            repository.send_base(link, ("HEAD", &head), since.as_ref()).await?
+        {
             said += &format!("; sent {} ({})", counted(count, "commit"), HumanBytes(file.size));
         }
         if !json {
@@ -59,19 +69,59 @@ impl GitOptions {
         }
         let mut bodies = Vec::new();
         for prompt in prompts {
-            let task = GitTask::new(&prompt, &head);
-            if let Some(hash) = &task.prompt_hash {
-                let file = tempfile::tempfile().and_then(|mut file| {
-                    file.write_all(prompt.as_bytes())?;
-                    file.rewind().map(|()| file)
-                });
-                let file = file.map_err(|error| unwritable(std::env::temp_dir(), &error))?;
-                upload(link, &prompt_file(hash), file).await?;
-            }
-            bodies.push(task.encode());
+            bodies.push(body(link, &prompt, &head, self.may_ask).await?);
         }
         Ok(bodies)
     }
+}
+
+/// The body of a task. A long prompt is stored.
+pub(super) async fn body(
+    link: &Link,
+    prompt: &str,
+    base: &Oid,
+    may_ask: bool,
+) -> Result<Vec<u8>, Failure> {
+    let task = GitTask::new(prompt, base, may_ask);
+    if let Some(hash) = &task.prompt_hash {
+        let file = tempfile::tempfile().and_then(|mut file| {
+            file.write_all(prompt.as_bytes())?;
+            file.rewind().map(|()| file)
+        });
+        let file = file.map_err(|error| unwritable(std::env::temp_dir(), &error))?;
+        upload(link, &prompt_file(hash), file).await?;
+    }
+    Ok(task.encode())
+}
+
+/// Names the local branches of dependencies that have more than their results and `head`.
+async fn left_out(
+    repository: &Repository,
+    link: &Link,
+    (queue, after): (&str, &[String]),
+    head: &Oid,
+) -> Vec<String> {
+    let mut all = Vec::new();
+    for dependency in after {
+        let tasks = match link.call_retrying(GetTask::new(format!("{queue}/{dependency}"))).await {
+            Ok(task) => vec![task],
+            Err(_) => batch::tasks(link, queue, dependency).await.unwrap_or_default(),
+        };
+        for task in tasks.iter().filter(|task| task.state == "done") {
+            let name = branch(queue, &task.id);
+            let Some(tip) = repository.resolve(&format!("refs/heads/{name}")).await else {
+                continue;
+            };
+            let result = Payload::of(task, Purpose::Result).load(link).await.unwrap_or_default();
+            if let Some((result, _)) = GitResult::decode(&result)
+                && !repository.is_ancestor(&tip, &result.commit).await
+                && !repository.is_ancestor(&tip, head).await
+            {
+                all.push(format!("the task does not get your commits on {name}; check that branch out, or use `knhk-mesh task reply {queue} {} TEXT`", task.id));
+            }
+        }
+    }
+    all
 }
 
 /// What the user has here, and a worktree will lack. A bare repository has none of it.
@@ -87,7 +137,10 @@ async fn warnings(repository: &Repository) -> Vec<String> {
         ));
     }
     if lines(&["cat-file", "blob", "HEAD:.gitmodules"]).await > 0 {
-        all.push("submodules are empty in a worktree, and a task that changes one fails".into());
+        all.push(
+            "workers take submodules from their own clones, and a task that changes one fails"
+                .into(),
+        );
     }
     let lfs = ["grep", "--cached", "-l", "filter=lfs", "--", ":(top,glob)**/.gitattributes"];
     if lines(&lfs).await > 0 {

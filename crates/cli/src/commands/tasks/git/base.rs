@@ -13,6 +13,7 @@ use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::ListFiles;
 use tokio::time::{Instant, sleep};
 
+use super::command::Git;
 use super::repository::{Repository, unwritable};
 use crate::control::git_task::Oid;
 use crate::control::link::Link;
@@ -33,6 +34,21 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The last base that a worker had to get. It saves git from walking that history for each task.
 const LAST_BASE: &str = "refs/knhk-mesh/base";
+
+/// What `git fsck` finds in the history of many old projects.
+const HARMLESS: [&str; 11] = [
+    "badDate",
+    "badDateOverflow",
+    "badEmail",
+    "badName",
+    "badTimezone",
+    "missingEmail",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "zeroPaddedDate",
+    "zeroPaddedFilemode",
+];
 
 struct Bundle {
     file: File,
@@ -84,18 +100,12 @@ pub(super) async fn upload(link: &Link, name: &str, file: fs::File) -> Result<Fi
 }
 
 impl Repository {
-    /// The remote that the workers are taken to have: `origin`, or else the first one.
-    async fn remote(&self) -> Result<Option<String>, Failure> {
-        let all = self.git(&["remote"]).text().await?;
-        Ok(all.lines().find(|name| *name == "origin").or(all.lines().next()).map(String::from))
-    }
-
-    /// Stores the commits up to `head`, which is `HEAD`, that a worker may lack. Returns their
+    /// Stores the commits up to `head`, which the ref `name_of_head` has, that a worker may lack. Returns their
     /// number and their file, unless there are none.
     pub(super) async fn send_base(
         &self,
         link: &Link,
-        head: &Oid,
+        (name_of_head, head): (&str, &Oid),
         since: Option<&Oid>,
     ) -> Result<Option<(usize, File)>, Failure> {
         let mut known: Vec<String> = match since {
@@ -131,9 +141,13 @@ impl Repository {
         let scratch = self.scratch()?;
         let path = bundle_in(&scratch.folder)?;
         let create = self.git(&["bundle", "create", "--quiet"]).arguments([&path]);
-        create.arguments(["HEAD", "--not"]).arguments(&known).bytes().await?;
-        if self.resolve("HEAD").await.as_ref() != Some(head) {
-            return Err(Failure::new(Local::Git, &"HEAD has moved meanwhile", "try again"));
+        create.arguments([name_of_head, "--not"]).arguments(&known).bytes().await?;
+        if self.resolve(name_of_head).await.as_ref() != Some(head) {
+            return Err(Failure::new(
+                Local::Git,
+                &format!("{name_of_head} has moved meanwhile"),
+                "try again",
+            ));
         }
         let file = fs::File::open(&path).map_err(|error| transfer::unreadable(&name, &error))?;
         Ok(Some((count(&known).await?, upload(link, &name, file).await?)))
@@ -142,17 +156,21 @@ impl Repository {
     /// Gets `base` into the clone, from the mesh or from the remote. The caller has the lock.
     pub(super) async fn obtain(&self, link: &Link, base: &Oid) -> Result<(), Failure> {
         if self.has(base).await {
-            return Ok(());
+            return self.accept_base(base).await;
         }
-        let (end, mut fetched) = (Instant::now() + NAME_TIMEOUT, None);
+        let (end, mut fetched, mut steps) = (Instant::now() + NAME_TIMEOUT, None, 0);
         let cause = loop {
             let imported = self.import_chain(link, base).await;
             if self.has(base).await {
-                return self.git(&["update-ref", LAST_BASE, base]).bytes().await.map(drop);
+                return self.accept_base(base).await;
             }
+            let depth = self.next_depth(steps);
             match (&fetched, imported) {
-                (None, _) => fetched = Some(self.fetch_remote().await),
+                (None, _) => fetched = Some(self.fetch_remote(None).await),
                 (Some(_), Ok(0)) if Instant::now() < end => sleep(POLL_INTERVAL).await,
+                _ if depth.is_some() => {
+                    (fetched, steps) = (Some(self.fetch_remote(depth).await), steps + 1)
+                }
                 (Some(remote), Ok(0)) => break format!("the mesh has no bundle of it; {remote}"),
                 (Some(remote), Ok(_)) => break format!("its bundle is incomplete; {remote}"),
                 (Some(remote), Err(why)) => break format!("{why}; {remote}"),
@@ -162,6 +180,27 @@ impl Repository {
         let help = "check that it is a clone of the same project, and update it with `git fetch`; \
                     `task add --git --since REV` sends all commits after one that it has";
         Err(Failure::new(Local::MissingCommit, &message, help))
+    }
+
+    /// Checks a base that no ref of the clone has, and gives it one.
+    async fn accept_base(&self, base: &Oid) -> Result<(), Failure> {
+        if self.git(&["rev-list", "--max-count=1", base, "--not", "--all"]).text().await?.is_empty()
+        {
+            return Ok(());
+        }
+        self.check_extent(base, None).await?;
+        self.git(&["update-ref", LAST_BASE, base]).run().await
+    }
+
+    /// Imports a pack. Unlike `git bundle`, this refuses malformed objects, such as a tree with an
+    /// entry `.git`.
+    fn index_pack(&self) -> Git<'_> {
+        // To check the links, a partial clone would fetch each object that the pack refers to.
+        let check = match self.settings.promisor() {
+            Some(_) => "--fsck-objects".into(),
+            None => format!("--strict={}", HARMLESS.map(|id| format!("{id}=ignore")).join(",")),
+        };
+        self.git(&["index-pack", "--stdin", "--fix-thin", &check])
     }
 
     /// Imports the bundles that lead to `base`, and returns their number.
@@ -186,23 +225,16 @@ impl Repository {
         let path = bundle_in(&scratch.folder)?;
         let failed = |error| unwritable(&path, &error);
         let mut file = fs::File::create(&path).map_err(failed)?;
-        let write = |bytes: &[u8]| file.write_all(bytes).map(|()| true).map_err(failed);
+        // The pack follows the first empty line.
+        let mut newlines = 0;
+        let write = |mut bytes: &[u8]| {
+            while let ([first, rest @ ..], 0..2) = (bytes, newlines) {
+                (bytes, newlines) = (rest, if *first == b'\n' { newlines + 1 } else { 0 });
+            }
+            file.write_all(bytes).map(|()| true).map_err(failed)
+        };
         transfer::fetch(link, bundle, 0, write).await?;
-        // This writes no ref.
-        self.git(&["bundle", "unbundle"]).arguments([&path]).bytes().await.map(drop)
-    }
-
-    /// Fetches the remote's branches, and leaves the user's remote-tracking branches as they are,
-    /// on which `push --force-with-lease` relies. Returns the outcome, for an error message.
-    async fn fetch_remote(&self) -> String {
-        let Ok(Some(remote)) = self.remote().await else { return "the clone has no remote".into() };
-        let options = ["--quiet", "--no-tags", "--no-write-fetch-head", "--prune", "--refmap="];
-        let fetch = self.git(&["-c", "fetch.pruneTags=false", "fetch"]).arguments(options);
-        let refspec = "+refs/heads/*:refs/knhk-mesh/remote/*";
-        match fetch.arguments(["--no-recurse-submodules", "--", &remote, refspec]).bytes().await {
-            Ok(_) => format!("fetching {remote} did not help"),
-            Err(why) => why.message,
-        }
+        self.index_pack().env("GIT_ALLOC_LIMIT", "1g").input_from(&path).run().await
     }
 
     /// Imports the bundle of a result, whose `commit` has to descend from `base`.
@@ -213,14 +245,11 @@ impl Repository {
         commit: &Oid,
     ) -> Result<(), Failure> {
         if !self.has(commit).await {
-            // The pack follows an empty line. Unlike `git bundle`, this refuses malformed objects,
-            // such as a tree with an entry `.git`.
             let pack = memchr::memmem::find(bundle, b"\n\n").map_or(bundle, |at| &bundle[at + 2..]);
-            let index = self.git(&["index-pack", "--stdin", "--fix-thin", "--strict"]);
-            index.input(pack).bytes().await?;
+            self.index_pack().input(pack).bounded().run().await?;
         }
         if self.has(commit).await && self.is_ancestor(base, commit).await {
-            return Ok(());
+            return self.check_extent(commit, Some(base)).await;
         }
         let message = "its result has no commit that descends from its base";
         Err(Failure::new(Local::Git, &message, "add the task again with a new id"))

@@ -1,5 +1,7 @@
 //! The results from which a task with `--after` starts.
 
+use std::collections::HashSet;
+
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::GetTask;
 use knhk_mesh_gateway::tasks::Task;
@@ -36,18 +38,72 @@ pub(crate) async fn obtain(
     Ok(all)
 }
 
-/// Gets the result of a task that is done into the clone.
-pub(super) async fn import(
+/// Fails unless `authors` have signed all tasks whose results go into the start of `task`. Returns
+/// those tasks.
+pub(crate) async fn check_authors(
+    link: &Link,
+    (queue, task): (&str, &Task),
+    authors: &[&str],
+) -> Result<Vec<Task>, Failure> {
+    let (mut all, mut seen, mut next) = (Vec::<Task>::new(), HashSet::new(), 0);
+    let mut found = find(link, queue, task).await?;
+    loop {
+        all.extend(
+            found.into_iter().filter(|it| GitTask::of(it).is_some() && seen.insert(it.number)),
+        );
+        let Some(earlier) = all.get(next) else { return Ok(all) };
+        if !earlier.signed_by.as_deref().is_some_and(|node| authors.contains(&node)) {
+            let author = earlier.author.as_deref().unwrap_or("an unknown node");
+            let message = format!(
+                "the dependency {} is from {author}, whom --author does not name",
+                earlier.id
+            );
+            return Err(Failure::new(
+                Local::Git,
+                &message,
+                "add the task again without that dependency",
+            ));
+        }
+        found =
+            if earlier.after.is_empty() { Vec::new() } else { find(link, queue, earlier).await? };
+        next += 1;
+    }
+}
+
+/// Gets the result of a task into the clone, or its unfinished work if it is not done.
+pub(crate) async fn import(
     repository: &Repository,
     link: &Link,
     task: &Task,
     git: &GitTask,
 ) -> Result<GitResult, Failure> {
-    let bytes = Payload::of(task, Purpose::Result).load(link).await?;
+    let payload = if task.state == "done" {
+        Payload::of(task, Purpose::Result)
+    } else {
+        Payload::of_checkpoint(task)
+    };
+    let bytes = payload.load(link).await?;
     let (result, bundle) = GitResult::parse(&bytes)?;
     let _lock = repository.lock().await?;
     repository.obtain(link, &git.base).await?;
     repository.import_result(bundle, &git.base, &result.commit).await?;
+    if task.state != "done" {
+        let chain = [
+            &git.base,
+            &result.start,
+            result.head.as_ref().unwrap_or(&result.start),
+            &result.commit,
+        ];
+        for pair in chain.windows(2) {
+            if !repository.is_ancestor(pair[0], pair[1]).await {
+                return Err(Failure::new(
+                    Local::Git,
+                    &"its unfinished work is malformed",
+                    "retry the task",
+                ));
+            }
+        }
+    }
     Ok(result)
 }
 
@@ -71,7 +127,8 @@ pub(super) async fn is_valid_start(
         let theirs = repository.resolve(&format!("{merge}^2")).await;
         let theirs = theirs.filter(|commit| accepted.contains(commit))?;
         // This needs git 2.38.
-        let expected = repository.git(&["merge-tree", "--write-tree", &ours, &theirs]).oid();
+        let expected =
+            repository.git(&["merge-tree", "--write-tree", &ours, &theirs]).bounded().oid();
         let tree = repository.git(&["rev-parse", &format!("{merge}^{{tree}}")]).oid();
         (expected.await.ok()? == tree.await.ok()?).then_some(ours)
     };

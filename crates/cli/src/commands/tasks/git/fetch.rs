@@ -1,5 +1,6 @@
-//! `task fetch`: makes local branches of the accepted results.
+//! `task fetch`: makes local branches of the accepted results, and of unfinished work.
 
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use clap::Args;
@@ -8,19 +9,23 @@ use knhk_mesh_gateway::tasks::Task;
 use serde::Serialize;
 use serde_json::json;
 
-use super::super::{SCOPE, read, table, warn};
-use super::repository::{NUMSTAT, Repository};
+use super::super::{SCOPE, batch, read, table, warn};
+use super::command::{NUMSTAT, listed};
+use super::repository::Repository;
+use super::review::{self, Branch, Review};
 use super::{dependencies, guards};
 use crate::control::git_task::{GitTask, Oid, Size, branch, denial};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::InScope;
 use crate::output::formatting::counted;
-use crate::output::stdout;
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
+use crate::output::{eprint, stdout};
 
 const MAX_PROMPT_CHARS: usize = 60;
+/// How many characters of the end of an agent's last words are printed.
+const MAX_WORDS: usize = 300;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -30,10 +35,19 @@ pub(crate) struct Fetch {
     /// Only these tasks
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// Also push the branches, to origin or to this remote
+    /// Only the tasks of this batch
+    #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+    batch: Option<String>,
+    /// Also make branches of the unfinished work of tasks that are not done
+    #[arg(long)]
+    failed: bool,
+    /// Also push the branches of the tasks that are done, to origin or to this remote
     #[arg(long, value_name = "REMOTE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "origin")]
     push: Option<String>,
+    /// Push a branch although it adds this .env file or private key; can be repeated
+    #[arg(long, value_name = "PATH", requires = "push")]
+    allow_file: Vec<PathBuf>,
     #[command(flatten)]
     at: InScope,
 }
@@ -52,17 +66,32 @@ struct Fetched {
     prompt: String,
     /// The tools for which the agent had no permission.
     denied: Vec<String>,
+    /// The last words of the agent.
+    message: String,
+    /// Whether the task is not done.
+    unfinished: bool,
+    #[serde(flatten)]
+    review: Review,
+    #[serde(skip)]
+    local: Branch,
 }
 
-pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Result<(), Failure> {
+pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
+    let Fetch { queue, ids, batch, failed, push, allow_file, at } = options;
     let (repository, link) = (Repository::here().await?, Link::in_scope(&at)?.persistent());
-    let mut tasks = if ids.is_empty() { read::all(&link, &queue, None).await? } else { Vec::new() };
+    let mut tasks = match batch {
+        Some(name) => batch::tasks(&link, &queue, &name).await?,
+        None if ids.is_empty() => read::all(&link, &queue, None).await?,
+        None => Vec::new(),
+    };
     for id in &ids {
         tasks.push(link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?);
     }
-    let (done, others): (Vec<_>, Vec<_>) =
-        super::only_git_tasks(tasks).into_iter().partition(|(task, _)| task.state == "done");
-    if done.is_empty() && others.is_empty() {
+    let has_work = |task: &Task| task.checkpoint.is_some() || task.checkpoint_file.is_some();
+    let (wanted, others): (Vec<_>, Vec<_>) = super::only_git_tasks(tasks)
+        .into_iter()
+        .partition(|(task, _)| task.state == "done" || (failed && has_work(task)));
+    if wanted.is_empty() && others.is_empty() {
         let message = format!("found no task in the queue {queue} that was added with --git");
         return Err(Failure::new(
             Code::NotFound,
@@ -70,16 +99,21 @@ pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Re
             "`knhk-mesh task list` shows the queues",
         ));
     }
-    let (bar, mut all) = (read::progress_bar(done.len() as u64), Vec::new());
-    for (task, git) in &done {
-        match fetch(&repository, &link, &queue, task, git).await {
+    let (bar, mut all) = (read::progress_bar(wanted.len() as u64), Vec::new());
+    for (task, git) in &wanted {
+        match Box::pin(fetch(&repository, &link, &queue, task, git)).await {
             Ok(fetched) => all.push(fetched),
             Err(why) => bar.suspend(|| warn(&format!("{}: {why}; {}", task.id, why.help), json)),
         }
         bar.inc(1);
     }
+    let mut branches = Vec::from_iter(all.iter_mut().map(|one| (&one.local, &mut one.review)));
+    let is_complete = Box::pin(review::find_conflicts(&repository, &mut branches)).await;
     bar.finish_and_clear();
     print(&all, json)?;
+    if !is_complete {
+        warn("not all conflicts between the branches are listed; fetch fewer at a time", json);
+    }
     for Fetched { id, denied, .. } in &all {
         if let Some(denial) = denial(denied) {
             warn(&format!("warning: {id} may be incomplete; {denial}"), json);
@@ -87,13 +121,22 @@ pub(crate) async fn run(Fetch { queue, ids, push, at }: Fetch, json: bool) -> Re
     }
     if !others.is_empty() {
         let count = counted(others.len(), "task");
-        warn(&format!("not done, so without a branch: {count}; see `task list {queue}`"), json);
+        let hint = if others.iter().any(|(task, _)| has_work(task)) {
+            "; --failed fetches unfinished work"
+        } else {
+            ""
+        };
+        warn(
+            &format!("not done, so without a branch: {count}; see `task list {queue}`{hint}"),
+            json,
+        );
     }
-    if let Some(remote) = push.filter(|_| !all.is_empty()) {
-        push_branches(&remote, &all)?;
+    if let Some(remote) = push {
+        push_safe(&remote, &all, &allow_file, json)?;
     }
-    if all.len() < done.len() {
-        let message = format!("no branch for {} of {} results", done.len() - all.len(), done.len());
+    if all.len() < wanted.len() {
+        let message =
+            format!("no branch for {} of {} results", wanted.len() - all.len(), wanted.len());
         return Err(Failure::new(Code::Failed, &message, "the lines above say why"));
     }
     Ok(())
@@ -110,31 +153,64 @@ async fn fetch(
     let is_verified = result.start == git.base
         || dependencies::is_valid_start(repository, link, (queue, task), &git.base, &result).await;
     let start = if is_verified { &result.start } else { &git.base };
-    let size = repository.git(&NUMSTAT).arguments([&**start, &*result.commit]).size().await?;
-    let branch = branch(queue, &task.id);
-    let name = format!("refs/heads/{branch}");
-    let existing = repository.resolve(&name).await;
-    match &existing {
-        // The empty old value makes git refuse a branch that exists.
-        None => drop(repository.git(&["update-ref", &name, &result.commit, ""]).bytes().await?),
-        // The user may have added commits.
-        Some(tip) if repository.is_ancestor(&result.commit, tip).await => {}
-        // The user has rebased or amended it.
-        Some(_) if repository.was_at(&name, &result.commit).await => {}
-        Some(_) => {
-            let message = format!("the branch {branch} has other commits, and stays as it is");
-            let help = format!("rename it with `git branch -m {branch} NAME`, and fetch again");
-            return Err(Failure::new(Code::Conflict, &message, &help));
-        }
-    }
+    let size =
+        repository.git(&NUMSTAT).arguments([&**start, &*result.commit]).bounded().size().await?;
+    let (branch, unfinished) = (branch(queue, &task.id), task.state != "done");
+    let (tip, new) = repository.make_branch(&branch, &result.commit, unfinished).await?;
+    let local = Branch { name: branch.clone(), base: git.base.clone(), tip };
+    let review = Review::of(repository, &format!("{queue}/{}", task.id), &result, &local).await?;
     guards::note_fetched(task)?;
-    let (id, prompt) = (task.id.clone(), git.prompt.clone());
-    let (new, size_from_base) = (existing.is_none(), !is_verified);
-    let (commit, denied) = (result.commit, result.denied);
-    Ok(Fetched { id, branch, new, commit, size, size_from_base, prompt, denied })
+    let (id, prompt, size_from_base) = (task.id.clone(), git.prompt.clone(), !is_verified);
+    let (commit, denied, message) = (result.commit, result.denied, result.message);
+    Ok(Fetched {
+        id,
+        branch,
+        new,
+        commit,
+        size,
+        size_from_base,
+        prompt,
+        denied,
+        message,
+        unfinished,
+        review,
+        local,
+    })
 }
 
 impl Repository {
+    /// Returns the tip of the branch, and whether it is new. Only a branch that is still at
+    /// unfinished work, and is not checked out, moves on to later work.
+    async fn make_branch(
+        &self,
+        branch: &str,
+        commit: &Oid,
+        is_unfinished: bool,
+    ) -> Result<(Oid, bool), Failure> {
+        let (name, mark) =
+            (format!("refs/heads/{branch}"), format!("refs/knhk-mesh/unfinished/{branch}"));
+        match self.resolve(&name).await {
+            // The empty old value makes git refuse a branch that exists.
+            None => self.git(&["update-ref", "--create-reflog", &name, commit, ""]).run().await?,
+            // The user may have added commits.
+            Some(tip) if self.is_ancestor(commit, &tip).await => return Ok((tip, false)),
+            // The user has rebased or amended it.
+            Some(tip) if self.was_at(&name, commit).await => return Ok((tip, false)),
+            Some(tip) if self.resolve(&mark).await.as_ref() == Some(&tip) => {
+                self.git(&["branch", "--force", "--no-track", branch, commit]).run().await?;
+            }
+            Some(_) => {
+                let message = format!("the branch {branch} has other commits, and stays as it is");
+                let help = format!("rename it with `git branch -m {branch} NAME`, and fetch again");
+                return Err(Failure::new(Code::Conflict, &message, &help));
+            }
+        }
+        if is_unfinished {
+            self.git(&["update-ref", &mark, commit]).run().await?;
+        }
+        Ok((commit.clone(), true))
+    }
+
     /// Whether the reflog of the ref `name` has `commit`.
     async fn was_at(&self, name: &str, commit: &Oid) -> bool {
         let log = self.git(&["rev-list", "--walk-reflogs", name, "--"]).text().await;
@@ -142,24 +218,69 @@ impl Repository {
     }
 }
 
+/// Standard output has a line for each branch, and standard error what there is to know about it.
 fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
     if json {
         return stdout::print_line(&escaped_json(&json!(all).to_string()));
     }
     let row = |one: &Fetched| {
         let prompt = escaped(one.prompt.trim().lines().next().unwrap_or_default());
-        let note = if one.size_from_base { " from the base" } else { "" };
+        let from = if one.size_from_base { " from the base" } else { "" };
+        let state = if one.unfinished { ", unfinished" } else { "" };
         [
             one.branch.clone(),
-            format!("{}{note}", one.size),
+            format!("{}{from}{state}", one.size),
             table::keep_start(&prompt, MAX_PROMPT_CHARS),
         ]
     };
-    stdout::print(&aligned(&all.iter().map(row).collect::<Vec<_>>()))
+    for (line, one) in aligned(&all.iter().map(row).collect::<Vec<_>>()).lines().zip(all) {
+        stdout::print_line(line)?;
+        let words = Vec::from_iter(one.message.split_whitespace()).join(" ");
+        let words = (!words.is_empty()).then(|| format!("> {}", super::end_of(&words, MAX_WORDS)));
+        for note in words.into_iter().chain(one.review.lines(&one.local)) {
+            eprint(&format!("  {}\n", escaped(&note)));
+        }
+    }
+    Ok(())
+}
+
+/// Pushes the finished branches that add no secret, and fails if that leaves one out.
+fn push_safe(
+    remote: &str,
+    all: &[Fetched],
+    allowed: &[PathBuf],
+    json: bool,
+) -> Result<(), Failure> {
+    let (mut safe, mut held_back) = (Vec::new(), 0);
+    for one in all {
+        let secrets =
+            Vec::from_iter(one.review.secrets.iter().filter(|it| !review::is_allowed(it, allowed)));
+        if one.unfinished {
+            warn(&format!("{} is not pushed, because it is unfinished", one.branch), json);
+        } else if secrets.is_empty() {
+            safe.push(one);
+        } else {
+            held_back += 1;
+            warn(
+                &format!("{} is not pushed, because it adds {}", one.branch, listed(&secrets)),
+                json,
+            );
+        }
+    }
+    if !safe.is_empty() {
+        push_branches(remote, &safe)?;
+    }
+    if held_back == 0 {
+        return Ok(());
+    }
+    let message =
+        format!("{held_back} of {} branches may add a secret, and were not pushed", all.len());
+    let help = "remove the file from all commits of the branch, or name it with --allow-file PATH";
+    Err(Failure::new(Code::Failed, &message, help))
 }
 
 /// This is the user's own push: it has the terminal and the hooks, and is never forced.
-fn push_branches(remote: &str, all: &[Fetched]) -> Result<(), Failure> {
+fn push_branches(remote: &str, all: &[&Fetched]) -> Result<(), Failure> {
     let refspecs = all.iter().map(|one| format!("refs/heads/{0}:refs/heads/{0}", one.branch));
     let mut git = Command::new("git");
     git.args(["push", "--", remote]).args(refspecs).stdout(Stdio::from(std::io::stderr()));

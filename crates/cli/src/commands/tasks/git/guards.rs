@@ -53,7 +53,11 @@ async fn may_have_git_task(link: &Link, queue: &str) -> Result<bool, Failure> {
 /// The empty file which says that this user has fetched the result of `task`. The name of a long
 /// result has its hash.
 fn marker(task: &Task) -> Result<PathBuf, Failure> {
-    let result = json!([task.id, task.result, task.result_file]).to_string();
+    let result = match task.state == "done" {
+        true => json!([task.id, task.result, task.result_file]),
+        false => json!([task.id, task.checkpoint, task.checkpoint_file]),
+    }
+    .to_string();
     Ok(super::cache("fetched")?.join(&blake3::hash(result.as_bytes()).to_hex()[..32]))
 }
 

@@ -2,17 +2,27 @@
 //!
 //! ```text
 //!   task add --git ──> add.rs ──> base.rs: bundles in the mesh's files
-//!   work --worktree ─> base.rs, dependencies.rs ─> worktree.rs ─> result with a bundle
-//!   task fetch ──────> fetch.rs ─> mesh/QUEUE/ID
+//!   work --worktree ─> base.rs, dependencies.rs ─> worktree.rs, checkout.rs, replay.rs ─> result
+//!   task fetch ──────> fetch.rs, review.rs ─> mesh/QUEUE/ID ─> follow_up.rs
 //! ```
 
 pub(super) mod add;
 mod base;
+mod bounds;
+mod checkout;
+mod command;
 pub(super) mod dependencies;
 pub(super) mod fetch;
+pub(super) mod follow_up;
 pub(super) mod guards;
+mod include;
 mod private;
+mod remote;
+mod replay;
 pub(super) mod repository;
+mod review;
+mod settings;
+mod trees;
 pub(super) mod view;
 pub(super) mod worktree;
 
@@ -45,4 +55,12 @@ pub(super) async fn prompt(link: &Link, task: &GitTask) -> Result<Vec<u8>, Failu
 /// The git tasks among `tasks`.
 fn only_git_tasks(tasks: Vec<Task>) -> Vec<(Task, GitTask)> {
     tasks.into_iter().filter_map(|task| GitTask::of(&task).map(|git| (task, git))).collect()
+}
+
+/// The last `count` characters.
+pub(super) fn end_of(text: &str, count: usize) -> String {
+    match text.char_indices().rev().nth(count) {
+        Some((at, _)) => format!("...{}", &text[at..]),
+        None => text.into(),
+    }
 }

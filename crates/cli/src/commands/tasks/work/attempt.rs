@@ -15,8 +15,10 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::super::git::worktree;
 use super::client::Transcript;
 use super::logs::Logs;
+use super::unfinished::SAVE_TIMEOUT;
 use super::{LONG_POLL, Phase, Shared, Work};
 use crate::control::git_task::{self, GitTask};
 use crate::control::lease::Held;
@@ -67,6 +69,14 @@ pub(super) struct Attempt<'a> {
     pub(super) scratch: Cell<Option<Scratch>>,
     /// The tools for which its agent had no permission.
     pub(super) denied: RefCell<Vec<String>>,
+    /// The change in its worktree, until that is stored.
+    pub(super) work: Cell<Option<worktree::Work>>,
+    /// The end of the output of a check that has failed.
+    pub(super) check_output: Cell<String>,
+    /// Further variables for its commands.
+    variables: RefCell<Vec<(String, Option<String>)>>,
+    /// When the leader ends it. In a worktree, `limit` is earlier.
+    deadline: Instant,
 }
 
 /// Whether the node cannot store a result that another one could.
@@ -76,11 +86,32 @@ pub(super) fn is_out_of_space(why: &Failure) -> bool {
 
 impl<'a> Attempt<'a> {
     pub(super) fn new(shared: &'a Shared, worker: &'a Worker, task: &'a Task) -> Self {
-        let limit = Instant::now() + Duration::from_millis(task.limit_ms);
+        let time = Duration::from_millis(task.limit_ms);
+        let deadline = Instant::now() + time;
+        // The work has to be saved before the next attempt can begin.
+        let limit = deadline
+            - shared.repository.as_ref().map_or(Duration::ZERO, |_| SAVE_TIMEOUT.min(time / 10));
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
         let lease = worker.hold(&task.id, task.fence);
-        let (scratch, denied) = Default::default();
-        Attempt { shared, worker, task, limit, logs, lease, scratch, denied }
+        let (scratch, denied, work, check_output, variables) = Default::default();
+        Attempt {
+            shared,
+            worker,
+            task,
+            limit,
+            logs,
+            lease,
+            scratch,
+            denied,
+            work,
+            check_output,
+            variables,
+            deadline,
+        }
+    }
+
+    pub(super) fn set_variable(&self, name: &str, value: String) {
+        self.variables.borrow_mut().push((name.into(), Some(value)));
     }
 
     /// Fails if the worker is at fault. It has given the task back then.
@@ -96,6 +127,9 @@ impl<'a> Attempt<'a> {
             }
         };
         let line = working.await;
+        if !matches!(line, Ok(("done", _))) {
+            Box::pin(self.save("its result was not stored".into())).await;
+        }
         self.lease.abandon();
         if let Err(why) = &line {
             self.logs.append(Stream::Stderr, format!("knhk-mesh: given back: {why}\n").as_bytes());
@@ -213,6 +247,7 @@ impl<'a> Attempt<'a> {
                 () = stop_early.notified() => {}
             }
         };
+        self.logs.mark();
         let streaming = async {
             self.logs.stream().await;
             std::future::pending().await
@@ -244,6 +279,9 @@ impl<'a> Attempt<'a> {
             ("KNHK_OUTER_FENCE".into(), std::env::var("KNHK_FENCE").ok()),
             ("KNHK_WORKTREE".into(), worktree.map(|folder| folder.display().to_string())),
         ];
+        // A worker that runs inside a task must not pass these on.
+        environment.extend(["KNHK_FEEDBACK", "KNHK_QUESTION_FILE"].map(|name| (name.into(), None)));
+        environment.extend(self.variables.borrow().iter().cloned());
         if traceparent.is_some() {
             // An inherited `TRACESTATE` belongs to the worker's trace, not to the task's.
             environment.push(("TRACESTATE".into(), None));
@@ -343,19 +381,27 @@ impl<'a> Attempt<'a> {
             },
             Outcome::Failed(error) => error,
             Outcome::Declared(act) => {
-                let word = if act.action == TaskVerb::GiveUp { "failed" } else { "postponed" };
-                let error = act.error.clone().unwrap_or_default();
+                let word = match act.action {
+                    TaskVerb::GiveUp => "failed",
+                    TaskVerb::NeedsInput => "asks",
+                    _ => "postponed",
+                };
+                let error = act.error.clone().or(act.question.clone()).unwrap_or_default();
                 match self.end(*act).await {
                     Ok(()) => return Ok((word, Some(error))),
                     Err(why) if why.is_any(&[Code::Lost, Code::NotFound]) => {
                         return Ok(("refused", Some(why.message)));
                     }
                     Err(why) => {
-                        format!("{error}; --retry-exit and --fail-exit have no effect: {why}")
+                        format!(
+                            "{error}; the attempt fails, since the mesh refuses that end: {why}"
+                        )
                     }
                 }
             }
             Outcome::TimedOut => {
+                let _ = tokio::time::timeout_at(self.deadline, self.shared.until(Phase::Stopping))
+                    .await;
                 // The leaders have ended the attempt already, and take only the error.
                 let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;
                 return stopped("it reached its time limit");
@@ -438,7 +484,13 @@ impl<'a> Attempt<'a> {
             }
             None => escaped(&format!("{id} {outcome}{note}")),
             Some(why) => {
-                let why = why.lines().next().unwrap_or_default();
+                let mut lines = why.lines().map(str::trim).filter(|line| !line.is_empty());
+                let ends = Vec::from_iter(lines.next().into_iter().chain(lines.next_back()));
+                let why = ends.join(if ends.first().is_some_and(|it| it.ends_with("...")) {
+                    " "
+                } else {
+                    " ... "
+                });
                 let count = format!("attempt {attempts} of {max_attempts}");
                 escaped(&format!("{id} {outcome} in {count}: {why}{note}"))
             }

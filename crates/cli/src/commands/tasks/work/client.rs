@@ -19,7 +19,15 @@ const MAX_RETRIES: u64 = 3;
 /// The limit is near if less is left. This is longer than a client's pause between two requests.
 const NEAR_LIMIT: Duration = Duration::from_secs(120);
 /// Codex reports errors only as text. These are in lower case.
-const CODEX_LIMIT: [&str; 7] = [
+const CODEX_LIMIT: [&str; 15] = [
+    "spend cap",
+    "spend limit",
+    "credit limit",
+    "usage not included",
+    "upgrade to plus",
+    "insufficient_quota",
+    "status 402",
+    "status: 402",
     "usage limit",
     "rate limit",
     "quota exceeded",
@@ -28,14 +36,17 @@ const CODEX_LIMIT: [&str; 7] = [
     "status 429",
     "status: 429",
 ];
-const CODEX_LOGIN: [&str; 5] = [
+const CODEX_LOGIN: [&str; 7] = [
+    "status: 401",
+    "could not be refreshed",
     "status 401",
     "sign in again",
     "log in again",
     "refresh token",
     "missing environment variable",
 ];
-const CODEX_OUTAGE: [&str; 8] = [
+const CODEX_OUTAGE: [&str; 9] = [
+    "capacity unavailable",
     "status 5",
     "status: 5",
     "high demand",
@@ -162,8 +173,11 @@ impl Transcript {
 
     fn claude(&mut self, event: &Value, log: &mut Vec<String>) {
         let obstacle = match text(&event["error"]) {
-            "rate_limit" | "billing_error" => Some(Obstacle::Limit),
-            "authentication_failed" | "oauth_org_not_allowed" => Some(Obstacle::Login),
+            "rate_limit" | "billing_error" | "account_on_hold" => Some(Obstacle::Limit),
+            "authentication_failed"
+            | "oauth_org_not_allowed"
+            | "cloud_credential_error"
+            | "verification_required" => Some(Obstacle::Login),
             "server_error" | "overloaded" => Some(Obstacle::Outage),
             _ => None,
         };
@@ -203,11 +217,19 @@ impl Transcript {
     }
 
     fn claude_result(&mut self, event: &Value, log: &mut Vec<String>) {
-        let count = |name: &str| event["usage"][name].as_u64().unwrap_or(0);
-        let cached = count("cache_read_input_tokens");
-        let new = count("input_tokens").saturating_add(count("cache_creation_input_tokens"));
+        // `usage` has only the last turn of the main agent, and `modelUsage` the totals.
+        let models = event["modelUsage"].as_object().filter(|models| !models.is_empty());
+        let count = |of_turn: &str, total: &str| match models {
+            Some(models) => {
+                models.values().filter_map(|it| it[total].as_u64()).fold(0, u64::saturating_add)
+            }
+            None => event["usage"][of_turn].as_u64().unwrap_or(0),
+        };
+        let cached = count("cache_read_input_tokens", "cacheReadInputTokens");
+        let new = count("input_tokens", "inputTokens")
+            .saturating_add(count("cache_creation_input_tokens", "cacheCreationInputTokens"));
         let input = new.saturating_add(cached);
-        self.count(Tokens { input, cached, output: count("output_tokens") }, log);
+        self.count(Tokens { input, cached, output: count("output_tokens", "outputTokens") }, log);
         for denial in items(&event["permission_denials"]) {
             self.deny(text(&denial["tool_name"]), log);
         }
@@ -336,6 +358,32 @@ mod tests {
         assert!(transcript.check_available().is_ok() && transcript.error.is_some());
         let (transcript, _) = read(Client::Codex, &[failed("You’ve hit your usage limit.")]);
         assert!(transcript.check_available().unwrap_err().message.contains("usage limit"));
+    }
+
+    #[test]
+    fn caps_and_holds_of_an_account_are_not_the_fault_of_the_task() {
+        for cause in [
+            "You hit your spend cap set by the owner of your workspace.",
+            "Flex capacity unavailable.",
+        ] {
+            let failed = json!({ "type": "turn.failed", "error": { "message": cause } });
+            assert!(read(Client::Codex, &[failed]).0.check_available().is_err(), "{cause}");
+        }
+        for error in ["account_on_hold", "cloud_credential_error", "verification_required"] {
+            let failed = json!({ "type": "assistant", "error": error });
+            assert!(read(Client::Claude, &[failed]).0.check_available().is_err(), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_tokens_of_all_models_count() {
+        let used = json!({ "inputTokens": 5, "cacheReadInputTokens": 2, "outputTokens": 3 });
+        let result =
+            json!({ "type": "result", "usage": {}, "modelUsage": { "a": used, "b": used } });
+        assert_eq!(
+            read(Client::Claude, &[result]).0.tokens,
+            Some(Tokens { input: 14, cached: 4, output: 6 })
+        );
     }
 
     #[test]

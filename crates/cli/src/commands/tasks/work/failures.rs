@@ -9,6 +9,8 @@ const SUSPECT_COUNT: usize = 3;
 #[derive(Default)]
 pub(super) struct Failures {
     pub(super) check_has_passed: Cell<bool>,
+    /// Whether the worktree is known not to be the cause of failures of the check.
+    pub(super) is_worktree_ready: Cell<bool>,
     /// The agent was denied a tool, and changed nothing.
     pub(super) denial: Streak,
     /// The tasks at which the model has failed once while it answered another prompt.

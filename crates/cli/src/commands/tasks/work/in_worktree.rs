@@ -3,14 +3,16 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use knhk_mesh_gateway::operations::DetachAgent;
+use knhk_mesh_gateway::operations::{DetachAgent, GetStatus};
+use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 
 use super::super::git::repository::Repository;
 use super::super::git::worktree::Worktree;
-use super::super::git::{self, dependencies};
+use super::super::git::{self, dependencies, end_of};
 use super::super::table::keep_start;
 use super::attempt::{Attempt, Outcome};
 use super::client::Transcript;
+use super::ports::Ports;
 use crate::control::git_task::GitTask;
 use crate::control::link::Link;
 use crate::control::sessions;
@@ -23,14 +25,11 @@ const MAX_MESSAGE: usize = 10_000;
 /// The same for the error of an attempt.
 const MAX_ERROR_WORDS: usize = 200;
 const MAX_SUBJECT: usize = 72;
-
-/// The last `count` characters.
-fn end_of(text: &str, count: usize) -> String {
-    match text.char_indices().rev().nth(count) {
-        Some((at, _)) => format!("...{}", &text[at..]),
-        None => text.into(),
-    }
-}
+const MAX_QUESTION: usize = 4_096;
+/// The file in the worktree with which a command asks. A sandboxed agent can write nowhere else.
+const QUESTION_FILE: &str = "MESH_QUESTION.md";
+const RESUMED: &str = "The files here have the work of an earlier attempt at this task. See it with `git status` and `git log`, go on from it, and do not make the same edit again.";
+const HOW_TO_ASK: &str = "If you cannot go on without a decision of a person, write only your question into the file MESH_QUESTION.md at the root of the project, and end your turn. You will be started again with the answer, and with the files as you left them.";
 
 impl Attempt<'_> {
     pub(super) async fn execute_in_worktree(
@@ -45,24 +44,64 @@ impl Attempt<'_> {
                 false => "it has no commit for a worktree: add it with `task add --git`".into(),
             }));
         };
-        let scratch = repository.scratch()?;
-        let link = &self.shared.link;
+        let (scratch, ports, link) = (repository.scratch()?, Ports::reserve(), &self.shared.link);
+        if let Some(Ports { range, .. }) = &ports {
+            self.set_variable("KNHK_PORT", range.start.to_string());
+            self.set_variable(
+                "KNHK_PORTS",
+                Vec::from_iter(range.clone().map(|it| it.to_string())).join(" "),
+            );
+        }
         let preparing = async {
             let which = (self.worker.queue.as_str(), self.task);
             let obtain = async || {
+                self.check_dependencies().await?;
                 let earlier = dependencies::obtain(repository, link, which, &task.base).await?;
-                Ok((git::prompt(link, &task).await?, earlier))
+                Ok((
+                    git::prompt(link, &task).await?,
+                    earlier,
+                    self.unfinished(repository, &task).await?,
+                ))
             };
-            let (prompt, earlier) = self.shared.retry(obtain).await?;
-            Ok((prompt, Worktree::add(repository, &scratch, &task.base, &earlier).await?))
+            let (prompt, earlier, unfinished) = self.shared.retry(obtain).await?;
+            let feedback = self.feedback(unfinished.as_ref());
+            let resumed = unfinished.as_ref().filter(|_| self.shared.work.options.resumes());
+            Ok((
+                prompt,
+                feedback,
+                Worktree::add(repository, &scratch, &task.base, &earlier, resumed).await?,
+            ))
         };
         let outcome = match self.git_step(preparing).await {
-            Ok((prompt, tree)) => self.work_in(slot, &tree, prompt).await,
+            Ok((prompt, feedback, tree)) => {
+                Box::pin(self.work_in(slot, tree, (prompt, feedback), task.may_ask)).await
+            }
             Err(outcome) => outcome,
         };
+        self.save_unless_done(&outcome).await;
         detach_agents(link, &scratch.folder).await;
         self.scratch.set(Some(scratch));
         outcome
+    }
+
+    /// With `--author`, the code of the dependencies has to be from those nodes too.
+    async fn check_dependencies(&self) -> Result<(), Failure> {
+        let (Some(authors), link) = (&self.shared.authors, &self.shared.link) else {
+            return Ok(());
+        };
+        let authors = Vec::from_iter(authors.split(','));
+        for earlier in
+            dependencies::check_authors(link, (&self.worker.queue, self.task), &authors).await?
+        {
+            let worker = earlier.result_signed_by.unwrap_or_default();
+            if !authors.contains(&&*worker)
+                && worker != link.call(GetStatus::new()).await?.status.node.to_string()
+            {
+                let (id, name) = (&self.task.id, earlier.holder.unwrap_or_default());
+                self.note(&format!("warning: {id} starts from the result of {}, which {name} has made, whom --author does not name", earlier.id)).await;
+            }
+        }
+        Ok(())
     }
 
     /// Runs a git operation unless the attempt is stopped. On failure, it returns `Err(Ok(_))`
@@ -95,53 +134,121 @@ impl Attempt<'_> {
     async fn work_in(
         &self,
         slot: &mut Slot,
-        tree: &Worktree<'_>,
-        prompt: Vec<u8>,
+        mut tree: Worktree<'_>,
+        (mut prompt, mut feedback): (Vec<u8>, String),
+        may_ask: bool,
     ) -> Result<Outcome, Failure> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
-        let transcript = |client| RefCell::new(Transcript::new(client, self.limit.into_std()));
-        let transcript = self.shared.work.options.client().map(transcript);
-        let outcome =
-            self.run_command(slot, prompt, Some(tree.folder), transcript.as_ref()).await?;
-        let transcript = transcript.map(RefCell::into_inner);
-        let outcome = match &transcript {
-            Some(transcript) => {
-                self.denied.replace(transcript.denied.clone());
-                self.attribute_failure(slot, tree.folder, transcript, outcome).await?
+        for note in &tree.notes {
+            self.logs.append(Stream::Stderr, format!("knhk-mesh: {note}\n").as_bytes());
+        }
+        match self.set_up(slot, &mut tree).await? {
+            None => {}
+            // The earlier attempt may have broken the setup, and only the command can mend that.
+            Some(Outcome::Failed(error)) if tree.is_resumed => {
+                feedback += &format!("\n\nNow {error}")
             }
-            None => outcome,
+            Some(outcome) => return Ok(outcome),
+        }
+        let may_ask = may_ask && tree.reserve(QUESTION_FILE);
+        if may_ask {
+            self.set_variable(
+                "KNHK_QUESTION_FILE",
+                tree.folder.join(QUESTION_FILE).display().to_string(),
+            );
+        }
+        if self.shared.work.options.client().is_some() {
+            let parts = [
+                (tree.is_resumed, RESUMED),
+                (!feedback.is_empty(), &feedback),
+                (may_ask, HOW_TO_ASK),
+            ];
+            prompt.extend(
+                parts.iter().filter(|it| it.0).flat_map(|it| ["\n\n", it.1]).flat_map(str::bytes),
+            );
+        } else if !feedback.is_empty() {
+            self.set_variable("KNHK_FEEDBACK", feedback);
+        }
+        let (ended, transcript) = self.run_agent(slot, tree.folder, prompt).await;
+        let (words, tokens, denied) = match (transcript, &ended) {
+            (Some(Transcript { last_words, tokens, denied, .. }), _) => {
+                (last_words, tokens, denied)
+            }
+            (None, Ok(Outcome::Done(output))) => {
+                (String::from_utf8_lossy(output).trim_end().into(), None, Vec::new())
+            }
+            (None, _) => Default::default(),
         };
-        let Outcome::Done(output) = outcome else { return Ok(outcome) };
-        let (words, tokens, denied) = match transcript {
-            Some(Transcript { last_words, tokens, denied, .. }) => (last_words, tokens, denied),
-            None => (String::from_utf8_lossy(&output).trim_end().into(), None, Vec::new()),
+        let message = self.commit_message(&text);
+        let captured = tokio::select! {
+            captured = Box::pin(tree.capture(&message)) => captured,
+            () = self.until_overdue() => Err(Failure::new(Local::Git, &"git took too long", "raise --limit")),
         };
-        let committing = async {
-            let Some(commit) = tree.commit(&self.commit_message(&text)).await? else {
-                return Ok(None);
+        let (mut work, flaw) = captured.unwrap_or_else(|why| (None, Some(why)));
+        if let Some(work) = &mut work {
+            let denial = if denied.is_empty() {
+                String::new()
+            } else {
+                format!("\n\nThe agent was denied: {}", denied.join(", "))
             };
-            let message = match denied.is_empty() {
-                true => words.clone(),
-                false => format!("{words}\n\nThe agent was denied: {}", denied.join(", ")),
-            };
-            tree.result(commit, end_of(&message, MAX_MESSAGE), tokens, &denied).await.map(Some)
-        };
+            (work.header.message, work.header.tokens) =
+                (end_of(&(words.clone() + &denial), MAX_MESSAGE), tokens);
+            work.header.denied.clone_from(&denied);
+        }
+        let result = work.as_ref().and_then(|work| work.encode());
+        self.work.set(work);
+        if !matches!(ended, Ok(Outcome::Done(_))) {
+            if let Some(why) = flaw {
+                self.note(&format!("warning: not all work on {} is kept: {why}", self.task.id))
+                    .await;
+            }
+            return ended;
+        }
+        if let Some(why) = flaw {
+            return self.git_step(async { Err(why) }).await.unwrap_or_else(|outcome| outcome);
+        }
+        if let Some(question) =
+            tree.read(QUESTION_FILE).filter(|it| may_ask && !it.trim().is_empty())
+        {
+            let (mut act, question) =
+                (TaskAct::new(TaskVerb::NeedsInput, self.task.fence), question.trim());
+            act.question = Some(question[..question.floor_char_boundary(MAX_QUESTION)].into());
+            return Ok(Outcome::Declared(Box::new(act)));
+        }
         let denials = &self.shared.failures.denial;
-        match self.git_step(committing).await {
-            Ok(Some(result)) => {
+        match result {
+            Some(result) => {
                 denials.has_passed.set(true);
                 // What the check builds is no part of the result.
-                self.check(slot, result, Some(tree)).await
+                self.check(slot, result, Some(&tree)).await
             }
-            Ok(None) if !denied.is_empty() && denials.fail(self.task.number) => {
+            None if !denied.is_empty() && denials.fail(self.task.number) => {
                 let message = format!("at each task so far, {}", no_change("", &denied));
                 let help = "allow the tools in the arguments after --, and start the worker again";
                 Err(Failure::new(Code::Usage, &message, help))
             }
-            Ok(None) => Ok(Outcome::Failed(no_change(&words, &denied))),
-            Err(outcome) => outcome,
+            None => Ok(Outcome::Failed(no_change(&words, &denied))),
+        }
+    }
+
+    /// Runs the command. With `--agent`, it also returns what the client has reported.
+    async fn run_agent(
+        &self,
+        slot: &mut Slot,
+        folder: &Path,
+        prompt: Vec<u8>,
+    ) -> (Result<Outcome, Failure>, Option<Transcript>) {
+        let transcript = |client| RefCell::new(Transcript::new(client, self.limit.into_std()));
+        let transcript = self.shared.work.options.client().map(transcript);
+        let ended = self.run_command(slot, prompt, Some(folder), transcript.as_ref()).await;
+        match (ended, transcript.map(RefCell::into_inner)) {
+            (Ok(outcome), Some(transcript)) => {
+                self.denied.replace(transcript.denied.clone());
+                (self.attribute_failure(slot, folder, &transcript, outcome).await, Some(transcript))
+            }
+            other => other,
         }
     }
 

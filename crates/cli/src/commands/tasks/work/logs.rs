@@ -37,6 +37,8 @@ struct Tail {
     offset: u64,
     /// The position up to which the node has the stream.
     sent: u64,
+    /// The position at which the output of the last command begins.
+    mark: u64,
 }
 
 impl<'a> Logs<'a> {
@@ -111,6 +113,14 @@ impl<'a> Logs<'a> {
         })
     }
 
+    /// Notes that a command begins, so that no earlier output is taken for its error.
+    pub(super) fn mark(&self) {
+        for tail in [&self.stdout, &self.stderr] {
+            let mut tail = tail.borrow_mut();
+            tail.mark = tail.offset + tail.bytes.len() as u64;
+        }
+    }
+
     /// `cause`, and the end of standard error, or of standard output if that is empty.
     pub(super) fn error(&self, cause: &str) -> String {
         let ends = [&self.stderr, &self.stdout].map(|tail| tail.borrow().last_text());
@@ -132,10 +142,14 @@ impl Tail {
     }
 
     fn last_text(&self) -> String {
-        let bytes = self.bytes.trim_ascii();
+        let bytes = self.bytes[self.mark.saturating_sub(self.offset) as usize..].trim_ascii();
         // Bytes that are not UTF-8 grow, so the text is cut again.
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(ERROR_BYTES + 3)..]);
         let start = text.len().saturating_sub(ERROR_BYTES);
-        (start..text.len()).find_map(|at| text.get(at..)).unwrap_or_default().into()
+        let end = &text[text.ceil_char_boundary(start)..];
+        match end.split_once('\n').filter(|_| start > 0) {
+            Some((_, whole_lines)) => format!("...\n{whole_lines}"),
+            None => end.into(),
+        }
     }
 }

@@ -8,8 +8,10 @@ mod client;
 mod failures;
 mod in_worktree;
 mod logs;
+mod ports;
 mod probe;
 mod stderr;
+mod unfinished;
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -111,7 +113,9 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
         eprint(&warning);
     }
-    work.options.check.as_deref().map_or(Ok(()), check::parse)?;
+    for (option, script) in [("--check", &work.options.check), ("--setup", &work.options.setup)] {
+        script.as_deref().map_or(Ok(()), |script| check::parse(option, script))?;
+    }
     work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
     // Not an error: the program may be installed before the first task comes.
@@ -229,6 +233,16 @@ impl Shared {
         if !self.json {
             self.stderr.write(format!("{}\n", escaped(line)).as_bytes()).await;
         }
+    }
+
+    /// Prints a warning on standard error, also in JSON.
+    async fn warn(&self, text: &str) {
+        let line = if self.json {
+            escaped_json(&json!({ "warning": text }).to_string())
+        } else {
+            escaped(text)
+        };
+        self.stderr.write(format!("{line}\n").as_bytes()).await;
     }
 
     /// Repeats a request until the node and the leaders answer it.
@@ -353,7 +367,11 @@ impl Shared {
                 }
                 // With --until-empty, somebody waits for the end, which might never come.
                 Err(why) if *until_empty => return Err(why),
-                Err(why) if attempt::is_out_of_space(&why) || why.is(Local::AgentRefused) => {
+                Err(why)
+                    if attempt::is_out_of_space(&why)
+                        || why.is(Local::AgentRefused)
+                        || why.is(Local::UnreadyWorktree) =>
+                {
                     self.pause(backoff.next_delay(), &why).await;
                 }
                 Err(why) if why.is(Local::MissingCommit) || why.is(Local::NeedsWorktree) => {
