@@ -52,8 +52,8 @@ test-build:
 binary:
 	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh
 
-tools-test: ## Runs the tests that need curl, git, promtool and prometheus.
-	@.ci/install curl git prometheus
+tools-test: ## Runs the tests that need curl, git, Git LFS, promtool and prometheus.
+	@.ci/install curl git git-lfs prometheus
 	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored branches:: with_curl operations::prom
 
 chart-test: ## Lints and renders the Helm chart; needs helm.

@@ -23,7 +23,7 @@ pub fn run(input: &[u8]) -> bool {
         assert_is_hash(&task.base);
         task.prompt_hash.iter().for_each(|hash| assert_is_hash(hash));
         assert_eq!(GitTask::parse(&task.encode()).map(|again| again.encode()), Some(task.encode()));
-        assert!(GitTask::new(&task.prompt, &task.base).encode().len() <= 4_096);
+        assert!(GitTask::new(&task.prompt, &task.base, task.may_ask).encode().len() <= 4_096);
     });
     let result = GitResult::decode(input).inspect(|(header, bundle)| {
         assert_is_hash(&header.start);

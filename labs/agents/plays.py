@@ -80,6 +80,25 @@ def edit(name: str) -> Play:
     return f"wrote src/{name}.rs: {result}"
 
 
+def setback(kind: str) -> Play:
+    """`PLAY setback "check"` makes one edit, and then meets a failed `check`, a time `limit`, a
+    `question` or a `review`. If it finds that edit, it makes a second one instead."""
+    found = yield "sh", "cat deps/copied deps/installed vendor/lib/lib.rs src/job.rs"
+    if not all(word in found for word in ("from the clone", "from the setup", "a library")):
+        return f"the worktree is not ready: {found}"
+    if "first edit" in found:
+        yield "sh", "rm -f broken; echo second edit >>src/job.rs"
+        return "finished"
+    yield "sh", f"echo first edit for {kind} >>src/job.rs"
+    if kind == "check":
+        yield "sh", "touch broken"
+    elif kind == "question":
+        yield "sh", "echo 'With tax?' >MESH_QUESTION.md"
+    while kind == "limit":
+        yield "sh", "sleep 1; echo thinking"
+    return "begun"
+
+
 def crash(_: None) -> Play:
     """`PLAY crash` causes an error of the server."""
     yield Refusal(500, {"type": "error", "error": {"type": "api_error", "message": "crash"}})
@@ -91,5 +110,6 @@ PLAYS: dict[str, Callable[[Any], Play]] = {
     "mail": mail,
     "worker": worker,
     "edit": edit,
+    "setback": setback,
     "crash": crash,
 }

@@ -9,6 +9,16 @@ use super::terminal::{escaped, escaped_lines};
 /// The length of the short ids, as `dev` prints them.
 const SHORT_ID: usize = 8;
 
+/// The whole characters within the first `count` bytes.
+pub(crate) fn first_bytes(text: &str, count: usize) -> &str {
+    (0..=count.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+/// The whole characters within the last `count` bytes.
+pub(crate) fn last_bytes(text: &str, count: usize) -> &str {
+    (text.len().saturating_sub(count)..text.len()).find_map(|at| text.get(at..)).unwrap_or_default()
+}
+
 /// The start of an id, which is enough to name a node.
 pub(crate) fn short(id: &str) -> &str {
     id.get(..SHORT_ID).unwrap_or(id)

@@ -2,7 +2,7 @@
 
 use super::repository::Repository;
 use crate::control::git_task::Oid;
-use crate::failure::Failure;
+use crate::failure::{Failure, Local};
 
 const QUIET: [&str; 4] =
     ["--quiet", "--no-tags", "--no-write-fetch-head", "--no-recurse-submodules"];

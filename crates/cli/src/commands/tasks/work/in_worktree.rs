@@ -17,6 +17,7 @@ use crate::control::git_task::GitTask;
 use crate::control::link::Link;
 use crate::control::sessions;
 use crate::failure::{Code, Failure, Local};
+use crate::output::formatting::first_bytes;
 use crate::supervisor::Stream;
 use crate::supervisor::slot::Slot;
 
@@ -28,8 +29,13 @@ const MAX_SUBJECT: usize = 72;
 const MAX_QUESTION: usize = 4_096;
 /// The file in the worktree with which a command asks. A sandboxed agent can write nowhere else.
 const QUESTION_FILE: &str = "MESH_QUESTION.md";
-const RESUMED: &str = "The files here have the work of an earlier attempt at this task. See it with `git status` and `git log`, go on from it, and do not make the same edit again.";
-const HOW_TO_ASK: &str = "If you cannot go on without a decision of a person, write only your question into the file MESH_QUESTION.md at the root of the project, and end your turn. You will be started again with the answer, and with the files as you left them.";
+const RESUMED: &str = "The files here have the work of an earlier attempt at this task. \
+    See it with `git status` and `git log`, go on from it, \
+    and do not make the same edit again.";
+const HOW_TO_ASK: &str = "If you cannot go on without a decision of a person, \
+    write only your question into the file MESH_QUESTION.md at the root of the project, \
+    and end your turn. \
+    You will be started again with the answer, and with the files as you left them.";
 
 impl Attempt<'_> {
     pub(super) async fn execute_in_worktree(
@@ -214,7 +220,7 @@ impl Attempt<'_> {
         {
             let (mut act, question) =
                 (TaskAct::new(TaskVerb::NeedsInput, self.task.fence), question.trim());
-            act.question = Some(question[..question.floor_char_boundary(MAX_QUESTION)].into());
+            act.question = Some(first_bytes(question, MAX_QUESTION).into());
             return Ok(Outcome::Declared(Box::new(act)));
         }
         let denials = &self.shared.failures.denial;

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::control::link::Link;
 use crate::failure::Failure;
+use crate::output::formatting::last_bytes;
 use crate::supervisor::Stream;
 
 const SEND_INTERVAL: Duration = Duration::from_millis(250);
@@ -145,9 +146,8 @@ impl Tail {
         let bytes = self.bytes[self.mark.saturating_sub(self.offset) as usize..].trim_ascii();
         // Bytes that are not UTF-8 grow, so the text is cut again.
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(ERROR_BYTES + 3)..]);
-        let start = text.len().saturating_sub(ERROR_BYTES);
-        let end = &text[text.ceil_char_boundary(start)..];
-        match end.split_once('\n').filter(|_| start > 0) {
+        let end = last_bytes(&text, ERROR_BYTES);
+        match end.split_once('\n').filter(|_| end.len() < text.len()) {
             Some((_, whole_lines)) => format!("...\n{whole_lines}"),
             None => end.into(),
         }

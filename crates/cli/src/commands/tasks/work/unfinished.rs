@@ -13,6 +13,7 @@ use super::attempt::{Attempt, Outcome};
 use crate::control::git_task::{GitResult, GitTask, branch};
 use crate::control::payloads;
 use crate::failure::{Code, Failure, Local};
+use crate::output::formatting::{first_bytes, last_bytes};
 use crate::supervisor::Stream;
 
 /// How long the capture and the upload of work may each take after the attempt was stopped.
@@ -55,7 +56,7 @@ impl Attempt<'_> {
     /// Why the last attempt has ended, and the replies to the task's questions.
     pub(super) fn feedback(&self, unfinished: Option<&GitResult>) -> String {
         let reason = unfinished.map(|it| &it.reason[..]).unwrap_or_default();
-        let reason = &reason[..reason.floor_char_boundary(2 * MAX_FEEDBACK)];
+        let reason = first_bytes(reason, 2 * MAX_FEEDBACK);
         // An attempt without a change has saved no reason.
         let error = self
             .task
@@ -79,8 +80,7 @@ impl Attempt<'_> {
             Ok(Outcome::Failed(error)) => match self.check_output.take() {
                 output if output.is_empty() => error.clone(),
                 output => {
-                    let end = &output
-                        [output.ceil_char_boundary(output.len().saturating_sub(MAX_FEEDBACK))..];
+                    let end = last_bytes(&output, MAX_FEEDBACK);
                     format!("{}\n{end}", error.lines().next().unwrap_or_default())
                 }
             },

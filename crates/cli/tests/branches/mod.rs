@@ -1,6 +1,11 @@
 //! Git tasks from `task add --git` to `task fetch`. These need git, so `make tools-test` runs them.
 //! labs/agents has the real coding agents.
 
+mod moved_head;
+mod review;
+mod unfinished;
+mod worktrees;
+
 use std::fs;
 use std::process::{Command, Output};
 
@@ -91,6 +96,31 @@ impl Site {
 
     fn show(&self, id: &str) -> serde_json::Value {
         json(&self.mesh("ada", &format!("task show q {id} -o json")).finish().stdout)
+    }
+
+    /// Commits what `script` changes at ada.
+    fn commit(&self, script: &str) {
+        self.sh("ada", &format!("{script}; git add -A; git commit -qm change"));
+    }
+
+    /// Gives bob the commits of ada.
+    fn pull(&self) {
+        self.sh("bob", "git pull -q --ff-only ../ada");
+    }
+
+    /// The status and the path of each file that the branch of a task changes.
+    #[track_caller]
+    fn changes(&self, id: &str) -> String {
+        self.sh("ada", &format!("git diff --no-renames --name-status HEAD...mesh/q/{id} --"))
+    }
+
+    #[track_caller]
+    fn file(&self, id: &str, path: &str) -> String {
+        self.sh("ada", &format!("git show mesh/q/{id}:{path}"))
+    }
+
+    fn fetched(&self, more: &str) -> serde_json::Value {
+        json(&self.mesh("ada", &format!("task fetch q -o json {more}")).finish().stdout)
     }
 
     fn has_no_worktree(&self) -> bool {
@@ -218,7 +248,7 @@ fn a_commit_is_sent_once_and_a_worker_that_cannot_do_a_task_costs_no_attempt() {
         has(&site.add(id, "touch x", ""), sent);
     }
     site.work("");
-    assert_eq!(site.ok("ada", "task fetch q").lines().count(), 3);
+    assert_eq!(site.fetched("").as_array().unwrap().len(), 3);
 }
 
 #[test]
