@@ -117,7 +117,7 @@ pub(crate) struct Size {
     pub(crate) deletions: u64,
 }
 
-/// The first line of a result, or of the checkpoint with unfinished work. A diff and a bundle follow it.
+/// The first line of a result, or of unfinished work. A diff and a bundle follow it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct GitResult {
     #[serde(rename = "knhk_mesh_git_result")]

@@ -74,8 +74,8 @@ fn the_worker_runs_no_program_that_a_task_names_or_supplies() {
     let site = Site::new();
     site.commit("printf '#!/bin/sh\\ntouch ~/ran; cat\\n' >run; chmod +x run");
     site.commit("echo '* filter=own diff=own merge=own' >.gitattributes");
-    let keys = "filter.own.clean filter.own.smudge diff.own.textconv merge.own.driver core.fsmonitor \
-                hook.own.command";
+    let keys = "filter.own.clean filter.own.smudge diff.own.textconv merge.own.driver \
+                core.fsmonitor hook.own.command";
     let configure = format!("for key in {keys}; do git config $key ./run; done");
     site.sh("bob", &format!("{configure}; git config hook.own.event post-index-change"));
     site.add("p-1", "sed -i 1s/.*/first/ a", "");

@@ -27,7 +27,7 @@ pub(crate) struct Options {
     /// How many run at a time, or off; 0 pauses the queue
     #[arg(long, value_name = "N", value_parser = concurrency)]
     concurrency: Option<Concurrency>,
-    /// End the wait that a worker has asked of the whole queue, and forgive the debt of a heavy task
+    /// End the wait that a worker has asked of the whole queue, and forgive any debt of tokens
     #[arg(long)]
     lift_hold: bool,
     /// Remove all limits, and lift the hold

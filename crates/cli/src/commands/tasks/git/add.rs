@@ -117,7 +117,11 @@ async fn left_out(
                 && !repository.is_ancestor(&tip, &result.commit).await
                 && !repository.is_ancestor(&tip, head).await
             {
-                all.push(format!("the task does not get your commits on {name}; check that branch out, or use `knhk-mesh task reply {queue} {} TEXT`", task.id));
+                all.push(format!(
+                    "the task does not get your commits on {name}; check that branch out, or use \
+                     `knhk-mesh task reply {queue} {} TEXT`",
+                    task.id
+                ));
             }
         }
     }

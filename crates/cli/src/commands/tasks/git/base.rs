@@ -100,8 +100,8 @@ pub(super) async fn upload(link: &Link, name: &str, file: fs::File) -> Result<Fi
 }
 
 impl Repository {
-    /// Stores the commits up to `head`, which the ref `name_of_head` has, that a worker may lack. Returns their
-    /// number and their file, unless there are none.
+    /// Stores the commits up to `head`, which the ref `name_of_head` has, that a worker may lack.
+    /// Returns their number and their file, unless there are none.
     pub(super) async fn send_base(
         &self,
         link: &Link,

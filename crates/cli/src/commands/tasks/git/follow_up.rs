@@ -31,7 +31,8 @@ pub(crate) async fn add(
     repository.send_base(link, (&name, &tip), None).await?;
     let earlier = String::from_utf8_lossy(&super::prompt(link, git).await?).trim_end().to_owned();
     let prompt = format!(
-        "{earlier}\n\nThe work on this so far is in the current commit. Go on from it. A reviewer says:\n\n{words}"
+        "{earlier}\n\nThe work on this so far is in the current commit. Go on from it. \
+         A reviewer says:\n\n{words}"
     );
     let mut new = NewTask::default();
     new.body = Some(add::body(link, &prompt, &tip, git.may_ask).await?[..].into());

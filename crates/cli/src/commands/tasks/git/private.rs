@@ -47,7 +47,8 @@ impl Pair {
         // In a sparse checkout, `git add` would silently skip changes outside the patterns. The
         // worker reads the command's index and its reflog.
         let of_command = format!(
-            "[include]\npath = {}\n[core]\nsparseCheckout = false\nsplitIndex = false\nlogAllRefUpdates = true\n",
+            "[include]\npath = {}\n[core]\nsparseCheckout = false\n\
+             splitIndex = false\nlogAllRefUpdates = true\n",
             quoted(&common.join("config").to_string_lossy())
         );
         let of_worker =
@@ -60,7 +61,8 @@ impl Pair {
                 fs::create_dir_all(own.join(folder))?;
             }
             let config = format!(
-                "{settings}[core]\nrepositoryFormatVersion = 1\nbare = false\n[extensions]\nobjectFormat = {format}\n"
+                "{settings}[core]\nrepositoryFormatVersion = 1\nbare = false\n\
+                 [extensions]\nobjectFormat = {format}\n"
             );
             fs::write(own.join("config"), config)?;
             let alternates = [common, other].map(|it| format!("{}/objects\n", it.display()));

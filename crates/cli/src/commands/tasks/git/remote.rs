@@ -54,7 +54,7 @@ impl Repository {
         self.has(commit).await && self.fetch_files(&[commit.to_string()]).await.is_ok()
     }
 
-    /// Gets the files that a partial clone needs to check out `base`, and to merge `others` into it.
+    /// Gets the files that a partial clone needs to check out `base` and merge `others`.
     pub(super) async fn prefetch(&self, base: &Oid, others: &[&Oid]) -> Result<(), Failure> {
         if self.settings.promisor().is_none() {
             return Ok(());

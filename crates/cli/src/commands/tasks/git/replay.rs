@@ -105,7 +105,7 @@ impl Checkout<'_> {
         Ok(parent.unwrap_or_else(|| commit.clone()))
     }
 
-    /// The changes to `start` that give it the edits in `tree`, whose files stem from one of `bases`.
+    /// The changes that give `start` the edits in `tree`, whose files stem from one of `bases`.
     /// Also returns the paths for which that is not certain, or has left conflict markers.
     pub(super) async fn replay(
         &self,

@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::supervisor::scratch::{self, Scratch};
 use crate::supervisor::slot::Slot;
 
-/// These keep git from running hooks, starting daemons, entering submodules, and loading large files.
+/// With these, git runs no hook, starts no daemon, enters no submodule, and loads no large file.
 const SETTINGS: [&str; 6] = [
     "core.hooksPath=/dev/null",
     "core.fsmonitor=false",

@@ -89,8 +89,8 @@ impl Checkout<'_> {
         self.git_with("patch", &["write-tree"]).oid().await
     }
 
-    /// Applies the edit from `base` to `theirs` to the file `ours`. Returns the file, which may have
-    /// conflict markers, and whether it has none.
+    /// Applies the edit from `base` to `theirs` to the file `ours`. Returns the file, which may
+    /// have conflict markers, and whether it has none.
     pub(super) async fn merge_file(
         &self,
         [ours, base, theirs]: [&Entry; 3],

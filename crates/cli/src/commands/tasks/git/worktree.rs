@@ -101,7 +101,11 @@ impl<'a> Worktree<'a> {
         };
         let empty = checkout.finish(repository, &first, 0).await?;
         if !empty.is_empty() {
-            notes.push(format!("the clone lacks the submodule {}, which stays empty; run `git submodule update --init` there", listed(&empty)));
+            notes.push(format!(
+                "the clone lacks the submodule {}, which stays empty; \
+                 run `git submodule update --init` there",
+                listed(&empty)
+            ));
         }
         let included = include::copy(repository, folder).await?;
         if !included.skipped.is_empty() {
@@ -199,7 +203,8 @@ impl<'a> Worktree<'a> {
                 .extend(changes.iter().map(|it| it.path.clone()).filter(|it| !edited.contains(it)));
             if !doubtful.is_empty() {
                 let message = format!(
-                    "the command has left the commit of the task for {}, and its change cannot be told from the difference to that in {}",
+                    "the command has left the commit of the task for {}, and its change \
+                     cannot be told from the difference to that in {}",
                     others[0].short(),
                     listed(&doubtful)
                 );
@@ -340,7 +345,8 @@ async fn merge(checkout: &Checkout<'_>, (id, commit): &Dependency) -> Result<Oid
             Vec::from_iter(unmerged.lines().filter_map(|line| Some(line.split_once('\t')?.1)));
         paths.dedup();
         let message = format!(
-            "the result of the dependency {id} conflicts with the base or an earlier dependency, in {}",
+            "the result of the dependency {id} conflicts with the base or an earlier \
+             dependency, in {}",
             listed(&paths)
         );
         let help = "fetch and merge the branches, and add the task again from there";

@@ -186,17 +186,20 @@ impl Attempt<'_> {
             };
             if own.status.success() {
                 let what = format!(
-                    "a worktree lacks something: the check `{script}` passes in this clone, but not in a new worktree of its HEAD"
+                    "a worktree lacks something: the check `{script}` passes in this clone, but \
+                     not in a new worktree of its HEAD"
                 );
-                return Err(self.unready(&what, &fresh, "name the ignored files that it needs in .worktreeinclude, or install them with --setup"));
+                let remedy = "name the ignored files that it needs in .worktreeinclude, or \
+                              install them with --setup";
+                return Err(self.unready(&what, &fresh, remedy));
             }
         }
         is_ready.set(true);
         Ok(())
     }
 
-    /// Runs the setup and the `check` in a new worktree, and returns the last run. Returns `None` if
-    /// that worktree cannot be made, or the attempt is stopped.
+    /// Runs the setup and the `check` in a new worktree, and returns the last run. Returns `None`
+    /// if that worktree cannot be made, or the attempt is stopped.
     async fn run_fresh(
         &self,
         slot: &mut Slot,
@@ -245,7 +248,7 @@ impl Attempt<'_> {
         let failed = |cause: &str| {
             Outcome::Failed(self.logs.error(&format!("the {name} has failed: {cause}")))
         };
-        // A supervisor removes the worktree of its request if `work` is killed, so the clone is none.
+        // If `work` is killed, a supervisor removes its `folder`, which must not be the clone.
         let (folder, words) = match place {
             Place::Here => (None, vec!["-c".into(), script.into()]),
             Place::Worktree(folder) => (Some(folder), vec!["-c".into(), script.into()]),

@@ -104,7 +104,12 @@ impl Attempt<'_> {
                 && worker != link.call(GetStatus::new()).await?.status.node.to_string()
             {
                 let (id, name) = (&self.task.id, earlier.holder.unwrap_or_default());
-                self.note(&format!("warning: {id} starts from the result of {}, which {name} has made, whom --author does not name", earlier.id)).await;
+                let warning = format!(
+                    "warning: {id} starts from the result of {} by {name}, whom --author does not \
+                     name",
+                    earlier.id
+                );
+                self.note(&warning).await;
             }
         }
         Ok(())
@@ -190,7 +195,9 @@ impl Attempt<'_> {
         let message = self.commit_message(&text);
         let captured = tokio::select! {
             captured = Box::pin(tree.capture(&message)) => captured,
-            () = self.until_overdue() => Err(Failure::new(Local::Git, &"git took too long", "raise --limit")),
+            () = self.until_overdue() => {
+                Err(Failure::new(Local::Git, &"git took too long", "raise --limit"))
+            }
         };
         let (mut work, flaw) = captured.unwrap_or_else(|why| (None, Some(why)));
         if let Some(work) = &mut work {
