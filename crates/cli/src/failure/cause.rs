@@ -60,6 +60,7 @@ pub(crate) enum Local {
     Timeout,
     Unhealthy,
     Unreadable,
+    UnreadyWorktree,
     Unwritable,
     Upgrade,
     Verdict,
