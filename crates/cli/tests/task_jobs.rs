@@ -240,7 +240,8 @@ fn a_worker_takes_from_its_next_queue_while_the_first_is_paused() {
     for queue in ["gpu", "cpu"] {
         ada.tell(&["task", "add", queue, "x", "--id", "t"]);
     }
-    let mut command = ada.command(&["work", "gpu,cpu", "--", "sh", "-c", "echo $KNHK_QUEUE"]);
+    let mut command = ada.command(&["work", "gpu,cpu"]);
+    command.args(["--", "sh", "-c", "echo $KNHK_QUEUE"]);
     let _worker = command.stdout(Stdio::null()).stderr(Stdio::null()).start();
     ada.tell(&["task", "wait", "cpu"]);
     assert!(ada.tell(&["task", "list"]).contains("paused"));

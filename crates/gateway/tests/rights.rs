@@ -61,6 +61,13 @@ fn samples() -> Vec<Sample> {
         ("act_on_task", "x/t", act("release"), "work:x"),
         ("act_on_task", "x/t", act("cancel"), "manage:x"),
         ("act_on_task", "x/t", act("retry"), "manage:x"),
+        ("act_on_task", "x/t", act("retry_later"), "work:x"),
+        ("act_on_task", "x/t", act("give_up"), "work:x"),
+        ("act_on_task", "x/t", act("needs_input"), "work:x"),
+        ("save_checkpoint", "x/t", json!({ "fence": 1, "checkpoint": "a" }), "work:x"),
+        ("reply_to_task", "x/t", json!({ "text": "a" }), "manage:x"),
+        ("set_throttle", "x", json!({ "concurrency": "off" }), "manage:x"),
+        ("withdraw_tasks", "x", json!({ "ids": ["mine"] }), "add:x"),
         ("clear_queue", "x", none(), "manage:x"),
     ]
 }

@@ -263,6 +263,10 @@ fn a_killed_worker_leaves_no_worktree_and_a_result_without_a_branch_is_reported(
     until("the removal", || site.has_no_worktree().then_some(()));
 
     // This is what a worker of release 0.1.1 does.
+    until("the loss", || (site.show("x")["state"] == "failed").then_some(()));
+    site.ok("ada", "task retry q x");
+    let take = Request::named(Method::POST, "/v1/attempts", "q").body(r#"{"nonce":1}"#);
+    Connection::open(&site.node.data).unwrap().ask(take, TIMEOUT).unwrap();
     let act =
         serde_json::json!({ "action": "finish", "fence": site.show("x")["fence"], "result": "ok" });
     let request = Request::named(Method::POST, "/v1/tasks/q", "x").body(act.to_string());

@@ -145,7 +145,7 @@ impl QueueMut<'_> {
             return if outcome == Outcome::Applied { Outcome::Lost } else { outcome };
         };
         self.change(number, |task| {
-            task.details.change_progress(|it| it.checkpoint = Some(checkpoint))
+            task.details.change_progress(|it| it.checkpoint = Some(checkpoint));
         });
         Outcome::Applied
     }

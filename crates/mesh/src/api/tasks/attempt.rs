@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     BACKOFF, Counts, Pause, Payload, Purpose, Queue, Rejection, Source, Stop, Stream, TaskAction,
-    TaskError, TaskInfo, take_from_any,
+    TaskError, TaskInfo,
 };
 use crate::leaders::client::prefetcher::{Asking, TaskLease};
 use crate::leaders::client::vanished::QueueWorker;
@@ -68,9 +68,9 @@ pub enum Next {
 
 /// Releases the task that was taken with `nonce` when it is dropped. `None` disarms it.
 #[derive(Debug)]
-struct ReleaseGuard {
-    queue: Queue,
-    nonce: Option<u64>,
+pub(super) struct ReleaseGuard {
+    pub(super) queue: Queue,
+    pub(super) nonce: Option<u64>,
 }
 
 impl Drop for ReleaseGuard {
@@ -117,7 +117,7 @@ impl Queue {
         self.request(0, TaskOp::WorkerEnded { worker }).await.map(drop)
     }
 
-    async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
+    pub(super) async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
         let client = &self.mesh.inner.leaders.client;
         let nonce = client.context.random();
         let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
@@ -381,40 +381,6 @@ impl Queue {
     }
 }
 
-/// Like [`Queue::take`] or [`Queue::take_until_empty`], from several queues.
-pub(super) async fn attempt_from(
-    queues: &[Queue],
-    until_empty: bool,
-) -> Result<Option<Attempt>, TaskError> {
-    let first = match queues {
-        [only] => return only.attempt(until_empty).await,
-        _ => queues.first().ok_or(ClaimError::Invalid("a worker serves 1 to 16 queues"))?,
-    };
-    let client = &first.mesh.inner.leaders.client;
-    let nonce = client.context.random();
-    let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
-    let mut guards = Vec::from_iter(
-        queues.iter().map(|queue| ReleaseGuard { queue: queue.clone(), nonce: None }),
-    );
-    let mut backoff = BACKOFF;
-    loop {
-        match take_from_any(queues, options).await {
-            Ok((at, Next::Task(task))) => {
-                guards.iter_mut().for_each(|guard| guard.nonce = None);
-                guards[at].nonce = Some(nonce);
-                return Ok(Some(Attempt::new(*task, guards.swap_remove(at), until_empty)));
-            }
-            Ok((_, Next::Nothing(_))) => return Ok(None),
-            Ok(_) => {}
-            Err(error) if error.is_transient() => {
-                guards.iter_mut().for_each(|guard| guard.nonce = Some(nonce));
-                first.pause_before_retry(&mut backoff).await;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-}
-
 /// A task that this worker holds. It expires within 30 s unless it is [kept](Attempt::keep).
 /// Dropping it gives the task back, and the attempt does not count. A panic fails the attempt.
 #[derive(Debug)]
@@ -446,7 +412,7 @@ impl Drop for Attempt {
 }
 
 impl Attempt {
-    fn new(task: TaskInfo, guard: ReleaseGuard, until_empty: bool) -> Self {
+    pub(super) fn new(task: TaskInfo, guard: ReleaseGuard, until_empty: bool) -> Self {
         let renew_at = Instant::now() + TTL / 3;
         let ends = Instant::now() + task.limit;
         Attempt { task, guard, renew_at, ends, written: [0; 2], until_empty }

@@ -3,8 +3,8 @@
 use futures_util::future::select_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::attempt::{FOREVER, RESERVED_CHECK};
-use super::{Counts, Next, Queue, TakeOptions, TaskError};
+use super::attempt::{FOREVER, RESERVED_CHECK, ReleaseGuard};
+use super::{Attempt, BACKOFF, Counts, Next, Queue, TakeOptions, TaskError};
 use crate::leaders::timeouts::REFRESH;
 use crate::protocol::tasks::TaskOutcome;
 use crate::protocol::{ClaimError, Outcome};
@@ -66,6 +66,40 @@ pub async fn take_from_any(
         }
         if let Some((at, pause)) = all.clone().find_map(|at| Some((at, answers[at].1?))) {
             return Ok((at, Next::Paused(pause, answers[told].0)));
+        }
+    }
+}
+
+/// Like [`Queue::take`] or [`Queue::take_until_empty`], from several queues.
+pub(super) async fn attempt_from(
+    queues: &[Queue],
+    until_empty: bool,
+) -> Result<Option<Attempt>, TaskError> {
+    let first = match queues {
+        [only] => return only.attempt(until_empty).await,
+        _ => queues.first().ok_or(ClaimError::Invalid("a worker serves 1 to 16 queues"))?,
+    };
+    let client = &first.mesh.inner.leaders.client;
+    let nonce = client.context.random();
+    let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
+    let mut guards = Vec::from_iter(
+        queues.iter().map(|queue| ReleaseGuard { queue: queue.clone(), nonce: None }),
+    );
+    let mut backoff = BACKOFF;
+    loop {
+        match take_from_any(queues, options).await {
+            Ok((at, Next::Task(task))) => {
+                guards.iter_mut().for_each(|guard| guard.nonce = None);
+                guards[at].nonce = Some(nonce);
+                return Ok(Some(Attempt::new(*task, guards.swap_remove(at), until_empty)));
+            }
+            Ok((_, Next::Nothing(_))) => return Ok(None),
+            Ok(_) => {}
+            Err(error) if error.is_transient() => {
+                guards.iter_mut().for_each(|guard| guard.nonce = Some(nonce));
+                first.pause_before_retry(&mut backoff).await;
+            }
+            Err(error) => return Err(error),
         }
     }
 }

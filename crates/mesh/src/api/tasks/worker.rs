@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::attempt::attempt_from;
+use super::several::attempt_from;
 use super::{Attempt, Payload, Queue, RetryLater, TaskError, TaskInfo};
 use crate::storage::blob_store::FileError;
 

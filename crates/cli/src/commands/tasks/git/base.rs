@@ -169,7 +169,7 @@ impl Repository {
                 (None, _) => fetched = Some(self.fetch_remote(None).await),
                 (Some(_), Ok(0)) if Instant::now() < end => sleep(POLL_INTERVAL).await,
                 _ if depth.is_some() => {
-                    (fetched, steps) = (Some(self.fetch_remote(depth).await), steps + 1)
+                    (fetched, steps) = (Some(self.fetch_remote(depth).await), steps + 1);
                 }
                 (Some(remote), Ok(0)) => break format!("the mesh has no bundle of it; {remote}"),
                 (Some(remote), Ok(_)) => break format!("its bundle is incomplete; {remote}"),

@@ -234,7 +234,7 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
         ]
     };
     for (line, one) in aligned(&all.iter().map(row).collect::<Vec<_>>()).lines().zip(all) {
-        stdout::print_line(line)?;
+        stdout::print_line(&line)?;
         let words = Vec::from_iter(one.message.split_whitespace()).join(" ");
         let words = (!words.is_empty()).then(|| format!("> {}", super::end_of(&words, MAX_WORDS)));
         for note in words.into_iter().chain(one.review.lines(&one.local)) {

@@ -7,13 +7,13 @@ use knhk_mesh_gateway::operations::{DetachAgent, GetStatus};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 
 use super::super::git::repository::Repository;
-use super::super::git::worktree::Worktree;
+use super::super::git::worktree::{Work, Worktree};
 use super::super::git::{self, dependencies, end_of};
 use super::super::table::keep_start;
 use super::attempt::{Attempt, Outcome};
 use super::client::Transcript;
 use super::ports::Ports;
-use crate::control::git_task::GitTask;
+use crate::control::git_task::{GitTask, Tokens};
 use crate::control::link::Link;
 use crate::control::sessions;
 use crate::failure::{Code, Failure, Local};
@@ -96,13 +96,12 @@ impl Attempt<'_> {
             return Ok(());
         };
         let authors = Vec::from_iter(authors.split(','));
+        let own = link.call(GetStatus::new()).await?.status.node.to_string();
         for earlier in
             dependencies::check_authors(link, (&self.worker.queue, self.task), &authors).await?
         {
             let worker = earlier.result_signed_by.unwrap_or_default();
-            if !authors.contains(&&*worker)
-                && worker != link.call(GetStatus::new()).await?.status.node.to_string()
-            {
+            if !authors.contains(&&*worker) && worker != own {
                 let (id, name) = (&self.task.id, earlier.holder.unwrap_or_default());
                 let warning = format!(
                     "warning: {id} starts from the result of {} by {name}, whom --author does not \
@@ -146,7 +145,7 @@ impl Attempt<'_> {
         &self,
         slot: &mut Slot,
         mut tree: Worktree<'_>,
-        (mut prompt, mut feedback): (Vec<u8>, String),
+        (prompt, mut feedback): (Vec<u8>, String),
         may_ask: bool,
     ) -> Result<Outcome, Failure> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
@@ -159,29 +158,12 @@ impl Attempt<'_> {
             None => {}
             // The earlier attempt may have broken the setup, and only the command can mend that.
             Some(Outcome::Failed(error)) if tree.is_resumed => {
-                feedback += &format!("\n\nNow {error}")
+                feedback += &format!("\n\nNow {error}");
             }
             Some(outcome) => return Ok(outcome),
         }
         let may_ask = may_ask && tree.reserve(QUESTION_FILE);
-        if may_ask {
-            self.set_variable(
-                "KNHK_QUESTION_FILE",
-                tree.folder.join(QUESTION_FILE).display().to_string(),
-            );
-        }
-        if self.shared.work.options.client().is_some() {
-            let parts = [
-                (tree.is_resumed, RESUMED),
-                (!feedback.is_empty(), &feedback),
-                (may_ask, HOW_TO_ASK),
-            ];
-            prompt.extend(
-                parts.iter().filter(|it| it.0).flat_map(|it| ["\n\n", it.1]).flat_map(str::bytes),
-            );
-        } else if !feedback.is_empty() {
-            self.set_variable("KNHK_FEEDBACK", feedback);
-        }
+        let prompt = self.instruct(&tree, prompt, feedback, may_ask);
         let (ended, transcript) = self.run_agent(slot, tree.folder, prompt).await;
         let (words, tokens, denied) = match (transcript, &ended) {
             (Some(Transcript { last_words, tokens, denied, .. }), _) => {
@@ -192,25 +174,8 @@ impl Attempt<'_> {
             }
             (None, _) => Default::default(),
         };
-        let message = self.commit_message(&text);
-        let captured = tokio::select! {
-            captured = Box::pin(tree.capture(&message)) => captured,
-            () = self.until_overdue() => {
-                Err(Failure::new(Local::Git, &"git took too long", "raise --limit"))
-            }
-        };
-        let (mut work, flaw) = captured.unwrap_or_else(|why| (None, Some(why)));
-        if let Some(work) = &mut work {
-            let denial = if denied.is_empty() {
-                String::new()
-            } else {
-                format!("\n\nThe agent was denied: {}", denied.join(", "))
-            };
-            (work.header.message, work.header.tokens) =
-                (end_of(&(words.clone() + &denial), MAX_MESSAGE), tokens);
-            work.header.denied.clone_from(&denied);
-        }
-        let result = work.as_ref().and_then(|work| work.encode());
+        let (work, flaw) = self.capture(&tree, &text, (&words, tokens, &denied)).await;
+        let result = work.as_ref().and_then(Work::encode);
         self.work.set(work);
         if !matches!(ended, Ok(Outcome::Done(_))) {
             if let Some(why) = flaw {
@@ -244,6 +209,64 @@ impl Attempt<'_> {
             }
             None => Ok(Outcome::Failed(no_change(&words, &denied))),
         }
+    }
+
+    /// Tells the command of earlier attempts, and how to ask: an agent in the prompt that this
+    /// returns, and another command in variables.
+    fn instruct(
+        &self,
+        tree: &Worktree<'_>,
+        mut prompt: Vec<u8>,
+        feedback: String,
+        may_ask: bool,
+    ) -> Vec<u8> {
+        if may_ask {
+            self.set_variable(
+                "KNHK_QUESTION_FILE",
+                tree.folder.join(QUESTION_FILE).display().to_string(),
+            );
+        }
+        if self.shared.work.options.client().is_some() {
+            let parts = [
+                (tree.is_resumed, RESUMED),
+                (!feedback.is_empty(), &feedback),
+                (may_ask, HOW_TO_ASK),
+            ];
+            prompt.extend(
+                parts.iter().filter(|it| it.0).flat_map(|it| ["\n\n", it.1]).flat_map(str::bytes),
+            );
+        } else if !feedback.is_empty() {
+            self.set_variable("KNHK_FEEDBACK", feedback);
+        }
+        prompt
+    }
+
+    /// Commits the change, with what the command has reported. A failure makes it no result.
+    async fn capture(
+        &self,
+        tree: &Worktree<'_>,
+        prompt: &str,
+        (words, tokens, denied): (&str, Option<Tokens>, &[String]),
+    ) -> (Option<Work>, Option<Failure>) {
+        let message = self.commit_message(prompt);
+        let captured = tokio::select! {
+            captured = Box::pin(tree.capture(&message)) => captured,
+            () = self.until_overdue() => {
+                Err(Failure::new(Local::Git, &"git took too long", "raise --limit"))
+            }
+        };
+        let (mut work, flaw) = captured.unwrap_or_else(|why| (None, Some(why)));
+        if let Some(work) = &mut work {
+            let denial = if denied.is_empty() {
+                String::new()
+            } else {
+                format!("\n\nThe agent was denied: {}", denied.join(", "))
+            };
+            (work.header.message, work.header.tokens) =
+                (end_of(&(words.to_owned() + &denial), MAX_MESSAGE), tokens);
+            work.header.denied = denied.into();
+        }
+        (work, flaw)
     }
 
     /// Runs the command. With `--agent`, it also returns what the client has reported.

@@ -1,11 +1,13 @@
 //! A table of all commands, with their output, errors and exit codes, as text and JSON. A command
 //! without a row is an error.
 
-use std::process::{Command, Output, Stdio};
+mod signals;
+
+use std::process::Output;
 
 use crate::common::{repository, run};
-use knhk_mesh_testkit::{Folder, Node, Pipe, Run, command, json, text, until};
-use rustix::process::Signal;
+use knhk_mesh_testkit::{Folder, Node, Run, command, text};
+
 use serde_json::Value;
 
 /// A command that succeeds, and one that fails. `DIR` is the folder of the test, and `A` the data
@@ -552,50 +554,4 @@ fn every_command_succeeds_and_fails_as_text_and_as_json() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// Runs a command until it prints a line, ends it with a signal, and returns the line and the exit
-/// code.
-fn ended_by(mut command: Command, signal: Signal, mut cause_output: impl FnMut()) -> (String, i32) {
-    let (reader, writer) = std::io::pipe().unwrap();
-    let mut child =
-        command.stdout(writer.try_clone().unwrap()).stderr(writer).stdin(Stdio::null()).start();
-    drop(command);
-    let lines = Pipe::new(reader.into(), "the output").in_background();
-    let first = until("a first line", || {
-        cause_output();
-        lines.try_line()
-    });
-    child.signal(signal);
-    (first, child.wait().code().unwrap())
-}
-
-#[test]
-fn long_running_commands_print_lines_until_a_signal_ends_them() {
-    let fixture = Fixture::new();
-    let a = &fixture.nodes[0];
-    for form in [&[][..], &["-o", "json"]] {
-        let mut watch = a.command(&["watch", "n"]);
-        watch.args(form);
-        let (line, code) = ended_by(watch, Signal::INT, || drop(a.tell(&["incr", "n"])));
-        assert_eq!(code, 130);
-        if form.is_empty() {
-            assert!(line.starts_with("n = "), "{line}");
-        } else {
-            assert_eq!(names_of(&json(line.as_bytes())).len(), 6, "{line}");
-        }
-        for (signal, wanted) in [(Signal::TERM, 0), (Signal::INT, 130)] {
-            let mut run = command();
-            run.args(["run", "--bind", "127.0.0.1:0", "--data-dir"]).arg(fixture.folder.path("r"));
-            run.args(form);
-            let (line, code) = ended_by(run, signal, || ());
-            assert_eq!(code, wanted, "{line}");
-            if form.is_empty() {
-                assert!(line.contains(" info ready node="), "{line}");
-            } else {
-                let ready = json(line.as_bytes());
-                assert_eq!((&ready["event"], &ready["level"]), (&"ready".into(), &"info".into()));
-            }
-        }
-    }
 }
