@@ -79,6 +79,19 @@ function agentTable(agents) {
     );
 }
 
+function serverTable(servers) {
+    const state = (load) =>
+        load ? (load.down ? badge("failed", "down") : badge("here", "up")) : quiet("unknown");
+    const row = ({ address, limited, load }) => [
+        [bold(address), limited && quiet(" limited member")],
+        state(load),
+        load && [number(load.open), load.concurrency && quiet(` of ${load.concurrency}`)],
+        load && number(load.calls),
+        load && number(load.failures),
+    ];
+    return table(["Server", "State", "Open calls", "Calls", "Failures"], servers.map(row));
+}
+
 function claimTable(claims) {
     const row = (claim) => ({
         key: `${claim.scope} ${claim.name}`,
@@ -106,6 +119,7 @@ function claimTable(claims) {
 export function agentsView({ query: { state = "", prefix } }) {
     const found = useGet("agents", { state, limit: MAX_ROWS });
     const { agents, total, unanswered } = found.data ?? {};
+const servers = useGet("exposed", {}, { every: 3000 }).data ?? [];
     const states = { "": "any state", ...Object.fromEntries(STATES.map((name) => [name, name])) };
     return [
         heading([], "Agents"),
@@ -125,8 +139,8 @@ export function agentsView({ query: { state = "", prefix } }) {
             ],
             loaded(found, () => agentTable(agents)),
         ),
-        card(
-            "claims",
+        servers.length > 0 && card("servers", "Exposed servers", [], serverTable(servers)),
+card( "claims",
             "Claims",
             searchBox("search", "Search by prefix", prefix, (it) => replaceQuery({ prefix: it })),
             loaded(useClaims(prefix), claimTable),

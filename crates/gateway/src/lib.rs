@@ -67,7 +67,7 @@ pub use operations::{
     budget, inspection, logs, progress, queues, reservations, results, tasks, throttles, tokens,
     workers,
 };
-pub use proxy::Forwarder;
+pub use proxy::{Forwarder, PoolOptions};
 pub use server::{Loopback, Token, serve};
 pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};
 pub use types::{Access, Content, Copies, Data, Problem, Recovery, faults};

@@ -40,6 +40,7 @@ pub async fn run(
     let _load = JoinSet::from_iter([load(nodes.to_vec())]);
     until(async || Ok(first.leaders().iter().all(|group| group.voters.len() >= 3))).await?;
 
+    let _server = first.named("server").listen();
     let _skilled = fill_quota(last)?;
     done("a quota that is nearly full");
 

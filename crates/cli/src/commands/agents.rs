@@ -6,17 +6,19 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::{self, Found, Summary, Totals};
+use knhk_mesh_gateway::exposed::{Listed, SERVER_SKILL};
 use knhk_mesh_gateway::operations::{
-    AttachAgent, DetachAgent, FindAgents, GetSummary, ReportNumber,
+    AttachAgent, DetachAgent, FindAgents, GetSummary, ListExposed, ReportNumber,
 };
+use serde_json::{Value, json};
 
-use super::{show, show_nothing};
+use super::{print_json, show, show_nothing, without_controls};
 use crate::control::link::Link;
 use crate::control::waking::CANNOT_BE_WOKEN;
 use crate::failure::Failure;
 use crate::flags::{ConnectionFlags, duration, millis};
 use crate::output::table::table;
-use crate::output::terminal::escaped;
+use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
 #[derive(Debug, Subcommand)]
@@ -141,7 +143,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Agents(Agents { skill, state, region, limit, connection }) => {
             let find = FindAgents::new().skill(skill).state(state).region(region).limit(limit);
-            show(&Link::to(&connection)?, find, json, list).await
+            find_agents(&Link::to(&connection)?, find, json).await
         }
         Command::Attach(Attach { name, skills, state, note, ttl, connection }) => {
             let about = agents::Attach { skills, state, note, ttl_ms: ttl.map(millis) };
@@ -160,6 +162,50 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             show(&Link::to(&aggregate.connection)?, get, json, |summary| aggregate.text(&summary))
                 .await
         }
+    }
+}
+
+/// Prints the agents, and the load of those that are exposed servers.
+async fn find_agents(link: &Link, find: FindAgents, json: bool) -> Result<(), Failure> {
+    let answer = link.json(find).await?;
+    let (found, mut servers) = (without_controls::<Found>(&answer)?, Vec::new());
+    // A node of release 0.1.2 cannot list them.
+    if found.agents.iter().any(|agent| agent.skills.iter().any(|skill| skill == SERVER_SKILL))
+        && let Ok(listed) = link.json(ListExposed::new()).await
+    {
+        servers = without_controls::<Vec<Listed>>(&listed)?;
+        servers.retain(|server| found.agents.iter().any(|agent| agent.address == server.address));
+    }
+    if !json {
+        return stdout::print(&(list(found) + &list_servers(&servers)));
+    } else if servers.is_empty() {
+        return print_json(&answer);
+    }
+    let mut all: Value = answer.text().parse().map_err(|why| Failure::other_version(&why))?;
+    for agent in all["agents"].as_array_mut().into_iter().flatten() {
+        if let Some(server) = servers.iter().find(|server| agent["address"] == server.address) {
+            agent["load"] = json!(server.load);
+        }
+    }
+    stdout::print_line(&escaped_json(&all.to_string()))
+}
+
+fn list_servers(servers: &[Listed]) -> String {
+    let row = |Listed { address, limited, load, .. }: &Listed| {
+        let state = load.map_or("unknown", |load| if load.down { "down" } else { "up" });
+        let [open, calls, failures] = load.map_or_else(Default::default, |load| {
+            let slots = load.concurrency.map(|slots| format!(" of {slots}")).unwrap_or_default();
+            [format!("{}{slots}", load.open), load.calls.to_string(), load.failures.to_string()]
+        });
+        let member = if *limited { ", limited member" } else { "" };
+        [address.clone(), format!("{state}{member}"), open, calls, failures]
+    };
+    match servers {
+        [] => String::new(),
+        _ => format!(
+            "\n{}",
+            table(["server", "state", "open", "calls", "failures"], servers.iter().map(row))
+        ),
     }
 }
 

@@ -1,15 +1,17 @@
-//! `expose` and `reach`: HTTP servers, such as those of A2A, through the mesh.
+//! `expose` and `reach`: HTTP servers, such as those of models and of A2A, through the mesh.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::{Args, Subcommand};
-use knhk_mesh_gateway::exposed::Exposed;
+use clap::Subcommand;
+use knhk_mesh::storage::text_file;
+use knhk_mesh_gateway::exposed::{Exposed, Server};
 use knhk_mesh_gateway::{Forwarder, Json, operations};
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::{print_json, without_controls};
 use crate::control::link::Link;
+use crate::control::proxy_options::{Expose, Reach};
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
@@ -18,14 +20,11 @@ use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::allow_open_files;
 
-/// Each call of `reach` takes two file descriptors.
-const OPEN_FILES: u64 = 4_096;
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Let other members call an HTTP server, such as an A2A agent
+    /// Let other members call an HTTP server, such as a model server
     ///
-    /// For example: `knhk-mesh expose planner http://127.0.0.1:9999`
+    /// For example: `knhk-mesh expose llm http://127.0.0.1:8080 --concurrency 4`
     ///
     /// Attaches an agent for the server, with the skills of its A2A card, and prints its address.
     /// It runs until Ctrl-C, also while the server or the node restarts.
@@ -35,35 +34,11 @@ pub(crate) enum Command {
     Expose(Expose),
     /// Print a local URL at which clients reach an exposed server
     ///
-    /// For example: `knhk-mesh reach planner`
+    /// For example: `knhk-mesh reach llm --pool --port 8000`
     ///
     /// The URL is the first line. It works until Ctrl-C, also across restarts of the nodes. Its
     /// path has a secret: whoever knows it on this machine can call the server.
     Reach(Reach),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Expose {
-    /// Name of the agent
-    name: String,
-    /// URL of the server, which begins with http://
-    url: String,
-    #[command(flatten)]
-    connection: ConnectionFlags,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Reach {
-    /// The agent of the server: NAME, or NAME@NODE
-    name: String,
-    /// The agent in whose name the calls are made [default: the node itself]
-    #[arg(long = "as", value_name = "AGENT")]
-    as_agent: Option<String>,
-    /// Call with the name and the rights of the agent token in this file
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<PathBuf>,
-    #[command(flatten)]
-    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
@@ -73,9 +48,14 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     }
 }
 
-async fn expose(Expose { name, url, connection }: Expose, json: bool) -> Result<(), Failure> {
+async fn expose(
+    Expose { name, url, concurrency, connection }: Expose,
+    json: bool,
+) -> Result<(), Failure> {
     let link = Link::to(&connection)?;
-    let operation = operations::Expose::new(name, url);
+    let mut server = Server::from(url);
+    server.concurrency = concurrency;
+    let operation = operations::Expose::new(name, server);
     let mut states = link.stream(operation.clone()).await?;
     let mut is_first = true;
     loop {
@@ -109,21 +89,35 @@ fn show_state(state: &Json<Exposed>, is_first: bool, json: bool) -> Result<(), F
 }
 
 async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
-    let Reach { name, as_agent, token_file, connection } = options;
-    let link = Link::to(&connection)?;
+    let Reach { name, port, as_agent, token_file, connection, .. } = &options;
+    let link = Link::to(connection)?;
     // A node that does not run is an error only at the start.
     link.client().await?;
     let mut reach = Forwarder::default();
     reach.socket = link.socket;
     reach.node = connection.number;
-    reach.address = name.clone();
-    reach.agent = as_agent;
+    reach.address.clone_from(name);
+    reach.agent.clone_from(as_agent);
+    reach.pool = options.pool();
     reach.token = token_file.as_deref().map(read_token).transpose()?;
-    let warning = probe(&reach, &connection).await?;
+    if reach.pool.is_some() {
+        options.agent()?;
+    }
+    let warning = probe(&reach, connection).await?;
     // With a lower limit, further connections wait.
-    let _ = allow_open_files(OPEN_FILES);
-    let help = "raise the limit of open files (ulimit -n)";
-    let (url, serving) = reach.bind().await.map_err(|why| Failure::new(Local::Bind, &why, help))?;
+    let _ = allow_open_files(4 * reach.max_connections() as u64);
+    let (url, serving) = match *port {
+        // A secret is replaced only if no other `reach` still serves the old one.
+        Some(port) => {
+            let listener = Forwarder::listen(port).map_err(|why| {
+                let help = "stop the program or the service that has it, or choose another --port";
+                Failure::new(Local::Bind, &format!("cannot listen on port {port}: {why}"), help)
+            })?;
+            reach.serve_at(listener, options.secret(port)?)
+        }
+        None => reach.bind().await,
+    }
+    .map_err(|why| Failure::new(Local::Bind, &why, "raise the limit of open files (ulimit -n)"))?;
     if json {
         stdout::print_line(&escaped_json(&json!({ "url": url, "address": name }).to_string()))?;
     } else {
@@ -159,7 +153,7 @@ async fn probe(reach: &Forwarder, connection: &ConnectionFlags) -> Result<Option
 }
 
 fn read_token(file: &Path) -> Result<String, Failure> {
-    let token = std::fs::read_to_string(file).map_err(|why| {
+    let token = text_file::read(file).map_err(|why| {
         let message = format!("{}: {why}", file.display());
         Failure::new(Local::Input, &message, "write the token of `knhk-mesh token create` into it")
     });

@@ -13,6 +13,7 @@ pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod payloads;
 pub(crate) mod project;
+pub(crate) mod proxy_options;
 pub(crate) mod replace;
 pub(crate) mod retry;
 pub(crate) mod running;

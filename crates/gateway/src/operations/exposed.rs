@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use knhk_mesh::config::is_name;
 use knhk_mesh::refusals::RefusalLog;
 use knhk_mesh::streams::Listener;
-use knhk_mesh::{Agent, Attached};
+use knhk_mesh::{Agent, AgentState, Attached, FoundAgent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,17 +17,25 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, Streamed, operation};
-use crate::proxy::{ServerUrl, upstream};
-use crate::state::Host;
-use crate::types::NAME;
+use crate::proxy::ServerUrl;
+pub use crate::proxy::members::SERVER_SKILL;
+use crate::proxy::members::{self, Reports};
+pub use crate::proxy::slots::Load;
+use crate::proxy::slots::Slots;
+use crate::proxy::upstream::{self, Upstream};
 
-/// The skill that marks the agent of an exposed server.
-pub const SERVER_SKILL: &str = "exposed-http";
+use crate::types::NAME;
 
 /// The limits of an agent in the index.
 const MAX_SKILLS: usize = 16;
 const MAX_SKILL_BYTES: usize = 64;
 const MAX_NOTE_BYTES: usize = 256;
+const MAX_CONCURRENCY: u32 = 65_535;
+/// How long a list waits for the node of a server, and how many it asks at a time.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ASKED: usize = 64;
+/// The most servers in a list.
+const MAX_LISTED: usize = 256;
 const CARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the card is read, and how often while that fails.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -40,11 +48,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Server {
     /// Its URL, which begins with `http://`. Callers reach only the paths below it.
     pub url: String,
+    /// How many calls it takes at a time, from all callers together (default: any number).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = MAX_CONCURRENCY))]
+    pub concurrency: Option<u32>,
 }
 
 impl From<String> for Server {
     fn from(url: String) -> Self {
-        Server { url }
+        Server { url, concurrency: None }
     }
 }
 
@@ -78,19 +90,25 @@ operation! {
 }
 
 async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> {
-    let server = Arc::new(ServerUrl::parse(&wanted.server.url)?);
+    let (url, concurrency) = (ServerUrl::parse(&wanted.server.url)?, wanted.server.concurrency);
+    if concurrency.is_some_and(|count| !(1..=MAX_CONCURRENCY).contains(&count)) {
+        return Err(Error::usage("a server takes 1 to 65,535 calls at a time"));
+    }
     let permit = call.served.stream_permit()?;
     let agent = Agent::new(wanted.name, &[SERVER_SKILL]);
     let attached = call.host.node.attach(agent.clone())?;
     let (states, events) = watch::channel(Exposed::default());
     let refusals = Arc::clone(&call.served.refusals);
-    let serving = accept(attached.listen(), Arc::clone(&call.host), Arc::clone(&server), refusals);
+    let listener = attached.listen();
+    let slots = Slots::new(concurrency, listener.load());
+    let server = Arc::new(Upstream { host: Arc::clone(&call.host), url, slots });
+    let serving = accept(listener, Arc::clone(&server), refusals);
     let mut task = JoinSet::new();
     task.spawn(async move {
         tokio::select! {
             biased;
             () = serving => {}
-            () = follow_card(&call.host, &server, agent, attached, &states) => {}
+            () = follow_card(&server, agent, attached, &states) => {}
         }
     });
     let events = stream::unfold((events, task), |(mut events, task)| async move {
@@ -101,35 +119,74 @@ async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> 
     Ok(Streamed::new(events, permit))
 }
 
+/// An exposed server.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Listed {
+    /// The address of its agent: `name@node`.
+    pub address: String,
+    /// Whether its node is a limited member, which a pool has to name.
+    pub limited: bool,
+    /// Null if its node does not answer or runs release 0.1.2, or if this node may not call it.
+    pub load: Option<Load>,
+}
+
+operation! {
+    /// Lists up to 256 exposed servers of the mesh, and asks their nodes for their calls.
+    ListExposed {
+        route: get("/v1/exposed"),
+        answer: Vec<Listed>,
+        errors: [],
+        needs: Needs::Look,
+        handler: list_exposed,
+    }
+}
+
+async fn list_exposed(_: ListExposed, call: Call) -> Result<Vec<Listed>, Error> {
+    let (mut all, limited) =
+        (members::exposed(&call.node).await?, call.node.limited_members().await?);
+    all.sort_unstable_by(|a, b| a.address.cmp(&b.address));
+    let describe = |FoundAgent { address, node: at, agent, .. }| {
+        let (node, limited) = (call.node.clone(), limited.contains_key(&at));
+        async move {
+            let ask = async { Reports::open(&node, at, &agent.name).await.ok()??.next().await };
+            let load = match agent.state {
+                AgentState::Asleep => None,
+                _ => timeout(LOAD_TIMEOUT, ask).await.ok().flatten(),
+            };
+            Listed { address, limited, load }
+        }
+    };
+    let asked = Vec::from_iter(all.into_iter().take(MAX_LISTED).map(describe));
+    Ok(stream::iter(asked).buffered(MAX_ASKED).collect().await)
+}
+
 /// Serves calls until the node stops. Dropping the future ends those that are open.
-async fn accept(
-    mut listener: Listener,
-    host: Arc<Host>,
-    server: Arc<ServerUrl>,
-    refusals: Arc<RefusalLog>,
-) {
+async fn accept(mut listener: Listener, server: Arc<Upstream>, refusals: Arc<RefusalLog>) {
     let mut calls = JoinSet::new();
     while let Some(accepted) = listener.accept().await {
         while calls.try_join_next().is_some() {}
         let refusals = Arc::clone(&refusals);
-        calls.spawn(upstream::serve(Arc::clone(&host), Arc::clone(&server), refusals, accepted));
+        calls.spawn(upstream::serve(Arc::clone(&server), refusals, accepted));
     }
 }
 
 /// Keeps the skills and the note of the agent equal to the card. Returns if it loses its name.
 async fn follow_card(
-    host: &Host,
-    server: &ServerUrl,
+    upstream: &Upstream,
     mut agent: Agent,
     mut attached: Attached,
     states: &watch::Sender<Exposed>,
 ) {
+    let Upstream { host, url: server, slots } = upstream;
     loop {
-        let card = match timeout(CARD_TIMEOUT, upstream::fetch_card(server)).await {
+        let permit = slots.permit().await;
+        let card = match timeout(CARD_TIMEOUT, upstream.fetch_card()).await {
             Ok(card) => card.map_err(|error| error.message),
             Err(_) => Err(format!("{server} has not sent its card within {CARD_TIMEOUT:?}")),
         };
-        let pause = if card.is_ok() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+        drop(permit);
+        let has_failed = card.is_err();
         let (wanted, mut problem) = match card {
             Ok(card) => described_by(&agent.name, &card.unwrap_or_default()),
             Err(why) => (agent.clone(), Some(why)),
@@ -154,7 +211,11 @@ async fn follow_card(
         let skills = agent.skills.iter().filter(|it| *it != SERVER_SKILL).cloned().collect();
         let state = Exposed { address, url, skills, problem };
         states.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
-        sleep(pause).await;
+        if has_failed {
+            sleep(RETRY_INTERVAL).await;
+        } else {
+            drop(timeout(REFRESH_INTERVAL, slots.until_down()).await);
+        }
     }
 }
 

@@ -68,7 +68,7 @@ table! {
     inbox: BorrowLetters;
     questions: Ask, Answer;
     agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ReportNumber;
-    exposed: Expose;
+    exposed: Expose, ListExposed;
     claims: ListClaims, ActOnClaim, ReopenClaim, ListLeaders, StartLeaders;
     merge: MergeUnmerged;
     reservations: ActOnPaths;

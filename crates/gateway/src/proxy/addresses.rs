@@ -2,7 +2,7 @@
 //! and in A2A cards of the versions 0.3 and 1.0.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use hyper::Uri;
 use percent_encoding::percent_decode_str;
@@ -33,24 +33,78 @@ impl fmt::Display for ServerUrl {
 
 /// Splits an absolute URL of HTTP into its host, its port, and the rest.
 fn split(url: &str) -> Option<(String, u16, &str)> {
-    let (scheme, rest) = url.split_once("://")?;
+    let (scheme, rest) = url.split_once(':')?;
+    let rest = rest.trim_start_matches(['/', '\\']);
     let default_port = match scheme.to_ascii_lowercase().as_str() {
         "http" => 80,
         "https" => 443,
         _ => return None,
     };
-    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (authority, rest) = rest.split_at(rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len()));
+    let authority = authority.rsplit('@').next()?;
     let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        Some((host, "")) => (host, default_port),
         Some((host, port)) => (host, port.parse().ok()?),
         None => (authority, default_port),
     };
     Some((host.trim_matches(['[', ']']).to_ascii_lowercase(), port, rest))
 }
 
+/// One spelling for all that clients read as the same host.
+fn canonical(host: &str) -> String {
+    let ascii = |c: char| match c {
+        '\u{3002}' | '\u{ff61}' => '.',
+        // The full-width forms.
+        '\u{ff01}'..='\u{ff5e}' => char::from((u32::from(c) - 0xfee0) as u8),
+        _ => c,
+    };
+    let host: String = percent_decode_str(host).decode_utf8_lossy().chars().map(ascii).collect();
+    let host = host.split('%').next().unwrap_or_default().trim_end_matches('.').to_lowercase();
+    let ip = host.parse().ok().or_else(|| short_ipv4(&host).map(IpAddr::V4));
+    ip.map_or(host, |ip: IpAddr| ip.to_canonical().to_string())
+}
+
+/// Reads the forms of inet_aton(3), such as `127.1` and `0x7f000001`.
+fn short_ipv4(host: &str) -> Option<Ipv4Addr> {
+    let number = |part: &str| match part.strip_prefix("0x") {
+        Some(hex) => u32::from_str_radix(&format!("0{hex}"), 16).ok(),
+        None => u32::from_str_radix(part, if part.starts_with('0') { 8 } else { 10 }).ok(),
+    };
+    let parts: Vec<u32> = host.split('.').map(number).collect::<Option<_>>()?;
+    let (last, bytes) = parts.split_last().filter(|(_, bytes)| bytes.len() < 4)?;
+    let high = bytes.iter().zip([24, 16, 8]).fold(0, |all, (byte, shift)| all | byte << shift);
+    let fits = bytes.iter().all(|byte| *byte < 256) && *last <= u32::MAX >> (8 * bytes.len());
+    fits.then(|| (high | last).into())
+}
+
 /// Whether `host` means another machine to a caller than to the server.
 fn is_local(host: &str) -> bool {
-    host == "localhost"
+    let host = canonical(host);
+    ["localhost", "localhost.localdomain", "ip6-localhost", "ip6-loopback"].contains(&&*host)
+        || host.ends_with(".localhost")
         || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+}
+
+/// Splits a link where its query or its fragment begins.
+fn split_query(link: &str) -> (&str, &str) {
+    link.split_at(link.find(['?', '#']).unwrap_or(link.len()))
+}
+
+/// Resolves the dot segments of an absolute path as a browser does.
+fn without_dots(link: &str) -> String {
+    let (path, query) = split_query(link);
+    let (mut kept, mut is_folder) = (Vec::new(), false);
+    for segment in path.split(['/', '\\']).skip(1) {
+        let plain = segment.to_ascii_lowercase().replace("%2e", ".");
+        is_folder = plain == "." || plain == "..";
+        if plain == ".." {
+            kept.pop();
+        } else if !is_folder {
+            kept.push(segment);
+        }
+    }
+    kept.extend(is_folder.then_some(""));
+    kept.into_iter().flat_map(|segment| ["/", segment]).chain([query]).collect()
 }
 
 /// Whether no server can read a segment of `path` as `.` or `..`. Some decode twice, take `\` for
@@ -113,22 +167,42 @@ impl ServerUrl {
 
     /// Replaces the exposed path by `base` at the start of `path`.
     fn rebase(&self, path: &str, base: &str) -> Option<String> {
+        let path = without_dots(path);
         let rest = path.strip_prefix(&self.prefix)?;
         (rest.is_empty() || rest.starts_with(['/', '?', '#'])).then(|| format!("{base}{rest}"))
     }
 
-    fn is_own(&self, host: &str, port: u16) -> bool {
-        port == self.port && (host == self.host || is_local(host))
+    fn is_own_machine(&self, host: &str) -> bool {
+        is_local(host) || canonical(host) == canonical(&self.host)
+    }
+
+    /// Makes a relative link in the response for `rest` an absolute path, if a client could resolve
+    /// it to another place than the server means.
+    pub(super) fn anchored(&self, link: &str, rest: &str) -> String {
+        let (path, _) = split_query(link);
+        let first = path.split(['/', '\\']).next().unwrap_or_default();
+        let is_relative = !first.is_empty() && !first.contains(':');
+        match self
+            .path_for(rest)
+            .ok()
+            .filter(|_| is_relative && (rest.is_empty() || !stays_below(path)))
+        {
+            Some(own) => format!("{}{link}", own.trim_end_matches(|c| c != '/')),
+            None => link.into(),
+        }
     }
 
     /// What a link of the server, such as a `Location`, is for a client at `base`. Returns `None`
     /// if it leads to a place on the server's machine that is not exposed.
     pub(super) fn link_for(&self, link: &str, base: &str) -> Option<String> {
-        let absolute = if link.starts_with("//") { format!("http:{link}") } else { link.into() };
+        let plain = link.replace('\t', "");
+        let slashes = plain.len() - plain.trim_start_matches(['/', '\\']).len();
+        let absolute = if slashes > 1 { format!("http:{plain}") } else { plain };
         match split(&absolute) {
-            Some((host, port, path)) if self.is_own(&host, port) => self.rebase(path, base),
-            Some((host, ..)) if is_local(&host) => None,
-            None if link.starts_with('/') => self.rebase(link, base),
+            Some((host, port, path)) if self.is_own_machine(&host) => {
+                self.rebase(path, base).filter(|_| port == self.port)
+            }
+            None if slashes == 1 => self.rebase(&absolute, base),
             _ => Some(link.into()),
         }
     }

@@ -1,48 +1,42 @@
 //! The caller's node: serves `/v1/call/ADDRESS/PATH` through a stream to that agent.
 
+use std::convert::Infallible;
+
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-use http_body_util::{BodyExt, Limited};
-use hyper::body::Body as _;
-use hyper::{Method, Request, header};
+use futures_util::stream;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, StatusCode};
 use knhk_mesh::config::is_name;
-use knhk_mesh::streams::{Stream, StreamError};
+use knhk_mesh::streams::StreamError;
 use knhk_mesh::{Address, FindError, Mesh, SendError, Verb};
 use percent_encoding::percent_decode_str;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::members::Channel;
+use super::pool::Pools;
 use super::{
-    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, PROBE, SERVER, STREAM_PATH, ServerUrl,
-    exchange, remove_headers, retarget, set, text, with_guard,
+    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, SERVER,
+    STREAM_PATH, ServerUrl, cards, remove_headers, retarget, set, text,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Origin};
 use crate::state::Served;
 
-/// The ends of the paths at which A2A serves a card.
-const CARD_PATHS: [&str; 5] = [
-    "/.well-known/agent-card.json",
-    "/.well-known/agent.json",
-    "/extendedAgentCard",
-    "/agent/authenticatedExtendedCard",
-    "/v1/card",
-];
-/// The methods of JSON-RPC whose result is a card.
-const CARD_METHODS: [&str; 2] = ["GetExtendedAgentCard", "agent/getAuthenticatedExtendedCard"];
-/// A request for one of these methods is no longer than this.
-const MAX_CARD_REQUEST_BYTES: u64 = 1_024;
-const MAX_CARD_BYTES: usize = 4 << 20;
-
 /// Forwards a request, and returns the server's response as soon as its head is there.
 pub(crate) async fn call(
-    served: &Served,
+    (served, pools): (&Served, &Pools),
     origin: Origin,
     mut request: Request<Body>,
 ) -> Result<Response, Error> {
     let path = request.uri().path().strip_prefix(CALL_PATH).unwrap_or_default().to_owned();
     let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
     let address = percent_decode_str(name).decode_utf8_lossy().into_owned();
-    let node = authorize(served, origin, request.headers(), &address)?;
+    let (node, agent) = authorize(served, origin, request.headers(), &address)?;
+    let pool =
+        text(request.headers(), POOL).map(|it| PoolOptions::parse(it, &address)).transpose()?;
+    let (is_probe, is_head) =
+        (request.headers().contains_key(PROBE), request.method() == Method::HEAD);
     let base = text(request.headers(), BASE).map(String::from).unwrap_or_else(|| {
         let host = text(request.headers(), "host").unwrap_or("localhost");
         format!("http://{host}{CALL_PATH}{name}")
@@ -53,29 +47,70 @@ pub(crate) async fn call(
     if let Some(credentials) = headers.remove(AUTHORIZATION) {
         headers.insert(header::AUTHORIZATION, credentials);
     }
-    remove_headers(headers, |name| name.starts_with(OWN_PREFIX) && name != PROBE);
-    let card = card_position(&mut request, rest).await?;
-    if card.is_some() {
-        remove_headers(request.headers_mut(), |name| ["accept-encoding", "range"].contains(&name));
+    // `Referer` would show the secret of `reach` to the server.
+    remove_headers(headers, |name| name.starts_with(OWN_PREFIX) || name == "referer");
+    if is_probe {
+        set(headers, PROBE, "1")?;
     }
+    let card = cards::expect(&mut request, rest).await;
 
-    let to = find(&node, &address).await?;
-    let failed = |why, was_open| stream_failure(&address, &to.agent, why, was_open);
-    let Stream { io, status } =
-        node.open_stream(to.node, &to.agent).await.map_err(|why| failed(why, false))?;
-    let response = exchange(Box::new(io), request).await;
-    let response =
-        response.map_err(|_| failed(status.error().unwrap_or(StreamError::Lost), true))?;
-    rewrite(with_guard(response, status), card, base.trim_end_matches('/')).await
+    let callee = address.rsplit_once('@').map_or(&*address, |(agent, _)| agent);
+    let failed = |why, was_open| stream_failure(&address, callee, why, was_open);
+    let channel = match pool {
+        Some(options) if is_probe => return pools.probe((&node, &agent), &address, &options).await,
+        Some(options) => pools.acquire((&node, &agent), &address, &options).await?,
+        None => {
+            let to = find(&node, &address).await?;
+            Channel::open(&node, to.node, &to.agent).await.map_err(|why| failed(why, false))?
+        }
+    };
+    let mut response = channel.finish(request).await.map_err(|why| failed(why, true))?;
+    // Without this header, the other node has answered itself.
+    let Some(server) = response.headers_mut().remove(SERVER) else { return Ok(response) };
+    let server = ServerUrl::parse(server.to_str().unwrap_or_default())?;
+    let base = base.trim_end_matches('/');
+    rewrite_locations(&mut response, rest, (&server, base))?;
+    if is_head || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.status()) {
+        // The router would add the length of an empty body.
+        *response.body_mut() = Body::from_stream(stream::empty::<Result<Bytes, Infallible>>());
+    } else if let Some(position) = card {
+        return cards::rewrite(response, position, (&server, base)).await;
+    }
+    Ok(response)
 }
 
-/// Checks the token and the pass, and returns the node in the name of the calling agent.
+/// Gives each `Location` in the response for the path `rest` the caller's URL.
+fn rewrite_locations(
+    response: &mut Response,
+    rest: &str,
+    (server, base): (&ServerUrl, &str),
+) -> Result<(), Error> {
+    let all = Vec::from_iter(response.headers().get_all(header::LOCATION).iter().cloned());
+    response.headers_mut().remove(header::LOCATION);
+    for value in all {
+        let location = String::from_utf8_lossy(value.as_bytes()).into_owned();
+        let new = match server.link_for(&server.anchored(&location, rest), base) {
+            Some(new) if new == location => value,
+            Some(new) => HeaderValue::try_from(new).map_err(Error::usage)?,
+            None if response.status().is_redirection() => {
+                let message = format!("the server redirects to {location:?}, outside of {server}");
+                let help = "expose a URL that includes this one";
+                return Err(Error::with_code(Code::Unavailable, message, help));
+            }
+            None => continue,
+        };
+        response.headers_mut().append(header::LOCATION, new);
+    }
+    Ok(())
+}
+
+/// Checks the token and the pass. Returns the node in the name of the calling agent, and that name.
 fn authorize(
     served: &Served,
     origin: Origin,
     headers: &hyper::HeaderMap,
     address: &str,
-) -> Result<Mesh, Error> {
+) -> Result<(Mesh, String), Error> {
     let number = text(headers, NODE).map_or(Ok(0), str::parse).map_err(Error::usage)?;
     let node = served.node(number)?;
     let may = Authority::new(origin, node.rights());
@@ -86,7 +121,8 @@ fn authorize(
     }
     agent.map_or(Ok(()), |agent| may.name(agent))?;
     may.require(Verb::Call, callee)?;
-    Ok(node.named(agent.unwrap_or_default()))
+    let agent = agent.unwrap_or_default();
+    Ok((node.named(agent), agent.into()))
 }
 
 async fn find(node: &Mesh, address: &str) -> Result<Address, Error> {
@@ -122,67 +158,4 @@ fn stream_failure(address: &str, agent: &str, why: StreamError, was_open: bool) 
     } else {
         error
     }
-}
-
-/// If the response to `request` has a card, returns the JSON pointer to it.
-async fn card_position(
-    request: &mut Request<Body>,
-    path: &str,
-) -> Result<Option<&'static str>, Error> {
-    if request.method() == Method::GET {
-        return Ok(CARD_PATHS.iter().any(|end| path.ends_with(end)).then_some(""));
-    }
-    let is_json = text(request.headers(), "content-type").is_some_and(|it| it.contains("json"));
-    let length = request.body().size_hint().exact();
-    if !is_json || length.is_none_or(|length| length > MAX_CARD_REQUEST_BYTES) {
-        return Ok(None);
-    }
-    let body = std::mem::take(request.body_mut()).collect().await.map_err(Error::usage)?.to_bytes();
-    let call: Value = serde_json::from_slice(&body).unwrap_or_default();
-    *request.body_mut() = body.into();
-    Ok(CARD_METHODS.iter().any(|method| call["method"] == *method).then_some("/result"))
-}
-
-/// Replaces the server's addresses by `base`.
-async fn rewrite(
-    mut response: Response,
-    card: Option<&str>,
-    base: &str,
-) -> Result<Response, Error> {
-    // Without this header, the other node has answered itself.
-    let Some(server) = text(response.headers(), SERVER) else { return Ok(response) };
-    let server = ServerUrl::parse(server)?;
-    response.headers_mut().remove(SERVER);
-    if let Some(location) = text(response.headers(), "location") {
-        match server.link_for(location, base) {
-            Some(location) => set(response.headers_mut(), "location", &location)?,
-            None if response.status().is_redirection() => {
-                let message = format!("the server redirects to {location:?}, outside of {server}");
-                let help = "expose a URL that includes this one";
-                return Err(Error::with_code(Code::Unavailable, message, help));
-            }
-            None => drop(response.headers_mut().remove(header::LOCATION)),
-        }
-    }
-    let Some(pointer) = card.filter(|_| response.status().is_success()) else {
-        return Ok(response);
-    };
-    let (mut head, body) = response.into_parts();
-    let mut body = read_card(body).await?;
-    if let Ok(mut json) = serde_json::from_slice::<Value>(&body)
-        && let Some(card) = json.pointer_mut(pointer)
-    {
-        server.rewrite_card(card, base)?;
-        body = json.to_string().into();
-        head.headers.remove(header::CONTENT_LENGTH);
-    }
-    Ok(Response::from_parts(head, body.into()))
-}
-
-pub(super) async fn read_card(body: Body) -> Result<Bytes, Error> {
-    let all = Limited::new(body, MAX_CARD_BYTES).collect().await.map_err(|why| {
-        let help = "a card has at most 4 MiB; check the log of the server";
-        Error::with_code(Code::Unavailable, format!("the card cannot be read: {why}"), help)
-    });
-    Ok(all?.to_bytes())
 }

@@ -6,11 +6,19 @@
 //!             `reach`     its node               the node of `expose`
 //! ```
 //!
+//! For a pool, `pool.rs` at the caller's node first gets a slot from `slots.rs` at a server's node,
+//! on the stream that then carries the request (ADR 0127).
+//!
 //! This file has what all hops do. Only `upstream.rs` is trusted with what a caller may reach.
 
 mod addresses;
 pub(crate) mod caller;
+mod cards;
+mod half_close;
+pub(crate) mod members;
+pub(crate) mod pool;
 mod reach;
+pub(crate) mod slots;
 pub(crate) mod upstream;
 
 use std::io;
@@ -31,6 +39,7 @@ use tokio::task::JoinSet;
 use crate::error::{Code, Error};
 
 pub(crate) use addresses::ServerUrl;
+pub use pool::PoolOptions;
 pub use reach::Forwarder;
 
 /// The prefix of `/v1/call/ADDRESS/PATH`.
@@ -47,8 +56,17 @@ const AGENT: &str = "knhk-mesh-agent";
 const NODE: &str = "knhk-mesh-node";
 /// From a client: the URL at which it reaches the server.
 const BASE: &str = "knhk-mesh-base";
-/// From a client: the server's node answers 204 itself.
+/// From a client: the server's node answers 204 itself. From the caller's node, the values below
+/// ask for more, and release 0.1.2 takes them for an ordinary probe.
 const PROBE: &str = "knhk-mesh-probe";
+/// The answer has the load in a line of JSON, and a further line after each change.
+const PROBE_LOAD: &str = "load";
+/// The answer comes when the stream has a slot, and a connection to the server.
+const PROBE_SLOT: &str = "slot";
+/// Marks that answer.
+const SLOT: &str = "knhk-mesh-slot";
+/// From a client: the [`PoolOptions`] in JSON. In the answer to a probe: the number of servers.
+const POOL: &str = "knhk-mesh-pool";
 /// To the server: the address of the caller, and the id of its node.
 const CALLER: &str = "knhk-mesh-caller";
 const CALLER_ID: &str = "knhk-mesh-caller-id";
@@ -92,6 +110,19 @@ fn remove_headers(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
     }
 }
 
+/// Fails if the body has a transfer coding that the next hop would not learn of.
+fn check_coding(headers: &HeaderMap) -> Result<(), String> {
+    let lists = headers.get_all(header::TRANSFER_ENCODING).iter();
+    let codings = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let is_plain = |coding: &[u8]| {
+        [&b""[..], b"chunked", b"identity"].iter().any(|it| it.eq_ignore_ascii_case(coding))
+    };
+    let other = codings.map(<[u8]>::trim_ascii).find(|coding| !is_plain(coding));
+    other.map_or(Ok(()), |coding| {
+        Err(format!("the transfer coding {} is not forwarded", coding.escape_ascii()))
+    })
+}
+
 /// Returns whether the body was chunked.
 fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
@@ -119,6 +150,8 @@ fn retarget(request: &mut Request<Body>, host: &str, path: &str) -> Result<(), E
             help,
         ));
     }
+    check_coding(request.headers())
+        .map_err(|why| Error::with_code(Code::Usage, why, "use Content-Encoding instead"))?;
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     *request.uri_mut() = format!("{path}{query}").parse().map_err(Error::usage)?;
     *request.version_mut() = Version::HTTP_11;
@@ -133,19 +166,44 @@ trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// Sends one request on `io`. The connection is closed when this future or the body of its
-/// response is dropped.
+/// A connection to the next hop, which is closed when it is dropped.
+struct Connection {
+    sender: http1::SendRequest<Body>,
+    _task: JoinSet<hyper::Result<()>>,
+}
+
+impl Connection {
+    async fn new(io: Box<dyn Io>) -> hyper::Result<Self> {
+        let mut builder = http1::Builder::new();
+        let handshake =
+            builder.max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(StallOnWriteError(io)));
+        let (sender, connection) = handshake.await?;
+        Ok(Connection { sender, _task: JoinSet::from_iter([connection]) })
+    }
+
+    async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response> {
+        self.sender.ready().await?;
+        Ok(self.sender.send_request(request).await?.map(Body::new))
+    }
+
+    /// Prepares the last response for the hop before. The connection stays open until its body is
+    /// dropped.
+    fn pass_on(self, mut response: Response) -> Response {
+        if let Err(why) = check_coding(response.headers()) {
+            let help = "let the server use Content-Encoding instead";
+            return failure(Error::with_code(Code::Unavailable, why, help));
+        }
+        remove_hop_by_hop(response.headers_mut());
+        *response.version_mut() = Version::HTTP_11;
+        with_guard(response, self)
+    }
+}
+
+/// Sends one request on `io`.
 async fn exchange(io: Box<dyn Io>, request: Request<Body>) -> hyper::Result<Response> {
-    let mut builder = http1::Builder::new();
-    let handshake =
-        builder.max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(StallOnWriteError(io)));
-    let (mut sender, connection) = handshake.await?;
-    let mut task = JoinSet::new();
-    task.spawn(connection);
-    let mut response = sender.send_request(request).await?;
-    remove_hop_by_hop(response.headers_mut());
-    *response.version_mut() = Version::HTTP_11;
-    Ok(with_guard(response.map(Body::new), task))
+    let mut connection = Connection::new(io).await?;
+    let response = connection.send(request).await?;
+    Ok(connection.pass_on(response))
 }
 
 /// Keeps `guard` until the body of `response` is dropped.

@@ -6,33 +6,37 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
+use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
-use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::refusals::RefusalLog;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use subtle::ConstantTimeEq;
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::caller::read_card;
+use super::cards::read_card;
+use super::half_close::{ClientSocket, State};
 use super::{
-    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, PROBE, exchange, failure,
-    remove_headers, retarget, server_builder, set, text,
+    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, exchange,
+    failure, remove_headers, retarget, server_builder, set, text,
 };
 use crate::client::{ShortPath, authorization, decode_error};
 use crate::error::{Code, Error};
 
-/// Further connections wait in the listen backlog.
+/// Besides those of the calls that wait in a pool. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1_024;
+const BACKLOG: u32 = 4_096;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the rest of a request is discarded before its connection is closed. Otherwise TCP
 /// resets the connection, and an early response can get lost.
@@ -52,6 +56,8 @@ pub struct Forwarder {
     pub agent: Option<String>,
     /// The agent token that limits the calls.
     pub token: Option<String>,
+    /// If set, the calls use all servers with the name.
+    pub pool: Option<PoolOptions>,
 }
 
 /// The local port, and the secret with which the path of each request has to begin.
@@ -71,10 +77,20 @@ impl Forwarder {
         Box::pin(async move {
             let response = self.call(Request::new(Body::empty()), "", PROBE, "1").await?;
             let status = response.status();
-            if status.is_success() {
+            if status.is_success() && (self.pool.is_none() || response.headers().contains_key(POOL))
+            {
                 return Ok(());
             }
-            Err(decode_error(&read_card(response.into_body()).await?, &status))
+            let error = match status.is_success() {
+                true => None,
+                false => Some(decode_error(&read_card(response.into_body()).await?, &status)),
+            };
+            // A node of release 0.1.2 ignores the options, and looks for one server.
+            let is_pool = self.pool.as_ref().is_some_and(|pool| pool.with.is_empty());
+            Err(error.filter(|it| !is_pool || it.kind() != Code::Ambiguous).unwrap_or_else(|| {
+                let message = "this node runs an older release, which has no pools";
+                Error::with_code(Code::Conflict, message, "restart it with this release")
+            }))
         })
     }
 
@@ -84,11 +100,52 @@ impl Forwarder {
     /// # Errors
     /// The system has no port or no random numbers.
     pub async fn bind(self) -> io::Result<(String, BoxFuture<'static, ()>)> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let port = listener.local_addr()?.port();
+        self.serve_at(Self::listen(0)?, Self::new_secret()?)
+    }
+
+    /// Listens on `port` of 127.0.0.1, for [`Forwarder::serve_at`].
+    ///
+    /// # Errors
+    /// The port is taken.
+    pub fn listen(port: u16) -> io::Result<TcpListener> {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
+        socket.listen(BACKLOG)
+    }
+
+    /// A random secret for a URL.
+    ///
+    /// # Errors
+    /// The system has no random numbers.
+    pub fn new_secret() -> io::Result<String> {
         let secret = knhk_mesh::key_file::fresh_id().map_err(io::Error::other)?;
-        let secret = data_encoding::HEXLOWER.encode(&secret);
-        let url = format!("http://127.0.0.1:{port}/{secret}/");
+        Ok(data_encoding::HEXLOWER.encode(&secret))
+    }
+
+    /// The URL of a forwarder with this port and secret.
+    #[must_use]
+    pub fn url(port: u16, secret: &str) -> String {
+        format!("http://127.0.0.1:{port}/{secret}/")
+    }
+
+    /// How many connections it serves at a time. Each takes two file descriptors.
+    #[must_use]
+    pub fn max_connections(&self) -> usize {
+        MAX_CONNECTIONS + self.pool.as_ref().map_or(0, |pool| pool.max_waiting as usize)
+    }
+
+    /// Like [`Forwarder::bind`], with a port and a secret that the caller has chosen.
+    ///
+    /// # Errors
+    /// The listener has no address.
+    pub fn serve_at(
+        self,
+        listener: TcpListener,
+        secret: String,
+    ) -> io::Result<(String, BoxFuture<'static, ()>)> {
+        let port = listener.local_addr()?.port();
+        let url = Self::url(port, &secret);
         let endpoint = Endpoint { forwarder: self, port, secret, refusals: RefusalLog::default() };
         Ok((url, serve(listener, Arc::new(endpoint))))
     }
@@ -116,6 +173,9 @@ impl Forwarder {
         }
         self.agent.iter().try_for_each(|agent| set(headers, AGENT, agent))?;
         set(headers, NODE, &self.node.to_string())?;
+        self.pool
+            .iter()
+            .try_for_each(|pool| set(headers, POOL, &serde_json::json!(pool).to_string()))?;
         set(headers, name, value)?;
         let down = |why: &dyn std::fmt::Display| {
             let message = format!("the node at {} does not answer: {why}", self.socket.display());
@@ -132,7 +192,7 @@ fn serve(listener: TcpListener, endpoint: Arc<Endpoint>) -> BoxFuture<'static, (
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            if connections.len() >= MAX_CONNECTIONS {
+            if connections.len() >= endpoint.forwarder.max_connections() {
                 connections.join_next().await;
             }
             match listener.accept().await {
@@ -157,12 +217,24 @@ impl Endpoint {
             log_refusal(error.cause_for_log());
             failure(error)
         };
+        let state = Arc::new(State::default());
         let service = service_fn(|request: Request<Incoming>| {
+            state.awaits_response.store(true, Relaxed);
             let response = self.forward(request.map(Body::new));
-            async { Ok::<_, Infallible>(response.await.unwrap_or_else(&refuse)) }
+            async {
+                let mut response = response.await.unwrap_or_else(&refuse);
+                state.awaits_response.store(false, Relaxed);
+                if state.has_half_closed.load(Relaxed) {
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
+            }
         });
+        let client = TokioIo::new(ClientSocket::new(&mut socket, Arc::clone(&state)));
         // After an error, the client has gone, or sees that its response is cut short.
-        let served = server_builder().serve_connection(TokioIo::new(&mut socket), service).await;
+        let served = server_builder().serve_connection(client, service).await;
         if let Err(error) = served
             && error.is_parse()
         {
@@ -176,7 +248,8 @@ impl Endpoint {
         let help = "use the whole URL that `knhk-mesh reach` has printed";
         let host = text(request.headers(), "host").unwrap_or_default().to_ascii_lowercase();
         // Any other name may be that of a web site which resolves to 127.0.0.1.
-        let is_own = |name| host == format!("{name}:{}", self.port);
+        let is_own =
+            |name| host == format!("{name}:{}", self.port) || (self.port == 80 && host == name);
         if !["127.0.0.1", "localhost"].into_iter().any(is_own) || request.uri().host().is_some() {
             return Err(Error::with_code(Code::Denied, "the request is for another host", help));
         }

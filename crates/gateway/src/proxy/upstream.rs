@@ -7,52 +7,83 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use futures_util::stream;
 use hyper::body::Incoming;
+use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::refusals::RefusalLog;
 use knhk_mesh::streams::{Accepted, Stream};
-use serde_json::Value;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::caller::read_card;
+use super::cards::read_card;
+use super::slots::{Slot, Slots};
 use super::{
-    CALLER, CALLER_ID, OWN_PREFIX, PROBE, SERVER, STREAM_PATH, ServerUrl, exchange, failure,
-    remove_headers, retarget, server_builder, set,
+    CALLER, CALLER_ID, Connection, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER, SLOT,
+    STREAM_PATH, ServerUrl, failure, remove_headers, retarget, server_builder, set, text,
+    with_guard,
 };
 use crate::error::{Code, Error};
 use crate::state::Host;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a call that is not from a pool waits for a slot.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between two reports of the load, for each of their readers beyond [`PROMPT_READERS`].
+/// So a server's node sends about 2,000 reports a second at most.
+const REPORT_PAUSE: Duration = Duration::from_micros(500);
+const PROMPT_READERS: usize = 8;
 /// Servers believe these headers of a client on loopback, which they take for their own proxy.
 const PROXY_HEADERS: [&str; 5] =
     ["forwarded", "x-forwarded-", "x-real-ip", "x-original-", "x-rewrite-url"];
 
-/// Serves the one request of a stream. If the stream ends first, the server's connection closes.
-pub(crate) async fn serve(
-    host: Arc<Host>,
-    server: Arc<ServerUrl>,
-    refusals: Arc<RefusalLog>,
-    accepted: Accepted,
-) {
+/// An exposed server.
+pub(crate) struct Upstream {
+    pub(crate) host: Arc<Host>,
+    pub(crate) url: ServerUrl,
+    pub(crate) slots: Slots,
+}
+
+/// The stream of one call.
+struct Inbound<'a> {
+    server: &'a Arc<Upstream>,
+    node: NodeId,
+    agent: &'a str,
+    /// What the caller has asked for ahead of its request.
+    reserved: Mutex<Option<(Slot, TcpStream)>>,
+}
+
+/// Serves the call of a stream. If the stream ends first, the server's connection closes.
+pub(crate) async fn serve(server: Arc<Upstream>, refusals: Arc<RefusalLog>, accepted: Accepted) {
     let Accepted { node, agent, stream: Stream { io, status }, .. } = accepted;
     let log_refusal = |cause: String| {
         let by = if agent.is_empty() { "" } else { " by " };
-        let request = format_args!("a call{by}{agent} to the server at {}", server.authority);
+        let request = format_args!("a call{by}{agent} to the server at {}", server.url.authority);
         refusals.record(format_args!("node {node}"), request, cause);
     };
     let refuse = |error: Error| {
         log_refusal(error.cause_for_log());
         failure(error)
     };
+    let inbound = Inbound { server: &server, node, agent: &agent, reserved: Mutex::default() };
     let service = service_fn(|request: Request<Incoming>| {
-        let response = forward(&host, &server, node, &agent, request.map(Body::new));
-        async { Ok::<_, Infallible>(response.await.unwrap_or_else(&refuse)) }
+        let response = inbound.answer(request.map(Body::new));
+        async {
+            let mut response = response.await.unwrap_or_else(&refuse);
+            if inbound.reserved.lock().is_none() {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
-    let connection = server_builder().keep_alive(false).serve_connection(TokioIo::new(io), service);
+    let connection = server_builder().serve_connection(TokioIo::new(io), service);
     // The caller notices a response that is cut short.
     tokio::select! {
         biased;
@@ -65,67 +96,145 @@ pub(crate) async fn serve(
     }
 }
 
-async fn forward(
-    host: &Host,
-    server: &ServerUrl,
-    node: NodeId,
-    agent: &str,
-    mut request: Request<Body>,
-) -> Result<Response, Error> {
-    if request.headers().contains_key(PROBE) {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+impl Inbound<'_> {
+    async fn answer(&self, request: Request<Body>) -> Result<Response, Error> {
+        let reserved = self.reserved.lock().take();
+        match text(request.headers(), PROBE) {
+            Some(PROBE_LOAD) => Ok(reports(Arc::clone(self.server))),
+            Some(PROBE_SLOT) if reserved.is_none() => self.reserve().await,
+            Some(_) => Ok(StatusCode::NO_CONTENT.into_response()),
+            None => self.forward(request, reserved).await,
+        }
     }
-    let rest = request.uri().path().strip_prefix(STREAM_PATH);
-    let path = server.path_for(rest.ok_or_else(|| Error::no_such_path("that path"))?)?;
-    retarget(&mut request, &server.authority, &path)?;
-    let headers = request.headers_mut();
-    remove_headers(headers, |name| {
-        name.starts_with(OWN_PREFIX) || PROXY_HEADERS.iter().any(|start| name.starts_with(start))
+
+    /// Connects to the server at once, so that a refusal comes before the call is sent.
+    async fn reserve(&self) -> Result<Response, Error> {
+        let slot = self.server.slots.acquire().await;
+        if self.server.slots.load().down {
+            return Err(self.server.unreachable(&"it is down"));
+        }
+        let connection = self.server.connect_for_call().await?;
+        *self.reserved.lock() = Some((slot, connection));
+
+        Ok((StatusCode::NO_CONTENT, [(SLOT, "1")]).into_response())
+    }
+
+    async fn forward(
+        &self,
+        mut request: Request<Body>,
+        reserved: Option<(Slot, TcpStream)>,
+    ) -> Result<Response, Error> {
+        let (Inbound { server, node, agent, .. }, Upstream { host, url, .. }) =
+            (self, &**self.server);
+        let rest = request.uri().path().strip_prefix(STREAM_PATH);
+        let path = url.path_for(rest.ok_or_else(|| Error::no_such_path("that path"))?)?;
+        retarget(&mut request, &url.authority, &path)?;
+        let headers = request.headers_mut();
+        remove_headers(headers, |name| {
+            name.starts_with(OWN_PREFIX) || PROXY_HEADERS.iter().any(|it| name.starts_with(it))
+        });
+        let label = host.name_of(*node).await?.unwrap_or_else(|| node.to_string());
+        set(headers, CALLER, &if agent.is_empty() { label } else { format!("{agent}@{label}") })?;
+        set(headers, CALLER_ID, &node.to_string())?;
+        headers.append(header::VIA, HeaderValue::from_static("1.1 knhk-mesh"));
+        let mut response = server.call(request, reserved).await.map_err(|error| Error {
+            message: format!("at the node {}, {}", host.node.name(), error.message),
+            ..error
+        })?;
+        set(response.headers_mut(), SERVER, &url.to_string())?;
+        Ok(response)
+    }
+}
+
+/// A response with the load now, and after each change.
+fn reports(server: Arc<Upstream>) -> Response {
+    let mut changes = server.slots.subscribe();
+    changes.mark_changed();
+    let lines = stream::unfold((server, changes), |(server, mut changes)| async move {
+        if let excess @ 1.. = server.slots.subscribers().saturating_sub(PROMPT_READERS) {
+            sleep(REPORT_PAUSE * excess as u32).await;
+        }
+        changes.changed().await.ok()?;
+        let line = format!("{}\n", json!(server.slots.load()));
+        Some((Ok::<_, Infallible>(line), (server, changes)))
     });
-    let label = host.name_of(node).await?.unwrap_or_else(|| node.to_string());
-    set(headers, CALLER, &if agent.is_empty() { label } else { format!("{agent}@{label}") })?;
-    set(headers, CALLER_ID, &node.to_string())?;
-    let mut response = send(server, request).await.map_err(|error| Error {
-        message: format!("at the node {}, {}", host.node.name(), error.message),
-        ..error
-    })?;
-    remove_headers(response.headers_mut(), |name| name.starts_with(OWN_PREFIX));
-    set(response.headers_mut(), SERVER, &server.to_string())?;
-    Ok(response)
+    Body::from_stream(lines).into_response()
 }
 
-async fn send(server: &ServerUrl, request: Request<Body>) -> Result<Response, Error> {
-    let down = |why: &dyn Display| {
+impl Upstream {
+    fn unreachable(&self, why: &dyn Display) -> Error {
         let help = "start the server, or check its log; its node has to reach it at this URL";
-        Error::with_code(Code::Unreachable, format!("{server} does not answer: {why}"), help)
-    };
-    let connecting = TcpStream::connect((server.host.as_str(), server.port));
-    let connected = timeout(CONNECT_TIMEOUT, connecting).await.map_err(|why| down(&why))?;
-    let connection = connected.map_err(|why| down(&why))?;
-    // A failure only delays events.
-    let _ = connection.set_nodelay(true);
-    exchange(Box::new(connection), request).await.map_err(|why| down(&why))
-}
-
-/// The server's A2A card; `None` if it answers, but has none.
-pub(crate) async fn fetch_card(server: &ServerUrl) -> Result<Option<Value>, Error> {
-    for file in ["agent-card.json", "agent.json"] {
-        let mut request = Request::new(Body::empty());
-        let path = server.path_for(&format!("/.well-known/{file}"))?;
-        retarget(&mut request, &server.authority, &path)?;
-        let response = send(server, request).await?;
-        if response.status().is_server_error() {
-            let message = format!("{server} answers {} for its card", response.status());
-            return Err(Error::with_code(
-                Code::Unavailable,
-                message,
-                "check the log of the server",
-            ));
-        }
-        if response.status().is_success() {
-            let card = serde_json::from_slice(&read_card(response.into_body()).await?);
-            return Ok(card.ok().filter(Value::is_object));
-        }
+        Error::with_code(Code::Unreachable, format!("{} does not answer: {why}", self.url), help)
     }
-    Ok(None)
+
+    async fn connect(&self) -> Result<TcpStream, Error> {
+        let connecting = TcpStream::connect((self.url.host.as_str(), self.url.port));
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await;
+        let connected = connected.map_err(|why| self.unreachable(&why))?;
+        let connection = connected.map_err(|why| self.unreachable(&why))?;
+        // A failure only delays events.
+        let _ = connection.set_nodelay(true);
+        Ok(connection)
+    }
+
+    async fn connect_for_call(&self) -> Result<TcpStream, Error> {
+        self.connect().await.inspect_err(|_| self.slots.count_failure(true))
+    }
+
+    async fn send(&self, socket: TcpStream, request: Request<Body>) -> Result<Response, Error> {
+        let sending = async {
+            let mut connection = Connection::new(Box::new(socket)).await?;
+            let mut response = connection.send(request).await?;
+            remove_headers(response.headers_mut(), |name| name.starts_with(OWN_PREFIX));
+            Ok::<_, hyper::Error>(connection.pass_on(response))
+        };
+        sending.await.map_err(|why| self.unreachable(&why))
+    }
+
+    async fn call(
+        &self,
+        request: Request<Body>,
+        reserved: Option<(Slot, TcpStream)>,
+    ) -> Result<Response, Error> {
+        let (slot, socket) = if let Some(reserved) = reserved {
+            reserved
+        } else {
+            let slot = timeout(SLOT_TIMEOUT, self.slots.acquire()).await.map_err(|_| {
+                let message = format!("{} had no free slot for {SLOT_TIMEOUT:?}", self.url);
+                Error::with_code(Code::Busy, message, "nothing was sent; try again later")
+            })?;
+            (slot, self.connect_for_call().await?)
+        };
+        self.slots.count_call();
+        // A server that ends may still accept the connection of the next call.
+        let response = self.send(socket, request).await;
+        let response = response.inspect_err(|_| self.slots.count_failure(true))?;
+        if response.status().is_server_error() {
+            self.slots.count_failure(false);
+        }
+        Ok(with_guard(response, slot))
+    }
+
+    /// The server's A2A card; `None` if it answers, but has none. This also finds out whether the
+    /// server is down. A model server answers 503 while it loads its model.
+    pub(crate) async fn fetch_card(&self) -> Result<Option<Value>, Error> {
+        for file in ["agent-card.json", "agent.json"] {
+            let mut request = Request::new(Body::empty());
+            let path = self.url.path_for(&format!("/.well-known/{file}"))?;
+            retarget(&mut request, &self.url.authority, &path)?;
+            let socket = self.connect().await.inspect_err(|_| self.slots.set_down(true))?;
+            let response = self.send(socket, request).await?;
+            self.slots.set_down(response.status() == StatusCode::SERVICE_UNAVAILABLE);
+            if response.status().is_server_error() {
+                let message = format!("{} answers {} for its card", self.url, response.status());
+                let help = "check the log of the server";
+                return Err(Error::with_code(Code::Unavailable, message, help));
+            }
+            if response.status().is_success() {
+                let card = serde_json::from_slice(&read_card(response.into_body()).await?);
+                return Ok(card.ok().filter(Value::is_object));
+            }
+        }
+        Ok(None)
+    }
 }

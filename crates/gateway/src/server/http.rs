@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -23,6 +24,7 @@ use crate::error::{Error, MAX_BODY};
 use crate::operation::{
     Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, StreamItem,
 };
+use crate::proxy::pool::Pools;
 use crate::state::Served;
 use crate::{operations, proxy, wire};
 
@@ -42,9 +44,9 @@ pub(super) fn router(mut router: Router, served: &Served) -> Router {
         }
         router = router.route(path, route);
     }
-    let callee = served.clone();
+    let (callee, pools) = (served.clone(), Arc::new(Pools::default()));
     let call = move |Extension(connection), request| async move {
-        call(&connection, &callee, request).await.unwrap_or_else(proxy::failure)
+        call(&connection, (&callee, &pools), request).await.unwrap_or_else(proxy::failure)
     };
     router = router.route(&format!("{}{{*target}}", proxy::CALL_PATH), routing::any(call));
     let served = served.clone();
@@ -97,12 +99,12 @@ async fn answer(
 /// Forwards a request to an exposed server.
 async fn call(
     connection: &Connection,
-    served: &Served,
+    (served, pools): (&Served, &Pools),
     request: Request,
 ) -> Result<Response, Error> {
     let origin = connection.authenticate(served, request.headers())?;
     connection.make_persistent(served)?;
-    proxy::caller::call(served, origin, request).await
+    proxy::caller::call((served, pools), origin, request).await
 }
 
 /// Answers the handshake of a WebSocket (RFC 6455, 4.2), and marks the connection as persistent.

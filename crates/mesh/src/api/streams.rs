@@ -2,10 +2,11 @@
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::NodeId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::Mesh;
 pub use crate::multiplexer::{Accepted, Status, Stream};
+use crate::node_task::observer::ServerLoad;
 pub use crate::protocol::streams::StreamError;
 
 /// Accepts the streams to one agent, until it is dropped.
@@ -13,9 +14,16 @@ pub use crate::protocol::streams::StreamError;
 pub struct Listener {
     node: Mesh,
     accepted: mpsc::UnboundedReceiver<Accepted>,
+    load: watch::Sender<ServerLoad>,
 }
 
 impl Listener {
+    /// Where its user counts the calls, for the metrics of the node.
+    #[must_use]
+    pub fn load(&self) -> watch::Sender<ServerLoad> {
+        self.load.clone()
+    }
+
     /// Waits for the next stream; `None` if the node has stopped. Cancel safe.
     pub async fn accept(&mut self) -> Option<Accepted> {
         tokio::select! {
@@ -31,7 +39,8 @@ impl Mesh {
     #[doc(hidden)]
     #[must_use]
     pub fn listen(&self) -> Listener {
-        Listener { node: self.clone(), accepted: self.inner.streams.listen(&self.agent) }
+        let load = self.inner.monitor.servers.add(&self.agent);
+        Listener { node: self.clone(), accepted: self.inner.streams.listen(&self.agent), load }
     }
 
     /// Opens a stream to `agent` at `node`, without a round trip. So a refusal arrives as the end

@@ -85,6 +85,7 @@ pub(crate) struct Monitor {
     disk: disk::Disk,
     /// What is wrong with the scheduled backups, which the command line makes.
     pub(crate) backups: Mutex<Option<Problem>>,
+    pub(crate) servers: work::Servers,
 }
 
 impl Services for Monitor {
@@ -114,6 +115,7 @@ impl Monitor {
             gauges: Default::default(),
             disk: Default::default(),
             backups: Default::default(),
+            servers: Default::default(),
         })
     }
 

@@ -96,7 +96,21 @@ impl Deed {
     ];
 }
 
-/// The tasks and files of a node.
+/// The calls to a server that an agent of this node exposes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ServerLoad {
+    /// The calls that it has now.
+    pub open: u32,
+    /// The calls that it has been sent.
+    pub calls: u64,
+    /// The calls that it has refused, left without an answer, or answered with a server error.
+    pub failures: u64,
+    /// Whether it has failed, and has not answered since.
+    pub is_down: bool,
+}
+
+/// The tasks, files and exposed servers of a node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Work {
@@ -112,6 +126,8 @@ pub struct Work {
     /// The number of files here with fewer copies. A holder counts until it has been absent for a
     /// minute.
     pub lone_files: usize,
+    /// The exposed servers, by name.
+    pub servers: Vec<(String, ServerLoad)>,
 }
 
 /// A signed message that a node has handled.

@@ -10,6 +10,7 @@ use knhk_mesh::storage::text_file;
 
 use super::launchd::{self, Launchd};
 use super::systemd::Systemd;
+use super::unit::Role;
 use super::{plist, unit};
 use crate::failure::Failure;
 
@@ -75,14 +76,10 @@ impl InitSystem {
         self.headings().find(|(_, heading)| *heading == wanted).map(|(file, _)| file)
     }
 
-    /// The queues for which the node in `folder` has a worker, and the files of these units.
-    pub(super) fn workers(self, folder: &Path) -> BTreeMap<String, PathBuf> {
-        let worker = |(file, heading): (_, String)| Some((unit::queue_of(&heading, folder)?, file));
-        self.headings().filter_map(worker).collect()
-    }
-
-    pub(super) fn find_worker(self, folder: &Path, queue: &str) -> Option<PathBuf> {
-        self.workers(folder).remove(queue)
+    /// The units beside that of the node in `folder`, and their files.
+    pub(super) fn companions(self, folder: &Path) -> BTreeMap<Role, PathBuf> {
+        let companion = |(file, heading): (_, String)| Some((Role::of(&heading, folder)?, file));
+        self.headings().filter_map(companion).collect()
     }
 
     /// The file for the unit of `folder`. It never is that of another unit.

@@ -7,10 +7,12 @@
 //! The unit calls `run`, which never founds a mesh and logs no secret. It gives it `node.yaml`, or
 //! the options that `run` had when it last started the node.
 
+mod companion;
 mod init_system;
 mod launchd;
 pub(crate) mod marking;
 mod plist;
+mod proxy;
 mod systemd;
 mod tool;
 mod unit;
@@ -37,6 +39,7 @@ use crate::node::{down, log, node_yaml};
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
 use init_system::InitSystem;
+use unit::Role;
 use worker::Worker;
 
 /// Options of `service`.
@@ -48,7 +51,7 @@ pub(crate) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Let systemd or launchd run the node or a worker, now and after each boot
+    /// Let systemd or launchd run the node, a worker, `expose` or `reach`, now and after each boot
     ///
     /// The node keeps the options with which `up`, `join` or `run` last started it. If it runs, it
     /// is stopped, and the unit starts it again.
@@ -56,6 +59,9 @@ enum Action {
     /// With --work, the unit is one for `knhk-mesh work`, and the node stays as it is. The command
     /// runs in the current folder, with the current PATH and no other variable of this shell:
     /// `knhk-mesh service install --work review --drain 5m -- ./review-it`
+    ///
+    /// Without --work, the command after -- is `expose` or `reach`:
+    /// `knhk-mesh service install -- reach llm --pool --port 8000`
     Install(Box<Install>),
     /// List the units of the node and its workers, with their states
     Status {
@@ -68,8 +74,14 @@ enum Action {
         #[command(flatten)]
         target: Target,
         /// Only stop and remove the worker of this queue
-        #[arg(long, value_name = "QUEUE")]
+        #[arg(long, value_name = "QUEUE", group = "part")]
         work: Option<String>,
+        /// Only stop and remove `expose` for this name
+        #[arg(long, value_name = "NAME", group = "part")]
+        expose: Option<String>,
+        /// Only stop and remove `reach` for this name
+        #[arg(long, value_name = "NAME", group = "part")]
+        reach: Option<String>,
     },
 }
 
@@ -90,8 +102,8 @@ struct Install {
     /// The queues of the whole mesh, or those of the region
     #[arg(long, value_enum, default_value_t = ScopeFlag::Mesh, requires = "work")]
     scope: ScopeFlag,
-    /// The command of the worker, and its arguments
-    #[arg(last = true, requires = "work")]
+    /// The command of the worker, or `expose` or `reach`, and its arguments
+    #[arg(last = true)]
     command: Vec<String>,
 }
 
@@ -119,16 +131,27 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
             let Install { target, print: only_print, work, options, scope, command } = *install;
             let node = target.node()?;
             let Some(queue) = &work else {
+                if !command.is_empty() {
+                    let parsed = proxy::parse(&node, &command)?;
+                    return if only_print {
+                        print(parsed.0.unit()?)
+                    } else {
+                        proxy::install(parsed, json)
+                    };
+                }
                 return if only_print { print(node.unit()?) } else { node.install(json).await };
             };
             let worker = Worker { node: &node, queue, options: &options, scope, command: &command };
             worker.check(json)?;
-            if only_print { print(worker.unit()?) } else { worker.install(json) }
+            if only_print { print(worker.companion().unit()?) } else { worker.install(json) }
         }
         Action::Status { data_dir } => status(&data_folder(data_dir.as_deref())?, json),
-        Action::Uninstall { target, work: None } => target.node()?.uninstall(json),
-        Action::Uninstall { target, work: Some(queue) } => {
-            worker::uninstall(&target.node()?, &queue, json)
+        Action::Uninstall { target, work, expose, reach } => {
+            let mut parts = [("work", work), ("expose", expose), ("reach", reach)].into_iter();
+            match parts.find_map(|(command, name)| Some(Role::new(command, &name?))) {
+                Some(role) => companion::uninstall(&target.node()?, &role, json),
+                None => target.node()?.uninstall(json),
+            }
         }
     }
 }
@@ -153,12 +176,18 @@ fn status(folder: &Path, json: bool) -> Result<(), Failure> {
     let (mut units, mut lines) = (Vec::new(), Vec::new());
     for init in [InitSystem::User, InitSystem::System] {
         let node = init.find(folder).map(|file| (None, file));
-        let workers = init.workers(folder).into_iter().map(|(queue, file)| (Some(queue), file));
-        for (queue, file) in node.into_iter().chain(workers) {
+        let others = init.companions(folder).into_iter().map(|(role, file)| (Some(role), file));
+        for (role, file) in node.into_iter().chain(others) {
             let (unit, state) = (init_system::name(&file), init.state(&file));
-            let what = queue.as_ref().map_or("node".into(), |queue| format!("worker of {queue}"));
+            let what =
+                role.as_ref().map_or("node".into(), |it| format!("{} of {}", it.noun(), it.name));
             lines.push(format!("{what}: {state}, {}", file.display()));
-            units.push(json!({ "unit": unit, "file": file, "queue": queue, "state": state }));
+            let mut unit = json!({ "unit": unit, "file": file, "queue": null, "state": state });
+            if let Some(role) = role {
+                unit[if role.is_worker() { "queue" } else { role.command }] =
+                    role.name.as_str().into();
+            }
+            units.push(unit);
         }
     }
     if json {
@@ -355,14 +384,15 @@ impl Node {
         Startup { at_boot: false, to_do: Some(to_do), when }
     }
 
-    /// Where launchd writes the log of the node, or that of the worker for `queue`.
-    fn log_file(&self, queue: Option<&str>) -> PathBuf {
-        self.folder.join(queue.map_or(log::FILE.into(), |queue| format!("work-{queue}.log")))
+    /// Where launchd writes the log of the node, or that of a unit beside it.
+    fn log_file(&self, role: Option<&Role>) -> PathBuf {
+        self.folder
+            .join(role.map_or(log::FILE.into(), |it| format!("{}-{}.log", it.command, it.name)))
     }
 
-    fn log_command(&self, name: &str, queue: Option<&str>) -> String {
+    fn log_command(&self, name: &str, role: Option<&Role>) -> String {
         if launchd::is_used() {
-            return format!("tail {}", shell_quote(&self.log_file(queue).display()));
+            return format!("tail {}", shell_quote(&self.log_file(role).display()));
         }
         let whose = if self.init == InitSystem::User { " --user" } else { "" };
         format!("journalctl{whose} -u {name}")
@@ -416,7 +446,8 @@ impl Node {
     fn uninstall(&self, json: bool) -> Result<(), Failure> {
         let mark = ServiceMark::read(&self.folder).filter(|mark| mark.unit.is_some());
         let file = self.init.find(&self.folder);
-        let workers: Vec<_> = self.init.workers(&self.folder).into_values().collect();
+        let (roles, workers): (Vec<_>, Vec<_>) =
+            self.init.companions(&self.folder).into_iter().unzip();
         if file.is_some() || !workers.is_empty() || InitSystem::System.find(&self.folder).is_some()
         {
             self.check("uninstall")?;
@@ -434,11 +465,10 @@ impl Node {
         removed.map_err(|error| failed(&error))?;
         let mut said: Vec<_> = workers
             .iter()
-            .map(|worker| {
-                format!(
-                    "The worker {} is stopped, and its unit is removed.",
-                    init_system::name(worker)
-                )
+            .zip(roles)
+            .map(|(file, role)| {
+                let (noun, name) = (role.noun(), init_system::name(file));
+                format!("The {noun} {name} is stopped, and its unit is removed.")
             })
             .collect();
         let mut start = None;

@@ -34,7 +34,7 @@ const KERNEL_HARDENING: &str = "\
     ProtectKernelTunables=yes\n\
     ProtectProc=invisible\n";
 
-const WORKER_HEADING: &str = "# `knhk-mesh service install` wrote this for a worker of ";
+const HEADING: &str = "# `knhk-mesh service install` wrote this for a ";
 pub(super) const NODE_STOP_TIMEOUT: Duration = SHUTDOWN_TIMEOUT.saturating_mul(4);
 /// The time in which a worker ends its commands and gives their tasks back.
 pub(super) const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -108,23 +108,48 @@ pub(super) fn text(
     )
 }
 
-/// The queue of the worker whose unit has this first line, if its node is in `folder`.
-pub(super) fn queue_of(heading: &str, folder: &Path) -> Option<String> {
-    let queue = heading.strip_prefix(WORKER_HEADING)?.split(' ').next()?;
-    (heading == worker_heading(folder, queue)).then(|| queue.into())
+/// What a unit beside that of a node runs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Role {
+    /// `work`, `expose` or `reach`.
+    pub(super) command: &'static str,
+    /// The name of the queue, or of the server.
+    pub(super) name: String,
 }
 
-pub(super) fn worker_heading(folder: &Path, queue: &str) -> String {
-    let folder = serde_json::Value::from(folder.display().to_string());
-    format!("{WORKER_HEADING}{queue} at the node in {folder}.\n")
+impl Role {
+    pub(super) fn new(command: &'static str, name: &str) -> Self {
+        Role { command, name: name.into() }
+    }
+
+    /// The role of the unit with this first line, if its node is in `folder`.
+    pub(super) fn of(heading: &str, folder: &Path) -> Option<Self> {
+        let (_, rest) = heading.strip_prefix(HEADING)?.split_once(" of ")?;
+        let name = rest.split(' ').next()?;
+        let roles = ["work", "expose", "reach"].map(|command| Role::new(command, name));
+        roles.into_iter().find(|role| role.heading(folder) == heading)
+    }
+
+    pub(super) fn is_worker(&self) -> bool {
+        self.command == "work"
+    }
+
+    pub(super) fn noun(&self) -> String {
+        if self.is_worker() { "worker".into() } else { format!("command `{}`", self.command) }
+    }
+
+    pub(super) fn heading(&self, folder: &Path) -> String {
+        let folder = serde_json::Value::from(folder.display().to_string());
+        format!("{HEADING}{} of {} at the node in {folder}.\n", self.noun(), self.name)
+    }
 }
 
-/// The unit of a worker. It has none of the limits of a node, because its command can be anything.
-pub(super) struct Worker<'a> {
+/// The unit of a [`Role`]. It has none of the limits of a node, because a worker can run anything.
+pub(super) struct Companion<'a> {
     pub(super) program: &'a str,
     pub(super) words: Vec<String>,
     pub(super) folder: &'a Path,
-    pub(super) queue: &'a str,
+    pub(super) role: &'a Role,
     pub(super) node_unit: &'a str,
     pub(super) directory: &'a str,
     pub(super) path: Option<String>,
@@ -132,13 +157,13 @@ pub(super) struct Worker<'a> {
     pub(super) owner: Option<(u32, u32)>,
 }
 
-impl Worker<'_> {
+impl Companion<'_> {
     pub(super) fn text(self) -> String {
-        let Worker {
+        let Companion {
             program,
             words,
             folder,
-            queue,
+            role,
             node_unit,
             directory,
             path,
@@ -146,11 +171,21 @@ impl Worker<'_> {
             owner,
         } = self;
         let user = owner.map(|(user, group)| format!("User={user}\nGroup={group}\n"));
+        let description = match role.is_worker() {
+            true => format!("worker for the queue {}", role.name),
+            false => format!("{} {}", role.command, role.name),
+        };
+        // The URL that `reach` prints has a secret.
+        let output = if role.command == "reach" {
+            "StandardOutput=null\nStandardError=journal\n"
+        } else {
+            ""
+        };
         let path = path.map(|path| format!("Environment={}\n", quoted(&format!("PATH={path}"))));
         format!(
             "{heading}\
              [Unit]\n\
-             Description=knhk-mesh worker for the queue {queue}\n\
+             Description=knhk-mesh {description}\n\
              # At shutdown, the node runs until the worker has reported its tasks.\n\
              After={node_unit}\n\
              StartLimitIntervalSec=0\n\
@@ -160,6 +195,7 @@ impl Worker<'_> {
              {user}\
              WorkingDirectory={directory}\n\
              {path}\
+             {output}\
              ExecStart={command}\n\
              Restart=always\n\
              RestartSec=5\n\
@@ -173,7 +209,7 @@ impl Worker<'_> {
              \n\
              [Install]\n\
              WantedBy={target}.target\n",
-            heading = worker_heading(folder, queue),
+            heading = role.heading(folder),
             target = if owner.is_some() { "multi-user" } else { "default" },
             user = user.unwrap_or_default(),
             directory = working_directory(directory),

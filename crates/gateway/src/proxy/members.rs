@@ -1,0 +1,130 @@
+//! Finds the servers of a pool, and speaks with their nodes.
+
+use std::sync::Arc;
+
+use axum::body::{Body, BodyDataStream};
+use axum::response::Response;
+use futures_util::StreamExt;
+use hyper::{Request, StatusCode};
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::streams::{Status, Stream, StreamError};
+use knhk_mesh::{Filter, FoundAgent, Mesh, Stopped};
+
+use super::slots::Load;
+use super::{Connection, PROBE, PROBE_LOAD, PROBE_SLOT, SLOT, STREAM_PATH, with_guard};
+
+/// The skill that marks the agent of an exposed server.
+pub const SERVER_SKILL: &str = "exposed-http";
+
+/// The most exposed servers of a mesh that are found.
+const MAX_SERVERS: usize = 10_000;
+const MAX_LINE_BYTES: usize = 1_024;
+
+/// All exposed servers, also those whose nodes are offline.
+pub(crate) async fn exposed(node: &Mesh) -> Result<Vec<FoundAgent>, Stopped> {
+    let filter =
+        Filter { skill: Some(SERVER_SKILL.into()), limit: MAX_SERVERS, ..Filter::default() };
+    Ok(node.find(filter).await?.agents)
+}
+
+/// The servers called `name`: those of its pool, and those of limited members that `with` lacks.
+pub(super) async fn of_pool(
+    node: &Mesh,
+    name: &str,
+    with: &[String],
+) -> Result<[Vec<FoundAgent>; 2], Stopped> {
+    let (mut named, mut both) = (vec![node.node_id()], [Vec::new(), Vec::new()]);
+    for member in with {
+        named.extend(node.resolve(&format!("{name}@{member}")).await.map(|it| it.node));
+    }
+    for found in exposed(node).await?.into_iter().filter(|it| it.agent.name == name) {
+        let is_trusted = named.contains(&found.node)
+            || node.rights_of(found.node).await?.is_some_and(|rights| rights.is_all());
+        both[usize::from(!is_trusted)].push(found);
+    }
+    Ok(both)
+}
+
+/// A stream to the node of a server, for one call.
+pub(super) struct Channel {
+    connection: Connection,
+    status: Status,
+    /// A pool counts its calls by the references to this.
+    pub(super) counter: Arc<()>,
+}
+
+impl Channel {
+    pub(super) async fn open(node: &Mesh, to: NodeId, name: &str) -> Result<Self, StreamError> {
+        let Stream { io, status } = node.open_stream(to, name).await?;
+        let connection = Connection::new(Box::new(io)).await.or(Err(StreamError::Lost))?;
+        Ok(Channel { connection, status, counter: Arc::default() })
+    }
+
+    async fn send(&mut self, request: Request<Body>) -> Result<Response, StreamError> {
+        let response = self.connection.send(request).await;
+        response.map_err(|_| self.status.error().unwrap_or(StreamError::Lost))
+    }
+
+    async fn probe(&mut self, kind: &str) -> Result<Response, StreamError> {
+        let request = Request::get(STREAM_PATH).header("host", "mesh").header(PROBE, kind);
+        self.send(request.body(Body::empty()).or(Err(StreamError::Lost))?).await
+    }
+
+    /// Sends the call. The stream stays open until the body of its response is dropped.
+    pub(super) async fn finish(mut self, request: Request<Body>) -> Result<Response, StreamError> {
+        let response = self.send(request).await?;
+        Ok(with_guard(self.connection.pass_on(response), (self.status, self.counter)))
+    }
+
+    /// Waits for a slot. Returns `None` if the server refuses the connection. A node of release
+    /// 0.1.2 has no slots, and needs a second stream.
+    pub(super) async fn with_slot(
+        node: &Mesh,
+        to: NodeId,
+        name: &str,
+    ) -> Result<Option<Self>, StreamError> {
+        let mut channel = Channel::open(node, to, name).await?;
+        let answer = channel.probe(PROBE_SLOT).await?;
+        Ok(match answer.headers().contains_key(SLOT) {
+            _ if !answer.status().is_success() => None,
+            true => Some(channel),
+            false => Some(Channel::open(node, to, name).await?),
+        })
+    }
+}
+
+/// The reports of a server's node about its load.
+pub(crate) struct Reports {
+    lines: BodyDataStream,
+    read: Vec<u8>,
+    _channel: Channel,
+}
+
+impl Reports {
+    /// Returns `None` for a node of release 0.1.2.
+    pub(crate) async fn open(
+        node: &Mesh,
+        to: NodeId,
+        name: &str,
+    ) -> Result<Option<Self>, StreamError> {
+        let mut channel = Channel::open(node, to, name).await?;
+        let answer = channel.probe(PROBE_LOAD).await?;
+        let has_reports = answer.status() == StatusCode::OK;
+        let lines = answer.into_body().into_data_stream();
+        Ok(has_reports.then(|| Reports { lines, read: Vec::new(), _channel: channel }))
+    }
+
+    /// Returns `None` when the server is no longer exposed, or its node is lost.
+    pub(crate) async fn next(&mut self) -> Option<Load> {
+        while self.read.len() <= MAX_LINE_BYTES {
+            self.read.extend(self.lines.next().await?.ok()?);
+            if let Some(end) = self.read.iter().rposition(|byte| *byte == b'\n') {
+                let newest = self.read[..end].rsplit(|byte| *byte == b'\n').next()?;
+                let load = serde_json::from_slice(newest).ok();
+                self.read.drain(..=end);
+                return load;
+            }
+        }
+        None
+    }
+}

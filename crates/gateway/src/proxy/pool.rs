@@ -1,0 +1,404 @@
+//! The caller's node: lets calls wait for a slot at any of the servers with one name (ADR 0127).
+//!
+//! A pool asks the least busy servers for as many slots as calls wait. If all are busy, it stands in
+//! line once at each. Whichever slot comes first goes to the call that has waited longest.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{self, BoxStream, SelectAll, Stream, StreamExt};
+use hyper::StatusCode;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::streams::StreamError;
+use knhk_mesh::{AgentState, Mesh, Stopped};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::POOL;
+use super::members::{self, Channel, Reports};
+use super::slots::Load;
+use crate::error::{Code, Error};
+
+/// The most pools of a listener. Each has a stream to each of its servers.
+const MAX_POOLS: usize = 256;
+const MAX_NAMED: usize = 32;
+const MAX_WAITING: u32 = 8_192;
+/// A pool ends after this long without a call.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the index of agents is searched for further servers.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a new pool waits for the load of all its servers, before it chooses one.
+const START_TIMEOUT: Duration = Duration::from_millis(250);
+/// The pause after a server has refused a connection, or two nodes have too many streams.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// What a server without a concurrency is taken to have: the streams between two nodes.
+const DEFAULT_SLOTS: u32 = 128;
+
+/// How calls use all servers with one name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PoolOptions {
+    /// The names or ids of up to 32 limited members whose servers are used too.
+    pub with: Vec<String>,
+    /// How long a call waits for a slot (default 60 s).
+    pub wait_ms: u64,
+    /// How many calls wait, from 1 to 8,192 (default 1,024).
+    pub max_waiting: u32,
+}
+
+impl Default for PoolOptions {
+    fn default() -> Self {
+        PoolOptions { with: Vec::new(), wait_ms: 60_000, max_waiting: 1_024 }
+    }
+}
+
+impl PoolOptions {
+    pub(super) fn parse(json: &str, address: &str) -> Result<Self, Error> {
+        let options: Self = serde_json::from_str(json)
+            .map_err(|why| Error::usage(format!("the header {POOL} is malformed: {why}")))?;
+        let message = if address.contains('@') {
+            "a pool has a name without a node"
+        } else if options.with.len() > MAX_NAMED {
+            "a pool names at most 32 limited members"
+        } else if !(1..=MAX_WAITING).contains(&options.max_waiting) {
+            "1 to 8,192 calls can wait in a pool"
+        } else if !(1..=86_400_000).contains(&options.wait_ms) {
+            "a call can wait for 1 ms to 24 h"
+        } else {
+            return Ok(options);
+        };
+        Err(Error::with_code(Code::Usage, message, "see `knhk-mesh reach --help`"))
+    }
+}
+
+/// The caller's node and agent, the name of the servers, and the limited members.
+type Key = (NodeId, String, String, Vec<String>);
+/// A node in the name of an agent, and that name.
+type Caller<'a> = (&'a Mesh, &'a str);
+
+struct Waiter {
+    max_waiting: usize,
+    /// It gets `None` if too many calls wait.
+    slot: oneshot::Sender<Option<Channel>>,
+}
+
+/// The pools of a listener, which end with it.
+#[derive(Default)]
+pub(crate) struct Pools(Mutex<HashMap<Key, (mpsc::UnboundedSender<Waiter>, JoinSet<()>)>>);
+
+impl Pools {
+    /// The queue of a pool. Each item is an open connection, which bounds it.
+    fn get(
+        &self,
+        (node, agent): Caller<'_>,
+        name: &str,
+        with: &[String],
+    ) -> Result<mpsc::UnboundedSender<Waiter>, Error> {
+        let (key, mut all) =
+            ((node.node_id(), agent.into(), name.into(), with.into()), self.0.lock());
+        all.retain(|_, (calls, _)| !calls.is_closed());
+        if all.len() >= MAX_POOLS && !all.contains_key(&key) {
+            let message = format!("this node has reached its limit of {MAX_POOLS} pools");
+            return Err(Error::with_code(
+                Code::Busy,
+                message,
+                "an unused pool ends after a minute",
+            ));
+        }
+        let start = || {
+            let (sender, calls) = mpsc::unbounded_channel();
+            (sender, JoinSet::from_iter([Pool::new(node, name, with).run(calls)]))
+        };
+        Ok(all.entry(key).or_insert_with(start).0.clone())
+    }
+
+    /// Fails unless the pool has a server, and all named members exist.
+    pub(super) async fn probe(
+        &self,
+        caller: Caller<'_>,
+        name: &str,
+        PoolOptions { with, .. }: &PoolOptions,
+    ) -> Result<Response, Error> {
+        for member in with {
+            caller.0.resolve(&format!("{name}@{member}")).await?;
+        }
+        let count = check_members(caller.0, name, with).await?;
+        self.get(caller, name, with)?;
+        Ok((StatusCode::NO_CONTENT, [(POOL, count.to_string())]).into_response())
+    }
+
+    /// Waits for a slot, and returns the stream that has it.
+    pub(super) async fn acquire(
+        &self,
+        caller: Caller<'_>,
+        name: &str,
+        PoolOptions { with, wait_ms, max_waiting }: &PoolOptions,
+    ) -> Result<Channel, Error> {
+        let waiting = async {
+            // A pool may end just as a call arrives.
+            for _ in 0..2 {
+                let (slot, granted) = oneshot::channel();
+                let waiter = Waiter { max_waiting: *max_waiting as usize, slot };
+                drop(self.get(caller, name, with)?.send(waiter));
+                if let Ok(channel) = granted.await {
+                    return Ok(channel);
+                }
+            }
+            Err(Error::from(Stopped))
+        };
+        let wait = Duration::from_millis(*wait_ms);
+        let (message, flag) = if let Ok(granted) = timeout(wait, waiting).await {
+            match granted? {
+                Some(channel) => return Ok(channel),
+                None => (format!("{max_waiting} calls wait for {name} already"), "--max-waiting"),
+            }
+        } else {
+            check_members(caller.0, name, with).await?;
+            (format!("all servers of {name} were busy, down or offline for {wait:?}"), "--wait")
+        };
+        let help = format!("nothing was sent; see `knhk-mesh agents`, or raise `reach {flag}`");
+        Err(Error::with_code(Code::Busy, message, &help))
+    }
+}
+
+/// The number of servers in a pool, unless there is none.
+async fn check_members(node: &Mesh, name: &str, with: &[String]) -> Result<usize, Error> {
+    let [inside, outside] = members::of_pool(node, name, with).await?;
+    let (message, help) = match outside.first().and_then(|it| it.address.split_once('@')) {
+        _ if !inside.is_empty() => return Ok(inside.len()),
+        Some((_, member)) => (
+            format!("only limited members expose {name}, such as {member}"),
+            format!("if it may read the calls, add `--with {member}`"),
+        ),
+        None => (
+            format!("no server is exposed as {name:?}"),
+            "see `knhk-mesh agents`; `knhk-mesh expose` has to run beside each server".into(),
+        ),
+    };
+    Err(Error::with_code(Code::NotFound, message, &help))
+}
+
+enum Event {
+    /// The nodes with a server, and the round trip to each.
+    Found(Result<Vec<(NodeId, Duration)>, Stopped>),
+    /// Without a load, the server has left.
+    Report(NodeId, Option<Load>),
+    Slot(NodeId, Result<Option<Channel>, StreamError>),
+}
+
+struct Server {
+    /// `None` until its first report.
+    load: Option<Load>,
+    round_trip: Duration,
+    /// Each open call of this pool has a reference.
+    counter: Arc<()>,
+    /// The requests for a slot that have no answer yet.
+    asking: u32,
+    paused_until: Instant,
+    /// Its reports end when this is dropped.
+    _reports: watch::Sender<()>,
+    /// The same for its requests.
+    requests: watch::Sender<()>,
+}
+
+/// The `events` until `owner` is dropped.
+fn owned_by(
+    owner: &watch::Sender<()>,
+    events: impl Stream<Item = Event> + Send + 'static,
+) -> BoxStream<'static, Event> {
+    let mut alive = owner.subscribe();
+    events.take_until(async move { alive.changed().await }).boxed()
+}
+
+impl Server {
+    /// Its open calls and its slots, if it can be asked for one.
+    fn usage(&self, now: Instant) -> Option<(u32, u32)> {
+        let load = self.load.filter(|load| !load.down && self.paused_until <= now)?;
+        let open = load.open.max(Arc::strong_count(&self.counter) as u32 - 1);
+        Some((open, load.concurrency.unwrap_or(DEFAULT_SLOTS).max(1)))
+    }
+
+    /// How many requests for a slot would get one at once.
+    fn free(&self, now: Instant) -> Option<u32> {
+        let (open, slots) = self.usage(now)?;
+        let free = self.load?.concurrency.map(|_| slots.saturating_sub(open));
+        Some(free.unwrap_or(DEFAULT_SLOTS).min(DEFAULT_SLOTS))
+    }
+
+    /// The share of its slots that is taken or asked for, in millionths, and its round trip.
+    fn rank(&self, now: Instant) -> Option<(u64, Duration)> {
+        let (open, slots) = self.usage(now)?;
+        let busy = (u64::from(open) + u64::from(self.asking)) * 1_000_000 / u64::from(slots);
+        Some((busy, self.round_trip))
+    }
+}
+
+struct Pool {
+    node: Mesh,
+    name: Arc<str>,
+    with: Arc<[String]>,
+    servers: BTreeMap<NodeId, Server>,
+    waiters: VecDeque<Waiter>,
+    events: SelectAll<BoxStream<'static, Event>>,
+    /// Set until all servers have reported their load.
+    starts_at: Option<Instant>,
+}
+
+impl Pool {
+    fn new(node: &Mesh, name: &str, with: &[String]) -> Self {
+        let (servers, waiters, events) = Default::default();
+        let (node, starts_at) = (node.clone(), Some(Instant::now() + START_TIMEOUT));
+        Pool { node, name: name.into(), with: with.into(), servers, waiters, events, starts_at }
+    }
+
+    async fn run(mut self, mut calls: mpsc::UnboundedReceiver<Waiter>) {
+        self.search(Duration::ZERO);
+        let mut used_at = Instant::now();
+        loop {
+            let now = Instant::now();
+            used_at = if self.waiters.is_empty() { used_at } else { now };
+            self.ask_for_slots(now);
+            let pauses = self.servers.values().map(|server| server.paused_until);
+            let timer = pauses.chain(self.starts_at).filter(|at| *at > now).min();
+            tokio::select! {
+                Some(waiter) = calls.recv() => self.admit(waiter),
+                Some(event) = self.events.next() => {
+                    if self.handle(event).is_err() {
+                        return;
+                    }
+                }
+                () = sleep_until(timer.unwrap_or(used_at + IDLE_TIMEOUT)) => {
+                    if timer.is_none() && self.waiters.is_empty() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    fn admit(&mut self, waiter: Waiter) {
+        if self.waiters.len() >= waiter.max_waiting {
+            self.waiters.retain(|waiter| !waiter.slot.is_closed());
+        }
+        // Calls for which a slot is on its way do not wait.
+        let now = Instant::now();
+        let free: u32 = self.servers.values().filter_map(|server| server.free(now)).sum();
+        if self.waiters.len() >= waiter.max_waiting + free as usize {
+            drop(waiter.slot.send(None));
+        } else {
+            self.waiters.push_back(waiter);
+        }
+    }
+
+    fn search(&mut self, delay: Duration) {
+        let (node, name, with) =
+            (self.node.clone(), Arc::clone(&self.name), Arc::clone(&self.with));
+        let search = async move {
+            sleep(delay).await;
+            let ([servers, _], mut all) =
+                (members::of_pool(&node, &name, &with).await?, Vec::new());
+            for server in servers.iter().filter(|it| it.agent.state != AgentState::Asleep) {
+                let peer = node.peer_registry().get_peer(&server.node).await.ok().flatten();
+                let unknown =
+                    if server.node == node.node_id() { Duration::ZERO } else { Duration::MAX };
+                all.push((server.node, peer.and_then(|peer| peer.latency).unwrap_or(unknown)));
+            }
+            Ok(all)
+        };
+        self.events.push(stream::once(search).map(Event::Found).boxed());
+    }
+
+    fn add(&mut self, id: NodeId, round_trip: Duration) {
+        if let Some(server) = self.servers.get_mut(&id) {
+            server.round_trip = round_trip;
+            return;
+        }
+        let (node, name) = (self.node.clone(), Arc::clone(&self.name));
+        let opened = stream::once(async move { Reports::open(&node, id, &name).await });
+        let loads = opened.flat_map(|opened| match opened {
+            Ok(Some(reports)) => {
+                stream::unfold(reports, |mut it| async { Some((it.next().await?, it)) }).boxed()
+            }
+            Ok(None) => stream::iter([Load::default()]).chain(stream::pending()).boxed(),
+            Err(_) => stream::empty().boxed(),
+        });
+        let reports = loads.map(Some).chain(stream::iter([None]));
+        let owner = watch::Sender::default();
+        self.events.push(owned_by(&owner, reports.map(move |it| Event::Report(id, it))));
+        let (load, counter, asking, requests) = Default::default();
+        let paused_until = Instant::now();
+        let server =
+            Server { load, round_trip, counter, asking, paused_until, _reports: owner, requests };
+        self.servers.insert(id, server);
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), Stopped> {
+        match event {
+            Event::Found(found) => {
+                found?.into_iter().for_each(|(id, round_trip)| self.add(id, round_trip));
+                self.search(SEARCH_INTERVAL);
+            }
+            Event::Report(id, load @ Some(_)) => {
+                self.servers.entry(id).and_modify(|server| server.load = load);
+            }
+            Event::Slot(id, answer @ (Ok(_) | Err(StreamError::Full))) => {
+                let Some(server) = self.servers.get_mut(&id) else { return Ok(()) };
+                server.asking -= 1;
+                let Ok(Some(mut channel)) = answer else {
+                    server.paused_until = Instant::now() + RETRY_DELAY;
+                    return Ok(());
+                };
+                channel.counter = Arc::clone(&server.counter);
+                let mut unused = Some(channel);
+                while unused.is_some()
+                    && let Some(waiter) = self.waiters.pop_front()
+                {
+                    unused = waiter.slot.send(unused).err().flatten();
+                }
+            }
+            // The next search adds it again.
+            Event::Report(id, None) | Event::Slot(id, Err(_)) => drop(self.servers.remove(&id)),
+        }
+        Ok(())
+    }
+
+    fn ask_for_slots(&mut self, now: Instant) {
+        while self.waiters.front().is_some_and(|waiter| waiter.slot.is_closed()) {
+            self.waiters.pop_front();
+        }
+        let lacks_load =
+            self.servers.is_empty() || self.servers.values().any(|it| it.load.is_none());
+        self.starts_at = self.starts_at.filter(|at| lacks_load && *at > now);
+        if self.waiters.is_empty() || self.starts_at.is_some() {
+            for server in self.servers.values_mut().filter(|server| server.asking > 0) {
+                (server.asking, server.requests) = Default::default();
+            }
+            return;
+        }
+        let coming = |server: &Server| server.asking.min(server.free(now).unwrap_or(0)) as usize;
+        for _ in self.servers.values().map(coming).sum()..self.waiters.len() {
+            let free = self.servers.iter().filter(|(_, it)| it.free(now) > Some(it.asking));
+            if let Some((id, _)) = free.min_by_key(|(_, server)| server.rank(now)) {
+                self.ask(*id);
+                continue;
+            }
+            let full = self.servers.iter().filter(|(_, it)| it.free(now) == Some(it.asking));
+            return Vec::from_iter(full.map(|(id, _)| *id)).into_iter().for_each(|id| self.ask(id));
+        }
+    }
+
+    fn ask(&mut self, id: NodeId) {
+        let Some(server) = self.servers.get_mut(&id) else { return };
+        let (node, name) = (self.node.clone(), Arc::clone(&self.name));
+        let answer = async move { Event::Slot(id, Channel::with_slot(&node, id, &name).await) };
+
+        server.asking += 1;
+        self.events.push(owned_by(&server.requests, stream::once(answer)));
+    }
+}
