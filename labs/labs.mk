@@ -66,6 +66,18 @@ a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and t
 	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
 		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
 
+.PHONY: pools
+POOL_TOOLS ?= target/pools
+$(POOL_TOOLS)/installed: labs/pools/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	$(@D)/bin/python -B -m labs.pools.convert $(@D)/model.gguf
+	touch $@
+
+pools: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Loads a pool of mocks, and streams from two llama.cpp servers; needs llama-server; BINARY, CASES.
+	POOL_TOOLS=$(abspath $(POOL_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
+		$(or $(CASES),pool pool_llama) --jobs 1 $(NETWORKS_ARGS)
+
 .PHONY: models
 MODELS_TOOLS ?= target/models
 $(MODELS_TOOLS)/installed: labs/models/requirements.txt

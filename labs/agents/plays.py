@@ -87,7 +87,7 @@ def setback(kind: str) -> Play:
     if not all(word in found for word in ("from the clone", "from the setup", "a library")):
         return f"the worktree is not ready: {found}"
     if "first edit" in found:
-        yield "sh", "rm -f broken; echo second edit >>src/job.rs"
+        yield "sh", "echo second edit >>src/job.rs; test ! -e broken || rm broken"
         return "finished"
     yield "sh", f"echo first edit for {kind} >>src/job.rs"
     if kind == "check":

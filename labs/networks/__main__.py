@@ -16,14 +16,25 @@ from pathlib import Path
 from labs.harness.namespaces import UNSHARE, obstacle
 
 # These add their cases.
-from . import a2a, addresses, agents, ordinary, relays, reverse_proxies, s3, unit, without_udp  # noqa: F401
+from . import (  # noqa: F401
+    a2a,
+    addresses,
+    agents,
+    ordinary,
+    pools,
+    relays,
+    reverse_proxies,
+    s3,
+    unit,
+    without_udp,
+)
 from .lab import CASES, Finding, Lab, Stop
 
 CASE_TIMEOUT = 600
 FINDINGS = "findings.json"
 # The cases that need further programs, and run only if they are named.
 ON_REQUEST = ["a2a", "a2a_relayed", "a2a_round_trips", "a2a_time"]
-ON_REQUEST += ["agents", "nginx", "s3", "traefik", "unit"]
+ON_REQUEST += ["agents", "nginx", "pool", "pool_llama", "s3", "traefik", "unit"]
 
 
 def parse() -> argparse.Namespace:

@@ -2,9 +2,12 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
 use knhk_mesh_testkit::{Folder, Node, Process, Run, command, isolated, json, text, until};
+
+use crate::common::free_port;
 
 /// Starts a server that answers each request with a card, which has the request's head too.
 fn server() -> String {
@@ -79,6 +82,33 @@ fn the_url_outlasts_a_restart_of_either_node() {
 }
 
 #[test]
+fn with_a_port_the_url_stays_until_its_secret_is_replaced() {
+    let folder = Folder::new();
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let _expose = start(&ada, &["expose", "web", &server(), "--concurrency", "2"]);
+    let port = free_port().to_string();
+    let reach = ["reach", "web", "--pool", "--port", &port];
+    let (mut first, url) = start(&ada, &reach);
+    assert!(get(&url).contains(" 200 "));
+    fails(&ada, &[&reach[..], &["--new-secret"]].concat(), 1, "choose another --port");
+    first.kill();
+    let (mut second, again) = start(&ada, &reach);
+    assert!(again == url && get(&url).contains(" 200 "));
+    let file = folder.path(&format!("ada/reach-web-{port}.secret"));
+    assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
+    let load = &ada.json(&["agents"])["agents"][0]["load"];
+    assert_eq!([&load["concurrency"], &load["calls"]], [2, 2]);
+    assert!(ada.tell(&["agents"]).contains(" of 2 "));
+
+    second.kill();
+    std::fs::write(&file, "short").unwrap();
+    fails(&ada, &reach, 1, "--new-secret replaces it");
+    let (_third, new) = start(&ada, &[&reach[..], &["--new-secret"]].concat());
+    assert!(get(&url).contains(" 404 ") && get(&new).contains(" 200 "));
+    fails(&ada, &["reach", "web@ada", "--pool"], 2, "a name without a node");
+}
+
+#[test]
 fn mistakes_with_an_exposed_server_are_explained() {
     let (folder, url) = (Folder::new(), server());
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
@@ -123,6 +153,9 @@ mod compat {
             [(&old, "web@old", &new, "new"), (&new, "web@new", &old, "old")]
         {
             let (_expose, _) = start(server_node, &["expose", "web", &server()]);
+            if name == "new" {
+                assert!(get(&start(caller, &["reach", "web", "--pool"]).1).contains(" 200 "));
+            }
             let answer = get(&start(caller, &["reach", address]).1);
             assert!(answer.contains(&format!("knhk-mesh-caller: {name}")), "{answer}");
         }

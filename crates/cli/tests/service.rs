@@ -8,6 +8,7 @@ use std::process::{Output, Stdio};
 use knhk_mesh_testkit::{Node, Process, Run, json, program, text};
 use serde_json::json;
 
+use crate::common::free_port;
 use crate::common::home::Home;
 use crate::mcp::Client;
 
@@ -135,6 +136,33 @@ fn an_agent_neither_founds_a_second_mesh_nor_starts_the_node_of_run() {
     assert_eq!(home.json("status")["partition_mode"], "read_only");
     drop(node);
     assert!(home.tell("up --detach").1.contains("does not use the options of `run`"));
+}
+
+#[test]
+fn expose_and_reach_have_units_and_the_url_is_in_none() {
+    let home = Home::new();
+    home.tell(UP);
+    let install = |words: &str| {
+        service(&home, "status", "nothing");
+        let mut command = home.command(&format!("service install -o json -- {words}"));
+        command.env("PATH", home.folder.path("bin")).env("FAILING", "nothing").finish()
+    };
+    for wrong in ["echo", "reach llm", "expose llm", "expose llm llm", "reach a@b --pool --port 9"]
+    {
+        assert_eq!(install(wrong).status.code(), Some(2), "{wrong}");
+    }
+    assert!(install("expose llm http://127.0.0.1:9 --concurrency 4").status.success());
+    let reach = format!("reach llm --pool --port {}", free_port());
+    let url = |words: &str| json(&install(words).stdout)["url"].as_str().unwrap().to_owned();
+    let (first, again, new) = (url(&reach), url(&reach), url(&format!("{reach} --new-secret")));
+    assert!(first == again && first != new);
+    let unit = home.read(".config/systemd/user/knhk-mesh-reach-llm.service");
+    assert!(unit.contains("\"--pool\"") && unit.contains("StandardOutput=null"), "{unit}");
+    assert!(!unit.contains("--new-secret"), "{unit}");
+
+    assert!(service(&home, "uninstall --reach llm", "nothing").status.success());
+    let units = json(&service(&home, "status", "nothing").stdout);
+    assert_eq!((units.as_array().unwrap().len(), &units[0]["expose"]), (1, &json!("llm")));
 }
 
 #[test]

@@ -26,7 +26,7 @@ struct Pair {
     exposed: EventStream<Exposed>,
 }
 
-async fn read_until(socket: &mut TcpStream, end: &str) -> String {
+pub(crate) async fn read_until(socket: &mut TcpStream, end: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(end.as_bytes()) {
         let byte = socket.read_u8().in_time().await;
@@ -36,7 +36,7 @@ async fn read_until(socket: &mut TcpStream, end: &str) -> String {
 }
 
 /// What arrives until the connection closes.
-async fn rest(mut socket: TcpStream) -> String {
+pub(crate) async fn rest(mut socket: TcpStream) -> String {
     let mut read = Vec::new();
     let _ = socket.read_to_end(&mut read).in_time().await;
     String::from_utf8_lossy(&read).into()
@@ -68,7 +68,7 @@ async fn accept(server: &TcpListener) -> (TcpStream, String) {
     next.in_time().await
 }
 
-async fn write(socket: &mut TcpStream, text: &str) {
+pub(crate) async fn write(socket: &mut TcpStream, text: &str) {
     socket.write_all(text.as_bytes()).await.unwrap();
 }
 
@@ -85,7 +85,7 @@ fn card(url: &str) -> Value {
     json!({ "description": "Plans", "skills": skills, "supportedInterfaces": [{ "url": url }] })
 }
 
-fn forwarder(node: &Node, token: Option<String>) -> Forwarder {
+pub(crate) fn forwarder(node: &Node, token: Option<String>) -> Forwarder {
     let mut forwarder = Forwarder::default();
     (forwarder.socket, forwarder.address) = (node.socket.clone(), "web".into());
     forwarder.token = token;
@@ -93,14 +93,14 @@ fn forwarder(node: &Node, token: Option<String>) -> Forwarder {
 }
 
 /// Returns the address and the path of a new URL.
-async fn reach(forwarder: Forwarder) -> (String, String) {
+pub(crate) async fn reach(forwarder: Forwarder) -> (String, String) {
     let (url, serving) = forwarder.bind().await.unwrap();
     tokio::spawn(serving);
     let (host, secret) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
     (host.into(), format!("/{}", secret.strip_suffix('/').unwrap()))
 }
 
-async fn send(host: &str, line: &str, more: &str) -> TcpStream {
+pub(crate) async fn send(host: &str, line: &str, more: &str) -> TcpStream {
     let mut socket = TcpStream::connect(host).await.unwrap();
     let head = format!("{line} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{more}\r\n");
     write(&mut socket, &head).await;
@@ -305,7 +305,8 @@ async fn the_port_of_the_node_forwards_only_with_a_token_which_the_server_does_n
     let line = "GET /v1/call/web@ada/x";
     assert!(rest(send(&access.address, line, "").await).await.starts_with("HTTP/1.1 401"));
     let token = format!("authorization: Bearer {}\r\n", access.token);
-    let _client = send(&access.address, line, &token).await;
+    let _client =
+        send(&access.address, line, &format!("{token}referer: {}\r\n", access.token)).await;
     let (_, head) = accept(&pair.server).await;
     assert!(head.starts_with("GET /a2a/x ") && !head.contains(&access.token), "{head}");
 }
@@ -336,4 +337,49 @@ async fn the_hop_that_refuses_a_call_logs_it_without_its_path() {
     drop(accept(&pair.server).await);
     rest(call).await;
     logged_once(&[&caller, &format!("http://{address} does not answer")]);
+}
+
+#[tokio::test]
+async fn responses_keep_their_meaning() {
+    let pair = Pair::start().await;
+    let client = pair.send("HEAD", "/large", "").await;
+    let (mut server, head) = accept(&pair.server).await;
+    write(&mut server, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
+    assert!(head.contains("via: 1.1 knhk-mesh\r\n") && !rest(client).await.contains("length"));
+    let packed = "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n";
+    assert!(pair.answered("/", packed).await.contains("transfer coding gzip is not forwarded"));
+    let other = "{ \"url\": \"http://example.org/a2a\" }";
+    let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{other}", other.len());
+    assert!(pair.answered("/v1/card", &response).await.ends_with(other));
+    for location in ["../../admin", "http://127.1:1/\u{e4}", "/a2a/x\r\nlocation: /admin"] {
+        let redirect =
+            format!("HTTP/1.1 302 X\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
+        assert!(pair.answered("/x", &redirect).await.starts_with("HTTP/1.1 502"), "{location}");
+    }
+}
+
+#[tokio::test]
+async fn a_card_that_is_asked_for_in_chunks_names_the_callers_url() {
+    let pair = Pair::start().await;
+    let headers = "content-type: application/json\r\ntransfer-encoding: chunked\r\n";
+    let mut client = pair.send("POST", "", headers).await;
+    for chunk in ["{\"method\":", "\"GetExtendedAgentCard\"}", ""] {
+        write(&mut client, &format!("{:x}\r\n{chunk}\r\n", chunk.len())).await;
+    }
+    let (mut server, _) = accept(&pair.server).await;
+    read_until(&mut server, "\r\n0\r\n\r\n").await;
+    let own = format!("http://{}/a2a", pair.server.local_addr().unwrap());
+    write(&mut server, &ok(&json!({ "result": card(&own) }))).await;
+    let url = format!("http://{}{}", pair.host, pair.base);
+    assert_eq!(body_of(&rest(client).await)["result"], card(&url));
+}
+
+#[tokio::test]
+async fn a_client_that_has_ended_its_stream_gets_its_response() {
+    let pair = Pair::start().await;
+    let mut client = pair.send("POST", "/", "content-length: 0\r\n").await;
+    client.shutdown().await.unwrap();
+    write(&mut accept(&pair.server).await.0, &ok(&json!(7))).await;
+    let response = rest(client).await;
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with('7'), "{response}");
 }

@@ -12,6 +12,7 @@ mod loopback;
 mod mail;
 mod pages;
 mod picture;
+mod pools;
 mod questions;
 mod refusals;
 mod resume;

@@ -139,6 +139,12 @@ pub(crate) struct GitResult {
     /// Whether the worker's clone has hooks for commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_hooks: bool,
+    /// What the commit lacks although the command has done it, for a reviewer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
+    /// In unfinished work: the files that conflict with the base.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) conflicts: Vec<String>,
     /// In unfinished work: why its attempt has ended.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) reason: String,
@@ -150,7 +156,10 @@ impl GitResult {
     pub(crate) fn new(start: Oid, commit: Oid) -> Self {
         let (message, size, tokens, denied, head, has_hooks, reason, diff_bytes, diff_truncated) =
             Default::default();
+        let (notes, conflicts) = Default::default();
         GitResult {
+            notes,
+            conflicts,
             version: 1,
             message,
             start,

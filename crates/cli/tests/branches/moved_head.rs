@@ -113,3 +113,36 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
     println!("{left} of {seeds} commands left the base, and {refused} of those were refused");
     assert!(left >= scripts.len() / 4 && refused * 10 <= left, "{refused} of {left} were refused");
 }
+
+#[test]
+#[ignore = "needs git"]
+fn a_conflict_with_the_base_is_no_result_until_it_is_resolved() {
+    let site = site_with_branches();
+    site.add("renamed", "git checkout old; git mv f0 g", "");
+    let script = "if test -e ~/mend; then sed -i \"/^[<=>]/d\" f0; \
+                  elif test ! -e ~/ran; then git checkout old; sed -i 1s/.*/mine/ f0; fi; \
+                  touch ~/ran";
+    site.add("x", script, "");
+    site.work("");
+    has(site.show("renamed")["error"].as_str().unwrap(), "between the commits in f0");
+    site.ok("ada", "task retry q x");
+    has(&site.work("--resume"), "still conflicts with the base in f0");
+    site.folder.write("mend", "");
+    site.ok("ada", "task retry q x");
+    has(&site.work("--resume"), "x done");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn work_in_a_stash_or_on_another_branch_is_kept_or_named() {
+    let site = site_with_branches();
+    site.add("stopped", "echo 1 >>f5; touch new; git stash -u; touch x; false", "");
+    site.add("back", "git switch -c fix; echo 1 >>f5; git commit -am x; git checkout old", "");
+    site.add("named", "echo 1 >>f5; git stash; touch x", "");
+    site.add("sparse", "git sparse-checkout init; git sparse-checkout set f5; echo 1 >>f5", "");
+    site.work("");
+    has(site.show("back")["error"].as_str().unwrap(), "f5 in a stash or on another branch");
+    has(&site.ok("ada", "task fetch q --failed"), "so missing here: f5");
+    let changes = ["stopped", "back", "named", "sparse"].map(|id| site.changes(id));
+    assert_eq!(changes, ["M\tf5\nA\tnew\nA\tx\n", "M\tf5\n", "A\tx\n", "M\tf5\n"]);
+}

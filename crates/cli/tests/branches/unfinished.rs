@@ -99,3 +99,25 @@ fn a_reply_to_a_finished_task_goes_on_from_the_local_branch() {
     assert_eq!(site.fetched("").as_array().unwrap().len(), 3);
     assert_eq!(site.file("x.2", "x"), "x\nreviewer\nx\n");
 }
+
+#[test]
+#[ignore = "needs git"]
+fn a_branch_of_unfinished_work_moves_back_to_a_result_that_it_contains() {
+    let site = Site::new();
+    site.add(
+        "x",
+        "rm bad && exit; touch good; git add .; git commit -m good; touch bad; false",
+        "",
+    );
+    site.work("");
+    site.ok("ada", "task fetch q --failed");
+    site.ok("ada", "task retry q x");
+    site.work("--resume");
+    site.ok("ada", "task fetch q");
+    assert_eq!(site.changes("x"), "A\tgood\n");
+
+    site.ok("ada", "task clear q");
+    site.add("x", "touch other", "");
+    site.work("");
+    has(&site.fails("ada", "task reply q x More."), "lacks the work of this task");
+}

@@ -12,13 +12,14 @@ fn setup_and_included_files_are_there_and_enter_no_result() {
     site.sh("bob", "printf '%s\\n' .env deps >.worktreeinclude; echo key >.env; touch private");
     site.sh("bob", "mkdir deps ../outside; echo dep >deps/d; ln -s ../../outside deps/out");
     let script = "set -e; cat .env deps/d built >seen; test ! -e private; test ! -L deps/out; \
-                  rm .gitignore; git add -A; git commit -m all";
+                  rm .gitignore; sed -i 1d a; git add -A; git commit -m all";
     site.add("x", script, "");
     has(&site.work("--setup 'echo setup >built; echo lock >>a'"), "x done");
     site.ok("ada", "task fetch q");
-    assert_eq!(site.changes("x"), "D\t.gitignore\nA\tseen\n");
+    assert_eq!(site.changes("x"), "D\t.gitignore\nM\ta\nA\tseen\n");
+    assert_eq!(site.file("x", "a"), site.sh("ada", "seq 2 9"));
     assert_eq!(site.file("x", "seen"), "key\ndep\nsetup\n");
-    assert_eq!(site.sh("ada", "git log --format=%h mesh/q/x -- .env deps"), "");
+    assert_eq!(site.sh("ada", "git log --format=%h mesh/q/x -- .env deps built"), "");
 }
 
 #[test]
@@ -45,11 +46,11 @@ fn submodules_come_from_the_clone() {
     site.commit(&format!("{submodule} add ~/lib vendor/lib"));
     site.pull();
     site.sh("bob", &format!("{submodule} update --init; rm -rf ~/lib"));
-    site.add("reads", "cp vendor/lib/l seen; git status --porcelain >~/status", "");
+    site.add("reads", "cp vendor/lib/l seen", "");
     site.add("writes", "touch x; echo more >>vendor/lib/l", "");
-    site.work("");
+    site.work("--setup 'touch vendor/lib/l.o'");
     site.ok("ada", "task fetch q");
-    assert_eq!(site.file("reads", "seen") + &site.sh(".", "cat status"), "library\n?? seen\n");
+    assert_eq!(site.file("reads", "seen"), "library\n");
     has(site.show("writes")["error"].as_str().unwrap(), "vendor/lib is a submodule");
 }
 
@@ -84,6 +85,11 @@ fn the_worker_runs_no_program_that_a_task_names_or_supplies() {
     site.add("own", &format!("touch x; {configure}"), "");
     site.add("nested", &format!("touch x; git init n; cp run n; cd n; {configure}"), "");
     site.work("");
+    site.sh(
+        "ada",
+        &configure.replace("filter.own.clean filter.own.smudge", "").replace("core.fsmonitor", ""),
+    );
+    site.ok("ada", "task fetch q");
     assert!(!site.folder.path("ran").exists());
     let states = ["both", "own", "nested"].map(|id| site.show(id)["state"].clone());
     assert_eq!(states, ["done", "done", "failed"]);

@@ -79,3 +79,13 @@ impl Connection {
 pub(crate) fn set(key: &str, value: &str) -> Request {
     Request::named(Method::PUT, "/v1/keys", key).body(value.to_owned())
 }
+
+/// A TCP port that is free, and that the kernel gives to no connection meanwhile.
+pub(crate) fn free_port() -> u16 {
+    use std::hash::{BuildHasher, RandomState};
+    let ports = (0..).map(|at: u32| 10_000 + (RandomState::new().hash_one(at) % 10_000) as u16);
+    ports
+        .take(1_000)
+        .find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
+}

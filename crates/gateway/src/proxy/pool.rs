@@ -1,7 +1,7 @@
 //! The caller's node: lets calls wait for a slot at any of the servers with one name (ADR 0127).
 //!
-//! A pool asks the least busy servers for as many slots as calls wait. If all are busy, it stands in
-//! line once at each. Whichever slot comes first goes to the call that has waited longest.
+//! A pool asks the least busy servers for as many slots as calls wait. If all are busy, it has one
+//! open request at each. Whichever slot comes first goes to the call that has waited longest.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;

@@ -71,7 +71,10 @@ impl QueueMut<'_> {
             *sum = if is_in { *sum + u64::from(counts) } else { *sum - u64::from(counts) };
         };
         count(&mut queue.delayed, matches!(task.status, Status::Waiting { not_before: Some(_) }));
-        count(&mut queue.of_version_4, !task.state().is_finished() && task.needs_version_4());
+        // An older worker can do without a checkpoint, but not without a reply.
+        let has_replies = task.details.progress.as_ref().is_some_and(|it| !it.replies.is_empty());
+        let needs_version_4 = task.spec.needs_version_4() || has_replies;
+        count(&mut queue.of_version_4, !task.state().is_finished() && needs_version_4);
         queue.by_state[task.state() as usize].set(task.number, is_in && !task.is_hidden());
         if let Some(due) = task.status.timer().filter(|_| !task.counts_as_finished()) {
             let timer = (*name, task.number, due);

@@ -139,14 +139,19 @@ async fn is_older(voter: &Voter, node: NodeId) -> bool {
         && voter.context.handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4)
 }
 
-/// Tells such a node of a pause in the form that it can decode.
+/// Tells such a node of a pause or a task in the form that it can decode.
 pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Option<Outcome>]) {
     for outcome in all.iter_mut().flatten() {
-        if let Outcome::Task(own) = outcome
-            && let TaskOutcome::Blamed { pause, counts } = *own
-            && is_older(voter, to).await
-        {
-            *own = TaskOutcome::Paused { pause, counts };
+        match outcome {
+            Outcome::Task(TaskOutcome::Blamed { pause, counts }) if is_older(voter, to).await => {
+                *outcome = Outcome::Task(TaskOutcome::Paused { pause: *pause, counts: *counts });
+            }
+            Outcome::Task(TaskOutcome::Taken(task))
+                if task.details.progress.is_some() && is_older(voter, to).await =>
+            {
+                task.details.progress = None
+            }
+            _ => {}
         }
     }
 }

@@ -34,8 +34,9 @@ pub(super) struct Checkout<'a> {
 /// The files of a checkout at one moment.
 pub(super) struct Snapshot {
     pub(super) tree: Oid,
-    /// The submodules and other repositories whose changes the tree lacks.
-    pub(super) left_out: Vec<PathBuf>,
+    /// The submodules and other repositories whose changes the tree lacks, each with a text that
+    /// differs after further changes.
+    pub(super) left_out: Vec<(PathBuf, String)>,
 }
 
 pub(super) fn changed_submodules(paths: &[PathBuf]) -> Failure {
@@ -156,8 +157,9 @@ impl<'a> Checkout<'a> {
         new.extend(forced);
         new.retain(|path| !is_excluded(path));
         // git lists another repository with a slash at its end.
-        let (mut left_out, mut paths): (Vec<_>, Vec<_>) =
+        let (nested, mut paths): (Vec<_>, Vec<_>) =
             new.into_iter().partition(|path| path.as_os_str().as_bytes().ends_with(b"/"));
+        let mut left_out = Vec::from_iter(nested.into_iter().map(|path| (path, String::new())));
         paths.extend(git(&["ls-files", "-z", "--modified"]).paths().await?);
         let find = |path: &Path| inside(&self.folder, path).map(|it| it.file_type());
         paths.retain(|path| {
@@ -166,6 +168,14 @@ impl<'a> Checkout<'a> {
         let (present, mut gone): (Vec<_>, Vec<_>) = paths
             .into_iter()
             .partition(|path| find(path).is_some_and(|it| it.is_file() || it.is_symlink()));
+        if !gone.is_empty() {
+            // A sparse checkout of the command has removed these.
+            let tagged = self.listed_by_command(&["-t"]).await.unwrap_or_default();
+            let skipped =
+                tagged.iter().filter_map(|it| it.as_os_str().as_bytes().strip_prefix(b"S "));
+            let skipped = BTreeSet::from_iter(skipped);
+            gone.retain(|path| !skipped.contains(path.as_os_str().as_bytes()));
+        }
         gone.extend(untracked);
         for (paths, options) in
             [(present, &["--add", "--replace"][..]), (gone, &["--force-remove"])]
@@ -181,25 +191,35 @@ impl<'a> Checkout<'a> {
         }
         for (number, (path, (commit, child))) in self.submodules.iter().enumerate() {
             if find(path).is_some_and(|it| it.is_dir())
-                && Box::pin(self.has_changed(number, path, commit, child.as_ref())).await?
+                && let Some(state) =
+                    Box::pin(self.changed(number, path, commit, child.as_ref())).await?
             {
-                left_out.push(path.clone());
+                left_out.push((path.clone(), state));
             }
         }
         Ok(Snapshot { tree, left_out })
     }
 
+    /// What `git ls-files` lists of the command's index, if that can be read.
+    pub(super) async fn listed_by_command(&self, options: &[&str]) -> Option<Vec<PathBuf>> {
+        let index = self.pair.command.join("index");
+        index.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+        self.git(&["ls-files", "-z"])
+            .arguments(options)
+            .env("GIT_INDEX_FILE", index)
+            .paths()
+            .await
+            .ok()
+    }
+
     /// The ignored files that the command has added by force, and those that it has untracked.
     async fn ignored_changes(&self) -> Result<(Vec<PathBuf>, Vec<PathBuf>), Failure> {
-        let list = || self.git(&["ls-files", "-z", "--cached", "--ignored", "--exclude-standard"]);
-        let index = self.pair.command.join("index");
-        if !index.symlink_metadata().is_ok_and(|it| it.is_file()) {
-            return Ok(Default::default());
-        }
-        let Ok(now) = list().env("GIT_INDEX_FILE", index).paths().await else {
+        let options = ["--cached", "--ignored", "--exclude-standard"];
+        let Some(now) = self.listed_by_command(&options).await else {
             return Ok(Default::default());
         };
-        let [now, before] = [now, list().paths().await?].map(BTreeSet::from_iter);
+        let before = self.git(&["ls-files", "-z"]).arguments(options).paths().await?;
+        let [now, before] = [now, before].map(BTreeSet::from_iter);
         Ok((now.difference(&before).cloned().collect(), before.difference(&now).cloned().collect()))
     }
 
@@ -226,25 +246,27 @@ impl<'a> Checkout<'a> {
         self.patched(&tree, &changes).await
     }
 
-    /// Whether the files of a submodule differ from its commit.
-    async fn has_changed(
+    /// The state of the files of a submodule, if they differ from its commit.
+    async fn changed(
         &self,
         number: usize,
         path: &Path,
         commit: &Oid,
         child: Option<&Self>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Option<String>, Failure> {
         let folder = self.folder.join(path);
         let differs = async |child: &Checkout<'_>| {
             let Snapshot { tree, left_out } = child.snapshot(&[], &|_| false).await?;
-            Ok(!left_out.is_empty() || !child.diff(commit, &tree).await?.is_empty())
+            let differs = !left_out.is_empty() || !child.diff(commit, &tree).await?.is_empty();
+            Ok(differs.then(|| format!("{} {left_out:?}", &*tree)))
         };
         if let Some(child) = child {
             return differs(child).await;
         }
         let link = private::read_file(&folder.join(".git")).unwrap_or_default();
         let Some(git_dir) = link.trim().strip_prefix("gitdir: ") else {
-            return Ok(folder.read_dir().is_ok_and(|mut files| files.next().is_some()));
+            let count = folder.read_dir().map_or(0, Iterator::count);
+            return Ok((count > 0).then(|| count.to_string()));
         };
         // The command has cloned the submodule itself. Only its objects are used.
         let parent = self.place_of(number);

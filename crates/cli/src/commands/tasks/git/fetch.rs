@@ -13,7 +13,7 @@ use super::super::{SCOPE, batch, read, table, warn};
 use super::command::{NUMSTAT, listed};
 use super::repository::Repository;
 use super::review::{self, Branch, Review};
-use super::{dependencies, guards};
+use super::{dependencies, guards, has_work};
 use crate::control::git_task::{GitTask, Oid, Size, branch, denial};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
@@ -85,9 +85,10 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
         None => Vec::new(),
     };
     for id in &ids {
-        tasks.push(link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?);
+        let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await;
+        tasks.push(task.map_err(|why| with_hint(why, id, push.is_some()))?);
     }
-    let has_work = |task: &Task| task.checkpoint.is_some() || task.checkpoint_file.is_some();
+
     let (wanted, others): (Vec<_>, Vec<_>) = super::only_git_tasks(tasks)
         .into_iter()
         .partition(|(task, _)| task.state == "done" || (failed && has_work(task)));
@@ -142,6 +143,15 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Adds what a word may be that is no id.
+fn with_hint(mut why: Failure, word: &str, pushes: bool) -> Failure {
+    if why.is(Code::NotFound) {
+        let remote = if pushes { format!(", and a remote --push={word}") } else { String::new() };
+        why.help = format!("a batch needs --batch {word}{remote}; {}", why.help);
+    }
+    why
+}
+
 async fn fetch(
     repository: &Repository,
     link: &Link,
@@ -189,16 +199,18 @@ impl Repository {
     ) -> Result<(Oid, bool), Failure> {
         let (name, mark) =
             (format!("refs/heads/{branch}"), format!("refs/knhk-mesh/unfinished/{branch}"));
+        let mut is_new = true;
         match self.resolve(&name).await {
             // The empty old value makes git refuse a branch that exists.
             None => self.git(&["update-ref", "--create-reflog", &name, commit, ""]).run().await?,
-            // The user may have added commits.
-            Some(tip) if self.is_ancestor(commit, &tip).await => return Ok((tip, false)),
-            // The user has rebased or amended it.
-            Some(tip) if self.was_at(&name, commit).await => return Ok((tip, false)),
             Some(tip) if self.resolve(&mark).await.as_ref() == Some(&tip) => {
-                self.git(&["branch", "--force", "--no-track", branch, commit]).run().await?;
+                is_new = tip != *commit;
+                if is_new {
+                    self.git(&["branch", "--force", "--no-track", branch, commit]).run().await?;
+                }
             }
+            Some(tip) if self.stems_from(&name, &tip, commit).await => return Ok((tip, false)),
+
             Some(_) => {
                 let message = format!("the branch {branch} has other commits, and stays as it is");
                 let help = format!("rename it with `git branch -m {branch} NAME`, and fetch again");
@@ -207,12 +219,17 @@ impl Repository {
         }
         if is_unfinished {
             self.git(&["update-ref", &mark, commit]).run().await?;
+        } else if self.resolve(&mark).await.is_some() {
+            self.git(&["update-ref", "-d", &mark]).run().await?;
         }
-        Ok((commit.clone(), true))
+        Ok((commit.clone(), is_new))
     }
 
-    /// Whether the reflog of the ref `name` has `commit`.
-    async fn was_at(&self, name: &str, commit: &Oid) -> bool {
+    /// Whether the ref `name` has `commit`, or had it before the user rebased or amended it.
+    pub(super) async fn stems_from(&self, name: &str, tip: &Oid, commit: &Oid) -> bool {
+        if self.is_ancestor(commit, tip).await {
+            return true;
+        }
         let log = self.git(&["rev-list", "--walk-reflogs", name, "--"]).text().await;
         log.is_ok_and(|log| log.lines().any(|line| line == &**commit))
     }

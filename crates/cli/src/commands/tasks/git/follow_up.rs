@@ -4,8 +4,8 @@ use knhk_mesh_gateway::operations::GetTask;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use knhk_mesh_gateway::tasks::Task;
 
-use super::add;
 use super::repository::Repository;
+use super::{add, dependencies, has_work};
 use crate::control::git_task::{GitTask, branch};
 use crate::control::link::Link;
 use crate::control::worker;
@@ -21,6 +21,14 @@ pub(crate) async fn add(
     if words.trim().is_empty() {
         return Err(Failure::new(Code::Usage, &"the reply is empty", "say what is to be changed"));
     }
+    if task.state != "done" && !has_work(task) {
+        let help = format!("run `knhk-mesh task retry {queue} {}`, or add a new task", task.id);
+        return Err(Failure::new(
+            Code::Conflict,
+            &format!("{} has left no work to go on from", task.id),
+            &help,
+        ));
+    }
     let (repository, short) = (Repository::here().await?, branch(queue, &task.id));
     let name = format!("refs/heads/{short}");
     let tip = repository.resolve(&name).await.ok_or_else(|| {
@@ -28,6 +36,12 @@ pub(crate) async fn add(
         let help = format!("run `knhk-mesh task fetch {queue} {}{failed}` first", task.id);
         Failure::new(Code::NotFound, &format!("this clone has no branch {short}"), &help)
     })?;
+    let result = dependencies::import(&repository, link, task, git).await?;
+    if !repository.stems_from(&name, &tip, &result.commit).await {
+        let message = format!("the branch {short} lacks the work of this task");
+        let help = format!("run `knhk-mesh task fetch {queue} {} --failed` first", task.id);
+        return Err(Failure::new(Code::Conflict, &message, &help));
+    }
     repository.send_base(link, (&name, &tip), None).await?;
     let earlier = String::from_utf8_lossy(&super::prompt(link, git).await?).trim_end().to_owned();
     let prompt = format!(

@@ -1,6 +1,7 @@
 //! Keeps `task clear` from dropping branches, and `task wait` from succeeding without them.
 
 use std::fs;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use knhk_mesh_gateway::inspection::SearchTasks;
@@ -8,6 +9,7 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use super::super::read::{self, PAGE_SIZE};
+use super::has_work;
 use super::repository::unwritable;
 use crate::control::git_task::{GitTask, NO_BRANCH, lacks_branch};
 use crate::control::link::Link;
@@ -70,6 +72,20 @@ pub(super) fn note_fetched(task: &Task) -> Result<(), Failure> {
 /// Fails if clearing the queue could lose a branch. Otherwise returns the markers that it outdates.
 pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>, Failure> {
     let tasks = git_tasks(link, queue).await?;
+    // Scripts rely on clearing a queue after they have fetched its results.
+    let is_asked = std::io::stdin().is_terminal();
+    let has_failed = |task: &Task| ["failed", "cancelled"].contains(&&*task.state);
+    let unfinished = tasks.iter().filter(|task| is_asked && has_failed(task) && has_work(task));
+    let unfinished = unfinished.map(marker).collect::<Result<Vec<_>, _>>()?;
+    if let count @ 1.. = unfinished.iter().filter(|file| !file.exists()).count() {
+        let message = format!(
+            "{queue} is not cleared: this machine lacks the unfinished work of {}",
+            counted(count, "task")
+        );
+        let help =
+            format!("run `knhk-mesh task fetch {queue} --failed` first, or clear it with --force");
+        return Err(Failure::new(Code::Conflict, &message, &help));
+    }
     let done = tasks.iter().filter(|task| task.state == "done" && !lacks_branch(task));
     let markers = done.map(marker).collect::<Result<Vec<_>, _>>()?;
     let unfetched = markers.iter().filter(|file| !file.exists()).count();
@@ -78,7 +94,7 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
     let is_open =
         |task: &&Task| task.state == "held" || (task.state == "waiting" && !task.after.is_empty());
     let (message, first) = match (unfetched, tasks.iter().filter(is_open).count()) {
-        (0, 0) => return Ok(markers),
+        (0, 0) => return Ok([markers, unfinished].concat()),
         (0, open) => (
             format!("it could lose the work of {}", counted(open, "running or dependent git task")),
             "wait",

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   task add --git ──> add.rs ──> base.rs: bundles in the mesh's files
-//!   work --worktree ─> base.rs, dependencies.rs ─> worktree.rs, checkout.rs, replay.rs ─> result
+//!   work --worktree ─> base.rs, dependencies.rs ─> worktree.rs, capture.rs, replay.rs ─> result
 //!   task fetch ──────> fetch.rs, review.rs ─> mesh/QUEUE/ID ─> follow_up.rs
 //! ```
 
 pub(super) mod add;
 mod base;
 mod bounds;
+mod capture;
 mod checkout;
 mod command;
 pub(super) mod dependencies;
@@ -50,6 +51,11 @@ pub(super) async fn prompt(link: &Link, task: &GitTask) -> Result<Vec<u8>, Failu
         Some(hash) => Payload::of_file(prompt_file(hash), hash.clone()).load(link).await,
         None => Ok(task.prompt.clone().into_bytes()),
     }
+}
+
+/// Whether a task has unfinished work.
+pub(super) const fn has_work(task: &Task) -> bool {
+    task.checkpoint.is_some() || task.checkpoint_file.is_some()
 }
 
 /// The git tasks among `tasks`.

@@ -93,6 +93,10 @@ impl Pair {
         let Some(name) = head.trim().strip_prefix("ref: ") else {
             return head.trim().to_owned().try_into().ok();
         };
+        self.ref_of_command(name)
+    }
+
+    pub(super) fn ref_of_command(&self, name: &str) -> Option<Oid> {
         let packed = || {
             let all = read_file(&self.command.join("packed-refs"))?;
             all.lines()

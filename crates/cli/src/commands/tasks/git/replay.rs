@@ -22,6 +22,8 @@ pub(super) struct Moves {
     pub(super) bases: Vec<Oid>,
     /// HEAD, if only commits of the command lie between the start and it.
     pub(super) own_head: Option<Oid>,
+    /// The last own commit that the command has left for another one, and its base.
+    pub(super) left: Option<(Oid, Oid)>,
 }
 
 /// Whether the entry of a reflog with this message has made its commit.
@@ -50,7 +52,12 @@ impl Checkout<'_> {
             log.lines().filter_map(parse).chain(head.clone().map(|it| (it, "reset".into())));
         let mut known = HashMap::from([start, first].map(|it| (it.to_string(), start.clone())));
         let (mut bases, mut current, mut has_reset) = (vec![start.clone()], start.clone(), false);
+        let (mut previous, mut left) = (first.clone(), None);
         for (commit, message) in entries {
+            if message.starts_with("checkout") && previous != commit && previous != current {
+                left = Some((previous, current.clone()));
+            }
+            previous = commit.clone();
             let base = match known.get(&*commit) {
                 Some(base) => base.clone(),
                 None if makes_commit(&message) => current.clone(),
@@ -76,11 +83,11 @@ impl Checkout<'_> {
         {
             own_head = None;
         }
-        Ok(Moves { bases, own_head })
+        Ok(Moves { bases, own_head, left })
     }
 
     /// The base of a commit that the reflog does not explain. It may be from another worktree.
-    async fn base_of(&self, commit: &Oid, start: &Oid) -> Result<Oid, Failure> {
+    pub(super) async fn base_of(&self, commit: &Oid, start: &Oid) -> Result<Oid, Failure> {
         let fetched = read_file(&self.pair.command.join("FETCH_HEAD")).unwrap_or_default();
         let fetched = fetched
             .lines()
@@ -141,9 +148,7 @@ impl Checkout<'_> {
             let mut outcomes = Vec::new();
             for version in versions {
                 outcomes.push(match (&change.old, version, &change.new) {
-                    (ours, base, theirs) if ours == base || theirs.is_none() => {
-                        (theirs.clone(), true)
-                    }
+                    (ours, base, theirs) if ours == base => (theirs.clone(), true),
                     (Some(ours), Some(base), Some(theirs))
                         if [ours, base, theirs].iter().all(|it| it.is_file()) =>
                     {

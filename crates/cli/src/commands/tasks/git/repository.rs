@@ -18,12 +18,13 @@ use crate::supervisor::scratch::{self, Scratch};
 use crate::supervisor::slot::Slot;
 
 /// With these, git runs no hook, starts no daemon, enters no submodule, and loads no large file.
-const SETTINGS: [&str; 6] = [
+const SETTINGS: [&str; 7] = [
     "core.hooksPath=/dev/null",
     "core.fsmonitor=false",
     "core.bigFileThreshold=32m",
     "gc.auto=0",
     "maintenance.auto=false",
+    "merge.renormalize=false",
     "submodule.recurse=false",
 ];
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -80,7 +81,9 @@ impl Repository {
         self.top = top.filter(|top| !top.is_empty()).map(PathBuf::from);
         self.settings = Settings::parse(&self.git(&["config", "--list", "-z"]).text().await?);
         let hooks = self.settings.hook_names().map(|name| format!("hook.{name}.enabled=false"));
-        let settings = Vec::from_iter(SETTINGS.map(String::from).into_iter().chain(hooks));
+        let plain_merge = |name| format!("merge.{name}.driver=git merge-file -q %A %O %B");
+        let programs = hooks.chain(self.settings.merge_drivers().map(plain_merge));
+        let settings = Vec::from_iter(SETTINGS.map(String::from).into_iter().chain(programs));
         self.options.extend(settings.into_iter().flat_map(|setting| ["-c".into(), setting.into()]));
         Ok(self)
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use super::super::table::keep_start;
 use super::command::{listed, split_paths};
 use super::repository::Repository;
 use crate::control::git_task::{GitResult, Oid};
@@ -28,6 +29,8 @@ pub(super) struct Review {
     conflicts_unchecked: bool,
     /// The files named `.env`, and those with a private key, that one of its commits adds.
     pub(super) secrets: Vec<String>,
+    /// What the worker says that the branch lacks.
+    notes: Vec<String>,
 }
 
 /// A local branch, as it is now.
@@ -49,7 +52,7 @@ impl Review {
         result: &GitResult,
         Branch { base, tip, .. }: &Branch,
     ) -> Result<Self, Failure> {
-        let log = |options: &[&str]| {
+        let log_of = |range: &[&str], options: &[&str]| {
             let log = repository.git(&[
                 "-c",
                 "diff.relative=false",
@@ -59,13 +62,26 @@ impl Review {
                 "--no-textconv",
                 "--no-ext-diff",
             ]);
-            log.arguments(options).arguments([tip, "--not", base, "--remotes", "--"]).bounded()
+            log.arguments(options)
+                .arguments(range)
+                .arguments(["--exclude=*/mesh/*", "--remotes", "--"])
+                .bounded()
         };
+        let own = [tip, "--not", base];
+        let log = |options: &[&str]| log_of(&own, options);
         let files = ["-m", "--format=", "--name-only", "--no-renames", "-z", "--diff-filter=AMT"];
-        let mut secrets = log(&[&files[..], &[PRIVATE_KEY]].concat()).paths().await?;
-        let added = log(&[&files[..5], &["--diff-filter=A"]].concat()).paths().await?;
-        secrets.extend(added.into_iter().filter(|path| path.ends_with(".env")));
-        let mut review = Review { secrets: names(secrets), ..Review::default() };
+        let mut secrets = Vec::new();
+        // After a review, the base has the commits of an earlier task.
+        for range in [&own[..], &[base, "--not", "--exclude=mesh/*", "--branches"]] {
+            secrets.extend(
+                log_of(range, &[&files[..], &["--text", PRIVATE_KEY]].concat()).paths().await?,
+            );
+            let added =
+                log_of(range, &[&files[..5], &["--diff-filter=A"]].concat()).paths().await?;
+            secrets.extend(added.into_iter().filter(|path| path.ends_with(".env")));
+        }
+        let mut review =
+            Review { secrets: names(secrets), notes: result.notes.clone(), ..Review::default() };
         if result.has_hooks || repository.has_commit_hooks() {
             let trailer = format!("--grep=Task: {task}");
             review.without_hooks =
@@ -80,7 +96,7 @@ impl Review {
     }
 
     pub(super) fn lines(&self, Branch { name, base, .. }: &Branch) -> Vec<String> {
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.notes.iter().take(10).map(|it| keep_start(it, 500)));
         if !self.secrets.is_empty() {
             lines.push(format!("warning: it may add a secret: {}", listed(&self.secrets)));
         }

@@ -97,6 +97,10 @@ impl Settings {
         self.named("hook", "command").map(|(name, _)| name)
     }
 
+    pub(super) fn merge_drivers(&self) -> impl Iterator<Item = &str> {
+        self.named("merge", "driver").map(|(name, _)| name)
+    }
+
     pub(super) fn has_hook_for(&self, event: &str) -> bool {
         self.named("hook", "event").any(|(_, other)| other == event)
     }

@@ -333,7 +333,12 @@ impl<'a> Attempt<'a> {
             End::NotStarted(code) => {
                 let error = io::Error::from_raw_os_error(code);
                 if options.replace.is_none() || error.kind() != io::ErrorKind::ArgumentListTooLong {
-                    return Err(supervisor::not_started(&command[0], &error));
+                    let mut why = supervisor::not_started(&command[0], &error);
+                    if let Some(client) = options.client() {
+                        why.help =
+                            format!("install {}, or add its folder to PATH", client.program());
+                    }
+                    return Err(why);
                 }
                 (TOO_LONG.into(), false)
             }

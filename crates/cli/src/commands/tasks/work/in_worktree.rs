@@ -165,6 +165,8 @@ impl Attempt<'_> {
         let may_ask = may_ask && tree.reserve(QUESTION_FILE);
         let prompt = self.instruct(&tree, prompt, feedback, may_ask);
         let (ended, transcript) = self.run_agent(slot, tree.folder, prompt).await;
+        let asks = may_ask && tree.read(QUESTION_FILE).is_some();
+        let has_finished = matches!(ended, Ok(Outcome::Done(_))) && !asks;
         let (words, tokens, denied) = match (transcript, &ended) {
             (Some(Transcript { last_words, tokens, denied, .. }), _) => {
                 (last_words, tokens, denied)
@@ -174,7 +176,8 @@ impl Attempt<'_> {
             }
             (None, _) => Default::default(),
         };
-        let (work, flaw) = self.capture(&tree, &text, (&words, tokens, &denied)).await;
+        let (work, flaw) =
+            self.capture(&tree, (&text, has_finished), (&words, tokens, &denied)).await;
         let result = work.as_ref().and_then(Work::encode);
         self.work.set(work);
         if !matches!(ended, Ok(Outcome::Done(_))) {
@@ -245,12 +248,12 @@ impl Attempt<'_> {
     async fn capture(
         &self,
         tree: &Worktree<'_>,
-        prompt: &str,
+        (prompt, has_finished): (&str, bool),
         (words, tokens, denied): (&str, Option<Tokens>, &[String]),
     ) -> (Option<Work>, Option<Failure>) {
         let message = self.commit_message(prompt);
         let captured = tokio::select! {
-            captured = Box::pin(tree.capture(&message)) => captured,
+            captured = Box::pin(tree.capture(&message, has_finished)) => captured,
             () = self.until_overdue() => {
                 Err(Failure::new(Local::Git, &"git took too long", "raise --limit"))
             }
@@ -265,6 +268,9 @@ impl Attempt<'_> {
             (work.header.message, work.header.tokens) =
                 (end_of(&(words.to_owned() + &denial), MAX_MESSAGE), tokens);
             work.header.denied = denied.into();
+            for note in &work.header.notes {
+                self.logs.append(Stream::Stderr, format!("knhk-mesh: {note}\n").as_bytes());
+            }
         }
         (work, flaw)
     }

@@ -7,8 +7,8 @@ use knhk_mesh_gateway::operations::SaveCheckpoint;
 use knhk_mesh_gateway::progress::NewCheckpoint;
 use tokio::time::{sleep, timeout};
 
-use super::super::git::dependencies;
 use super::super::git::repository::Repository;
+use super::super::git::{dependencies, has_work};
 use super::attempt::{Attempt, Outcome};
 use crate::control::git_task::{GitResult, GitTask, branch};
 use crate::control::payloads;
@@ -28,7 +28,7 @@ impl Attempt<'_> {
         repository: &Repository,
         git: &GitTask,
     ) -> Result<Option<GitResult>, Failure> {
-        if self.task.checkpoint.is_none() && self.task.checkpoint_file.is_none() {
+        if !has_work(self.task) {
             return Ok(None);
         }
         match dependencies::import(repository, &self.shared.link, self.task, git).await {

@@ -1,0 +1,201 @@
+//! Calls to all servers with one name. The test plays the clients and the servers on TCP.
+
+use knhk_mesh::Rights;
+use knhk_mesh::admission::Grant;
+use knhk_mesh_gateway::exposed::{Exposed, Load, Server};
+use knhk_mesh_gateway::operations::{Expose, ListExposed};
+use knhk_mesh_gateway::{Code, EventStream, Forwarder, PoolOptions};
+use knhk_mesh_testkit::{InTime, agree, eventually, invited, on_loopback, started};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::Node;
+use crate::exposed::{forwarder, reach, rest, send, write};
+
+const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+
+/// A call at the server with this number, which has no answer yet.
+type Arrival = (usize, TcpStream);
+
+/// Passes the calls on, and has no card.
+async fn serve(number: usize, listener: TcpListener, calls: mpsc::UnboundedSender<Arrival>) {
+    let mut connections = JoinSet::new();
+    while let Ok((socket, _)) = listener.accept().await {
+        let calls = calls.clone();
+        connections.spawn(async move {
+            let (mut socket, mut head) = (BufReader::new(socket), String::new());
+            while !head.ends_with("\r\n\r\n") && socket.read_line(&mut head).await.unwrap_or(0) > 0
+            {
+            }
+            if head.starts_with("POST") {
+                drop(calls.send((number, socket.into_inner())));
+            } else {
+                drop(socket.write_all(OK.replace("200", "404").as_bytes()).await);
+            }
+        });
+    }
+}
+
+fn bound(address: std::net::SocketAddr) -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseport(true).and_then(|()| socket.bind(address)).unwrap();
+    socket
+}
+
+struct Site {
+    nodes: Vec<Node>,
+    /// Each server, with a socket that keeps its port while it is down.
+    servers: Vec<(JoinSet<()>, TcpSocket)>,
+    exposed: Vec<EventStream<Exposed>>,
+    calls: mpsc::UnboundedSender<Arrival>,
+    arrivals: mpsc::UnboundedReceiver<Arrival>,
+}
+
+impl Site {
+    /// A node for each number, with a server that has so many slots.
+    async fn start(slots: &[u32]) -> Site {
+        let (calls, arrivals) = mpsc::unbounded_channel();
+        let (servers, exposed) = Default::default();
+        let mut site =
+            Site { nodes: vec![Node::founder().await], servers, exposed, calls, arrivals };
+        for number in 1..slots.len() {
+            let named = on_loopback().name(format!("n{number}"));
+            site.nodes.push(Node::of(invited(named, &site.nodes[0].mesh).await));
+        }
+        for (number, slots) in slots.iter().enumerate() {
+            site.expose(number, *slots).await;
+        }
+        site
+    }
+
+    fn listen(&self, number: usize, port: &TcpSocket) -> JoinSet<()> {
+        let listener = bound(port.local_addr().unwrap()).listen(128).unwrap();
+        JoinSet::from_iter([serve(number, listener, self.calls.clone())])
+    }
+
+    async fn expose(&mut self, number: usize, slots: u32) {
+        let port = bound(([127, 0, 0, 1], 0).into());
+        let task = self.listen(number, &port);
+        let mut server = Server::from(format!("http://{}", port.local_addr().unwrap()));
+        server.concurrency = Some(slots);
+        let client = self.nodes[number].client().await;
+        let mut states = client.stream(Expose::new("web", server)).await.unwrap();
+        states.next().in_time().await.unwrap();
+        self.servers.push((task, port));
+        self.exposed.push(states);
+        agree(&Vec::from_iter(self.nodes.iter().map(|node| node.mesh.clone()))).await;
+    }
+
+    fn pool(&self, at: usize, change: impl FnOnce(&mut PoolOptions)) -> Forwarder {
+        let mut forwarder = forwarder(&self.nodes[at], None);
+        change(forwarder.pool.insert(PoolOptions::default()));
+        forwarder
+    }
+
+    async fn arrival(&mut self) -> Arrival {
+        self.arrivals.recv().in_time().await.unwrap()
+    }
+
+    async fn until_load(&self, number: usize, holds: impl Fn(Load) -> bool) {
+        eventually(|| async {
+            let all = self.nodes[0].client().await.call(ListExposed::new()).await.unwrap();
+            all.get(number).and_then(|server| server.load).is_some_and(&holds)
+        })
+        .await;
+    }
+}
+
+async fn call((host, base): &(String, String)) -> TcpStream {
+    send(host, &format!("POST {base}/"), "content-length: 0\r\n").await
+}
+
+#[tokio::test]
+async fn all_slots_are_used_and_no_more_for_callers_at_two_nodes() {
+    const SLOTS: [u32; 3] = [1, 2, 4];
+    let mut site = Site::start(&SLOTS).await;
+    let urls = [reach(site.pool(0, |_| ())).await, reach(site.pool(1, |_| ())).await];
+    let (mut clients, mut open) = (Vec::new(), std::collections::VecDeque::new());
+    for url in urls.iter().cycle().take(200) {
+        clients.push(call(url).await);
+    }
+    for left in (1..=200).rev() {
+        while open.len() < left.min(7) {
+            open.push_back(site.arrival().await);
+        }
+        let count = |server| open.iter().filter(|(number, _)| *number == server).count() as u32;
+        assert!((0..3).all(|server| count(server) <= SLOTS[server]) && site.arrivals.is_empty());
+        write(&mut open.pop_front().unwrap().1, OK).await;
+    }
+    for client in clients {
+        assert!(rest(client).await.starts_with("HTTP/1.1 200"));
+    }
+    site.until_load(2, |load| load.calls >= 4 && (load.open, load.failures) == (0, 0)).await;
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_gets_no_call_until_it_answers_again() {
+    let mut site = Site::start(&[1, 1]).await;
+    let url = reach(site.pool(0, |_| ())).await;
+    site.servers[0].0.shutdown().await;
+    let _first = call(&url).await;
+    let (number, _held) = site.arrival().await;
+    let second = call(&url).await;
+    site.until_load(0, |load| load.down && load.calls == 0).await;
+
+    site.servers[0].0 = site.listen(0, &site.servers[0].1);
+    let (next, socket) = site.arrival().await;
+    assert_eq!([number, next], [1, 0]);
+    // A call that has reached a server goes to no other.
+    drop(socket);
+    assert!(rest(second).await.starts_with("HTTP/1.1 502") && site.arrivals.is_empty());
+}
+
+#[tokio::test]
+async fn calls_wait_within_their_limits_and_also_without_a_pool() {
+    let mut site = Site::start(&[1]).await;
+    let plain = reach(forwarder(&site.nodes[0], None)).await;
+    let _first = call(&plain).await;
+    let (_, mut held) = site.arrival().await;
+    let impatient = reach(site.pool(0, |pool| pool.wait_ms = 50)).await;
+    let response = rest(call(&impatient).await).await;
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("--wait"), "{response}");
+
+    let short = reach(site.pool(0, |pool| pool.max_waiting = 1)).await;
+    let mut clients = JoinSet::from_iter([rest(call(&short).await), rest(call(&short).await)]);
+    let refused = clients.join_next().await.unwrap().unwrap();
+    assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("--max-waiting"), "{refused}");
+    clients.spawn(rest(call(&plain).await));
+    for _ in 0..2 {
+        assert!(site.arrivals.is_empty());
+        write(&mut held, OK).await;
+        held = site.arrival().await.1;
+    }
+    write(&mut held, OK).await;
+    assert!(clients.join_all().await.iter().all(|response| response.starts_with("HTTP/1.1 200")));
+}
+
+#[tokio::test]
+async fn a_limited_member_is_in_a_pool_only_if_it_is_named() {
+    let mut site = Site::start(&[1]).await;
+    let rights = Rights::parse(&["call:web".into()], &[]).unwrap();
+    let invitation = site.nodes[0].mesh.invite_limited(Grant::default(), rights).await.unwrap();
+    let joined = on_loopback().name("eve").invitation(invitation).join().await.unwrap();
+    site.nodes.push(Node::of(started(joined).await));
+    site.expose(1, 1).await;
+    let _first = call(&reach(site.pool(0, |_| ())).await).await;
+    let (number, _held) = site.arrival().await;
+    let unnamed = reach(site.pool(0, |pool| pool.wait_ms = 1_500)).await;
+    assert!(rest(call(&unnamed).await).await.starts_with("HTTP/1.1 503"));
+    let _second = call(&reach(site.pool(0, |pool| pool.with = vec!["eve".into()])).await).await;
+    assert_eq!([number, site.arrival().await.0], [0, 1]);
+
+    assert!(site.pool(0, |pool| pool.with = vec!["eva".into()]).probe().await.is_err());
+    site.exposed.remove(0);
+    eventually(|| async {
+        let refusal = site.pool(0, |_| ()).probe().await.err();
+        refusal.is_some_and(|it| it.kind() == Code::NotFound && it.help.contains("--with eve"))
+    })
+    .await;
+}
