@@ -1159,8 +1159,8 @@ export interface components {
             /** @description Present if it belongs to a trace. For its worker, this is the parent of the work. */
             traceparent?: string | null;
             /**
-             * @description Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for a
-             *     worker or a dependency.
+             * @description Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for
+             *     a worker or a dependency.
              */
             waits_for?: string | null;
             /**

@@ -154,7 +154,8 @@ mod compat {
         {
             let (_expose, _) = start(server_node, &["expose", "web", &server()]);
             if name == "new" {
-                assert!(get(&start(caller, &["reach", "web", "--pool"]).1).contains(" 200 "));
+                let reach = start(caller, &["reach", "web", "--pool", "--wait", "1s"]);
+                assert!(get(&reach.1).contains("older release"));
             }
             let answer = get(&start(caller, &["reach", address]).1);
             assert!(answer.contains(&format!("knhk-mesh-caller: {name}")), "{answer}");

@@ -119,7 +119,7 @@ function claimTable(claims) {
 export function agentsView({ query: { state = "", prefix } }) {
     const found = useGet("agents", { state, limit: MAX_ROWS });
     const { agents, total, unanswered } = found.data ?? {};
-const servers = useGet("exposed", {}, { every: 3000 }).data ?? [];
+    const servers = useGet("exposed", {}, { every: 3000 }).data ?? [];
     const states = { "": "any state", ...Object.fromEntries(STATES.map((name) => [name, name])) };
     return [
         heading([], "Agents"),
@@ -140,7 +140,8 @@ const servers = useGet("exposed", {}, { every: 3000 }).data ?? [];
             loaded(found, () => agentTable(agents)),
         ),
         servers.length > 0 && card("servers", "Exposed servers", [], serverTable(servers)),
-card( "claims",
+        card(
+            "claims",
             "Claims",
             searchBox("search", "Search by prefix", prefix, (it) => replaceQuery({ prefix: it })),
             loaded(useClaims(prefix), claimTable),

@@ -383,3 +383,12 @@ async fn a_client_that_has_ended_its_stream_gets_its_response() {
     let response = rest(client).await;
     assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with('7'), "{response}");
 }
+
+#[tokio::test]
+async fn a_stream_that_ends_within_its_body_ends_the_call() {
+    let pair = Pair::start().await;
+    let mut client = pair.send("POST", "/", "content-length: 9\r\n").await;
+    let (server, _) = accept(&pair.server).await;
+    client.shutdown().await.unwrap();
+    assert_eq!(rest(server).await, "");
+}

@@ -158,9 +158,10 @@ async fn calls_wait_within_their_limits_and_also_without_a_pool() {
     let plain = reach(forwarder(&site.nodes[0], None)).await;
     let _first = call(&plain).await;
     let (_, mut held) = site.arrival().await;
+    site.until_load(0, |load| load.open == 1).await;
     let impatient = reach(site.pool(0, |pool| pool.wait_ms = 50)).await;
     let response = rest(call(&impatient).await).await;
-    assert!(response.starts_with("HTTP/1.1 503") && response.contains("--wait"), "{response}");
+    assert!(response.contains("nothing was sent"), "{response}");
 
     let short = reach(site.pool(0, |pool| pool.max_waiting = 1)).await;
     let mut clients = JoinSet::from_iter([rest(call(&short).await), rest(call(&short).await)]);
@@ -187,7 +188,7 @@ async fn a_limited_member_is_in_a_pool_only_if_it_is_named() {
     let _first = call(&reach(site.pool(0, |_| ())).await).await;
     let (number, _held) = site.arrival().await;
     let unnamed = reach(site.pool(0, |pool| pool.wait_ms = 1_500)).await;
-    assert!(rest(call(&unnamed).await).await.starts_with("HTTP/1.1 503"));
+    assert!(rest(call(&unnamed).await).await.contains("nothing was sent"));
     let _second = call(&reach(site.pool(0, |pool| pool.with = vec!["eve".into()])).await).await;
     assert_eq!([number, site.arrival().await.0], [0, 1]);
 
@@ -198,4 +199,16 @@ async fn a_limited_member_is_in_a_pool_only_if_it_is_named() {
         refusal.is_some_and(|it| it.kind() == Code::NotFound && it.help.contains("--with eve"))
     })
     .await;
+}
+
+#[tokio::test]
+async fn more_agents_than_there_are_streams_call_one_pool() {
+    let mut site = Site::start(&[1]).await;
+    for number in 0..140 {
+        let mut forwarder = site.pool(0, |_| ());
+        forwarder.agent = Some(format!("a{number}"));
+        let client = call(&reach(forwarder).await).await;
+        write(&mut site.arrival().await.1, OK).await;
+        assert!(rest(client).await.starts_with("HTTP/1.1 200"));
+    }
 }

@@ -187,6 +187,10 @@ async fn every_operation_refuses_a_token_and_a_pass_without_its_right() {
     for operation in declared(&ada).await {
         let id = operation.id.as_str();
         match operation.right.as_str() {
+            // Its ids are too many for a query.
+            "look" if id == "wait_in_order" => {
+                assert_allowed(&ada, &looks, &operation.request("x", &json!({ "ids": [] }))).await;
+            }
             "look" => {
                 assert_eq!(operation.method, Method::GET, "{id} may change something");
                 assert_allowed(&ada, &looks, &operation.request("x", &Value::Null)).await;

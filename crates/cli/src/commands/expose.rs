@@ -94,16 +94,25 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
     // A node that does not run is an error only at the start.
     link.client().await?;
     let mut reach = Forwarder::default();
-    reach.socket = link.socket;
+    reach.socket.clone_from(&link.socket);
     reach.node = connection.number;
     reach.address.clone_from(name);
     reach.agent.clone_from(as_agent);
     reach.pool = options.pool();
     reach.token = token_file.as_deref().map(read_token).transpose()?;
-    if reach.pool.is_some() {
+    if let Some(pool) = &mut reach.pool {
         options.agent()?;
+        // Another member may take a name later.
+        for member in &mut pool.with {
+            *member = link.call(operations::GetNode::new(&*member)).await?.peer.node;
+        }
     }
-    let warning = probe(&reach, connection).await?;
+    let warning = probe(&reach, connection).await.map_err(|mut why| {
+        if why.is(Code::Ambiguous) && !name.contains('@') {
+            why.help = format!("--pool uses all of them; {}", why.help);
+        }
+        why
+    })?;
     // With a lower limit, further connections wait.
     let _ = allow_open_files(4 * reach.max_connections() as u64);
     let (url, serving) = match *port {

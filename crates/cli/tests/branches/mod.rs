@@ -345,7 +345,11 @@ fn a_worker_cannot_hide_a_change_in_the_start_of_its_result() {
     site.add("p-2", "echo 2 >p2", "");
     site.add("honest", "echo 3 >small", "--after p");
     site.work("");
-    has(&site.ok("ada", "task fetch q honest"), "1 file, +1 -0  echo");
+    // Before 2.38, git cannot verify a merge.
+    let can_verify =
+        site.sh("ada", "git merge-tree --write-tree HEAD HEAD >/dev/null 2>&1 || echo no");
+    let size = if can_verify.is_empty() { "1 file, +1 -0  echo" } else { "+3 -0 from the base" };
+    has(&site.ok("ada", "task fetch q honest"), size);
     site.ok("ada", "task fetch q");
     let base = site.sh("ada", "git rev-parse HEAD");
     for (id, hide) in

@@ -96,6 +96,7 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         left += usize::from(has_left);
         if task["state"] != "done" {
             assert!(has_left && case.contains("cannot be told"), "{case}");
+            println!("refused: {script}: {}", task["error"]);
             refused += 1;
             continue;
         }

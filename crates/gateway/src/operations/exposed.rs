@@ -214,7 +214,7 @@ async fn follow_card(
         if has_failed {
             sleep(RETRY_INTERVAL).await;
         } else {
-            drop(timeout(REFRESH_INTERVAL, slots.until_down()).await);
+            drop(timeout(REFRESH_INTERVAL, slots.until_retry()).await);
         }
     }
 }

@@ -17,7 +17,7 @@ use super::members::Channel;
 use super::pool::Pools;
 use super::{
     AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, SERVER,
-    STREAM_PATH, ServerUrl, cards, remove_headers, retarget, set, text,
+    STREAM_PATH, ServerUrl, cards, read_ahead, remove_headers, retarget, set, text,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Origin};
@@ -33,8 +33,8 @@ pub(crate) async fn call(
     let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
     let address = percent_decode_str(name).decode_utf8_lossy().into_owned();
     let (node, agent) = authorize(served, origin, request.headers(), &address)?;
-    let pool =
-        text(request.headers(), POOL).map(|it| PoolOptions::parse(it, &address)).transpose()?;
+    let pool = request.headers().get(POOL).map(|it| PoolOptions::parse(it.as_bytes(), &address));
+    let pool = pool.transpose()?;
     let (is_probe, is_head) =
         (request.headers().contains_key(PROBE), request.method() == Method::HEAD);
     let base = text(request.headers(), BASE).map(String::from).unwrap_or_else(|| {
@@ -58,7 +58,10 @@ pub(crate) async fn call(
     let failed = |why, was_open| stream_failure(&address, callee, why, was_open);
     let channel = match pool {
         Some(options) if is_probe => return pools.probe((&node, &agent), &address, &options).await,
-        Some(options) => pools.acquire((&node, &agent), &address, &options).await?,
+        Some(options) => {
+            let waiting = pools.acquire((&node, &agent), &address, &options);
+            read_ahead::during(request.body_mut(), waiting).await?
+        }
         None => {
             let to = find(&node, &address).await?;
             Channel::open(&node, to.node, &to.agent).await.map_err(|why| failed(why, false))?

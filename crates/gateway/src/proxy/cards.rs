@@ -2,7 +2,7 @@
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-use futures_util::{StreamExt, stream};
+
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body as _;
 use hyper::{HeaderMap, Method, Request};
@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::read_ahead::peek;
 use super::{ServerUrl, remove_headers, text};
 use crate::error::{Code, Error};
 
@@ -38,24 +39,6 @@ pub(super) enum Position {
 fn media_type(headers: &HeaderMap) -> String {
     let value = text(headers, "content-type").unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
-}
-
-/// Reads until the body ends, has more than `limit` bytes, or `is_enough`. Returns those bytes,
-/// which the body keeps.
-async fn peek(body: &mut Body, limit: usize, is_enough: fn(&[u8]) -> bool) -> Bytes {
-    let mut rest = StreamExt::fuse(std::mem::take(body).into_data_stream());
-    let (mut start, mut error) = (Vec::new(), None);
-    while start.len() <= limit && error.is_none() && !is_enough(&start) {
-        match rest.next().await {
-            Some(Ok(bytes)) => start.extend(bytes),
-            Some(failed) => error = Some(failed),
-            None => break,
-        }
-    }
-    let start = Bytes::from(start);
-    let read = stream::iter([Ok(start.clone())].into_iter().chain(error));
-    *body = Body::from_stream(read.chain(rest));
-    start
 }
 
 /// Tells whether the response to `request` may have a card, and if so asks for it as plain text.

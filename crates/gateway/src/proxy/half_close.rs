@@ -8,7 +8,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use socket2::SockRef;
@@ -26,7 +26,7 @@ pub(super) struct State {
 pub(super) struct ClientSocket<'a> {
     socket: &'a mut TcpStream,
     state: Arc<State>,
-    is_flushed: bool,
+
     has_sent_early: bool,
     /// After the early byte: it returns when the client resets the connection.
     reset: Option<BoxFuture<'static, ()>>,
@@ -34,7 +34,7 @@ pub(super) struct ClientSocket<'a> {
 
 impl<'a> ClientSocket<'a> {
     pub(super) fn new(socket: &'a mut TcpStream, state: Arc<State>) -> Self {
-        ClientSocket { socket, state, is_flushed: true, has_sent_early: false, reset: None }
+        ClientSocket { socket, state, has_sent_early: false, reset: None }
     }
 
     fn send_early(&mut self) -> io::Result<()> {
@@ -53,18 +53,7 @@ impl AsyncRead for ClientSocket<'_> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.reset.is_none() {
-            let before = buffer.filled().len();
-            ready!(Pin::new(&mut *self.socket).poll_read(cx, buffer))?;
-            let is_early = self.is_flushed && self.state.awaits_response.load(Relaxed);
-            if buffer.filled().len() > before || !is_early {
-                return Poll::Ready(Ok(()));
-            }
-            self.send_early()?;
-        }
-        ready!(self.reset.as_mut().map_or(Poll::Ready(()), |reset| reset.as_mut().poll(cx)));
-        self.reset = None;
-        Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()))
+        Pin::new(&mut *self.socket).poll_read(cx, buffer)
     }
 }
 
@@ -82,7 +71,6 @@ impl AsyncWrite for ClientSocket<'_> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.is_flushed = false;
         if std::mem::take(&mut self.has_sent_early) {
             return Poll::Ready(Ok(1));
         }
@@ -93,9 +81,21 @@ impl AsyncWrite for ClientSocket<'_> {
         true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.is_flushed = true;
-        Poll::Ready(Ok(()))
+    /// hyper calls this whenever it has nothing left to write, so it also looks for the client's end.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let gone = Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        if self.reset.is_none() {
+            match self.socket.poll_peek(cx, &mut ReadBuf::new(&mut [0]))? {
+                Poll::Ready(0) if self.state.awaits_response.load(Relaxed) => self.send_early()?,
+                Poll::Ready(0) => return gone,
+                _ => return Poll::Ready(Ok(())),
+            }
+        }
+        if self.reset.take_if(|reset| reset.as_mut().poll(cx).is_ready()).is_some() {
+            gone
+        } else {
+            Poll::Ready(Ok(()))
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

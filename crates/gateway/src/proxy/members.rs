@@ -1,14 +1,18 @@
 //! Finds the servers of a pool, and speaks with their nodes.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 
 use axum::body::{Body, BodyDataStream};
 use axum::response::Response;
-use futures_util::StreamExt;
+use futures_util::{Stream as Items, StreamExt, stream};
 use hyper::{Request, StatusCode};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::streams::{Status, Stream, StreamError};
 use knhk_mesh::{Filter, FoundAgent, Mesh, Stopped};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::slots::Load;
 use super::{Connection, PROBE, PROBE_LOAD, PROBE_SLOT, SLOT, STREAM_PATH, with_guard};
@@ -76,8 +80,7 @@ impl Channel {
         Ok(with_guard(self.connection.pass_on(response), (self.status, self.counter)))
     }
 
-    /// Waits for a slot. Returns `None` if the server refuses the connection. A node of release
-    /// 0.1.2 has no slots, and needs a second stream.
+    /// Waits for a slot. Returns `None` if the server refuses the connection.
     pub(super) async fn with_slot(
         node: &Mesh,
         to: NodeId,
@@ -85,11 +88,7 @@ impl Channel {
     ) -> Result<Option<Self>, StreamError> {
         let mut channel = Channel::open(node, to, name).await?;
         let answer = channel.probe(PROBE_SLOT).await?;
-        Ok(match answer.headers().contains_key(SLOT) {
-            _ if !answer.status().is_success() => None,
-            true => Some(channel),
-            false => Some(Channel::open(node, to, name).await?),
-        })
+        Ok(answer.headers().contains_key(SLOT).then_some(channel))
     }
 }
 
@@ -126,5 +125,57 @@ impl Reports {
             }
         }
         None
+    }
+}
+
+/// The last report of a server, for as long as a pool reads it.
+struct Subscription {
+    load: watch::Receiver<Option<Load>>,
+    _task: JoinSet<()>,
+}
+
+/// The caller's node, that of the server, and its name.
+type Key = (NodeId, NodeId, String);
+
+/// One stream of reports for each server, which all pools of a listener share.
+#[derive(Default)]
+pub(super) struct Subscriptions(Mutex<HashMap<Key, Weak<Subscription>>>);
+
+impl Subscriptions {
+    /// The last report of a server, if its node sends any.
+    pub(super) fn last(&self, node: &Mesh, to: NodeId, name: &str) -> Option<Load> {
+        let shared = self.0.lock().get(&(node.node_id(), to, name.to_owned()))?.upgrade()?;
+        shared.load.has_changed().ok().and(*shared.load.borrow())
+    }
+
+    /// The load now, and after each change. It ends at once for a node of release 0.1.2.
+    pub(super) fn loads(
+        &self,
+        node: &Mesh,
+        to: NodeId,
+        name: &str,
+    ) -> impl Items<Item = Load> + use<> {
+        let (key, mut all) = ((node.node_id(), to, name.to_owned()), self.0.lock());
+        all.retain(|_, it| it.upgrade().is_some_and(|it| it.load.has_changed().is_ok()));
+        let shared = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let ((sender, load), node, name) =
+                (watch::channel(None), node.clone(), name.to_owned());
+            let read = async move {
+                let Ok(Some(mut reports)) = Reports::open(&node, to, &name).await else { return };
+                while let Some(load) = reports.next().await {
+                    sender.send_replace(Some(load));
+                }
+            };
+            Arc::new(Subscription { load, _task: JoinSet::from_iter([read]) })
+        });
+        all.insert(key, Arc::downgrade(&shared));
+        let mut changes = shared.load.clone();
+        changes.mark_changed();
+        let loads = stream::unfold((changes, shared), |(mut changes, shared)| async move {
+            changes.changed().await.ok()?;
+            let load = *changes.borrow_and_update();
+            Some((load, (changes, shared)))
+        });
+        loads.filter_map(std::future::ready)
     }
 }

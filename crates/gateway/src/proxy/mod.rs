@@ -18,6 +18,7 @@ mod half_close;
 pub(crate) mod members;
 pub(crate) mod pool;
 mod reach;
+mod read_ahead;
 pub(crate) mod slots;
 pub(crate) mod upstream;
 
@@ -57,7 +58,7 @@ const NODE: &str = "knhk-mesh-node";
 /// From a client: the URL at which it reaches the server.
 const BASE: &str = "knhk-mesh-base";
 /// From a client: the server's node answers 204 itself. From the caller's node, the values below
-/// ask for more, and release 0.1.2 takes them for an ordinary probe.
+/// ask for more. Release 0.1.2 takes them for an ordinary probe, so it is in no pool.
 const PROBE: &str = "knhk-mesh-probe";
 /// The answer has the load in a line of JSON, and a further line after each change.
 const PROBE_LOAD: &str = "load";

@@ -12,7 +12,7 @@ use futures_util::stream::{self, BoxStream, SelectAll, Stream, StreamExt};
 use hyper::StatusCode;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::streams::StreamError;
-use knhk_mesh::{AgentState, Mesh, Stopped};
+use knhk_mesh::{AgentState, FoundAgent, Mesh, Stopped};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -20,11 +20,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::POOL;
-use super::members::{self, Channel, Reports};
+use super::members::{self, Channel, Subscriptions};
 use super::slots::Load;
 use crate::error::{Code, Error};
 
-/// The most pools of a listener. Each has a stream to each of its servers.
+/// The most pools of a listener: one for each calling agent and name.
 const MAX_POOLS: usize = 256;
 const MAX_NAMED: usize = 32;
 const MAX_WAITING: u32 = 8_192;
@@ -36,8 +36,9 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_millis(250);
 /// The pause after a server has refused a connection, or two nodes have too many streams.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// What a server without a concurrency is taken to have: the streams between two nodes.
-const DEFAULT_SLOTS: u32 = 128;
+/// The most calls of a pool to one server, which leaves some of the 128 streams between two nodes
+/// to others. A server without a concurrency is taken to have so many slots.
+const MAX_OPEN: u32 = 120;
 
 /// How calls use all servers with one name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -59,8 +60,8 @@ impl Default for PoolOptions {
 }
 
 impl PoolOptions {
-    pub(super) fn parse(json: &str, address: &str) -> Result<Self, Error> {
-        let options: Self = serde_json::from_str(json)
+    pub(super) fn parse(json: &[u8], address: &str) -> Result<Self, Error> {
+        let options: Self = serde_json::from_slice(json)
             .map_err(|why| Error::usage(format!("the header {POOL} is malformed: {why}")))?;
         let message = if address.contains('@') {
             "a pool has a name without a node"
@@ -82,6 +83,9 @@ type Key = (NodeId, String, String, Vec<String>);
 /// A node in the name of an agent, and that name.
 type Caller<'a> = (&'a Mesh, &'a str);
 
+/// The queue of a pool, and its task.
+type Running = (mpsc::UnboundedSender<Waiter>, JoinSet<()>);
+
 struct Waiter {
     max_waiting: usize,
     /// It gets `None` if too many calls wait.
@@ -90,7 +94,10 @@ struct Waiter {
 
 /// The pools of a listener, which end with it.
 #[derive(Default)]
-pub(crate) struct Pools(Mutex<HashMap<Key, (mpsc::UnboundedSender<Waiter>, JoinSet<()>)>>);
+pub(crate) struct Pools {
+    all: Mutex<HashMap<Key, Running>>,
+    subscriptions: Arc<Subscriptions>,
+}
 
 impl Pools {
     /// The queue of a pool. Each item is an open connection, which bounds it.
@@ -101,7 +108,7 @@ impl Pools {
         with: &[String],
     ) -> Result<mpsc::UnboundedSender<Waiter>, Error> {
         let (key, mut all) =
-            ((node.node_id(), agent.into(), name.into(), with.into()), self.0.lock());
+            ((node.node_id(), agent.into(), name.into(), with.into()), self.all.lock());
         all.retain(|_, (calls, _)| !calls.is_closed());
         if all.len() >= MAX_POOLS && !all.contains_key(&key) {
             let message = format!("this node has reached its limit of {MAX_POOLS} pools");
@@ -113,7 +120,10 @@ impl Pools {
         }
         let start = || {
             let (sender, calls) = mpsc::unbounded_channel();
-            (sender, JoinSet::from_iter([Pool::new(node, name, with).run(calls)]))
+            (
+                sender,
+                JoinSet::from_iter([Pool::new(node, name, with, &self.subscriptions).run(calls)]),
+            )
         };
         Ok(all.entry(key).or_insert_with(start).0.clone())
     }
@@ -128,9 +138,25 @@ impl Pools {
         for member in with {
             caller.0.resolve(&format!("{name}@{member}")).await?;
         }
-        let count = check_members(caller.0, name, with).await?;
+        let count = check_members(caller.0, name, with).await?.len();
         self.get(caller, name, with)?;
         Ok((StatusCode::NO_CONTENT, [(POOL, count.to_string())]).into_response())
+    }
+
+    fn check_any_is_up(&self, node: &Mesh, servers: &[FoundAgent]) -> Result<(), Error> {
+        let cause = |server: &FoundAgent| {
+            let cause = match self.subscriptions.last(node, server.node, &server.agent.name) {
+                Some(load) => load.down.then_some("is down")?,
+                None if server.agent.state == AgentState::Asleep => "is offline",
+                None => "is out of reach, or its node runs an older release",
+            };
+            Some(format!("{} {cause}", server.address))
+        };
+        let Some(causes) = servers.iter().map(cause).collect::<Option<Vec<_>>>() else {
+            return Ok(());
+        };
+        let message = format!("no server answers: {}", causes[..causes.len().min(5)].join("; "));
+        Err(Error::with_code(Code::Unreachable, message, "nothing was sent; start one of them"))
     }
 
     /// Waits for a slot, and returns the stream that has it.
@@ -156,22 +182,25 @@ impl Pools {
         let (message, flag) = if let Ok(granted) = timeout(wait, waiting).await {
             match granted? {
                 Some(channel) => return Ok(channel),
-                None => (format!("{max_waiting} calls wait for {name} already"), "--max-waiting"),
+                None => (
+                    format!("too many calls wait for {name}; the limit is {max_waiting}"),
+                    "--max-waiting",
+                ),
             }
         } else {
-            check_members(caller.0, name, with).await?;
-            (format!("all servers of {name} were busy, down or offline for {wait:?}"), "--wait")
+            self.check_any_is_up(caller.0, &check_members(caller.0, name, with).await?)?;
+            (format!("no server of {name} had a free slot for {wait:?}"), "--wait")
         };
         let help = format!("nothing was sent; see `knhk-mesh agents`, or raise `reach {flag}`");
         Err(Error::with_code(Code::Busy, message, &help))
     }
 }
 
-/// The number of servers in a pool, unless there is none.
-async fn check_members(node: &Mesh, name: &str, with: &[String]) -> Result<usize, Error> {
+/// The servers of a pool, unless there is none.
+async fn check_members(node: &Mesh, name: &str, with: &[String]) -> Result<Vec<FoundAgent>, Error> {
     let [inside, outside] = members::of_pool(node, name, with).await?;
     let (message, help) = match outside.first().and_then(|it| it.address.split_once('@')) {
-        _ if !inside.is_empty() => return Ok(inside.len()),
+        _ if !inside.is_empty() => return Ok(inside),
         Some((_, member)) => (
             format!("only limited members expose {name}, such as {member}"),
             format!("if it may read the calls, add `--with {member}`"),
@@ -217,18 +246,22 @@ fn owned_by(
 }
 
 impl Server {
+    fn own(&self) -> u32 {
+        Arc::strong_count(&self.counter) as u32 - 1
+    }
+
     /// Its open calls and its slots, if it can be asked for one.
     fn usage(&self, now: Instant) -> Option<(u32, u32)> {
         let load = self.load.filter(|load| !load.down && self.paused_until <= now)?;
-        let open = load.open.max(Arc::strong_count(&self.counter) as u32 - 1);
-        Some((open, load.concurrency.unwrap_or(DEFAULT_SLOTS).max(1)))
+        Some((load.open.max(self.own()), load.concurrency.unwrap_or(MAX_OPEN).max(1)))
     }
 
     /// How many requests for a slot would get one at once.
     fn free(&self, now: Instant) -> Option<u32> {
         let (open, slots) = self.usage(now)?;
         let free = self.load?.concurrency.map(|_| slots.saturating_sub(open));
-        Some(free.unwrap_or(DEFAULT_SLOTS).min(DEFAULT_SLOTS))
+        let left = MAX_OPEN.checked_sub(self.own()).filter(|left| *left > 0)?;
+        Some(free.unwrap_or(left).min(left))
     }
 
     /// The share of its slots that is taken or asked for, in millionths, and its round trip.
@@ -243,6 +276,7 @@ struct Pool {
     node: Mesh,
     name: Arc<str>,
     with: Arc<[String]>,
+    subscriptions: Arc<Subscriptions>,
     servers: BTreeMap<NodeId, Server>,
     waiters: VecDeque<Waiter>,
     events: SelectAll<BoxStream<'static, Event>>,
@@ -251,10 +285,19 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(node: &Mesh, name: &str, with: &[String]) -> Self {
+    fn new(node: &Mesh, name: &str, with: &[String], subscriptions: &Arc<Subscriptions>) -> Self {
         let (servers, waiters, events) = Default::default();
         let (node, starts_at) = (node.clone(), Some(Instant::now() + START_TIMEOUT));
-        Pool { node, name: name.into(), with: with.into(), servers, waiters, events, starts_at }
+        Pool {
+            node,
+            name: name.into(),
+            with: with.into(),
+            subscriptions: Arc::clone(subscriptions),
+            servers,
+            waiters,
+            events,
+            starts_at,
+        }
     }
 
     async fn run(mut self, mut calls: mpsc::UnboundedReceiver<Waiter>) {
@@ -289,6 +332,7 @@ impl Pool {
         // Calls for which a slot is on its way do not wait.
         let now = Instant::now();
         let free: u32 = self.servers.values().filter_map(|server| server.free(now)).sum();
+        let free = if self.starts_at.is_some() { MAX_OPEN } else { free };
         if self.waiters.len() >= waiter.max_waiting + free as usize {
             drop(waiter.slot.send(None));
         } else {
@@ -319,16 +363,11 @@ impl Pool {
             server.round_trip = round_trip;
             return;
         }
-        let (node, name) = (self.node.clone(), Arc::clone(&self.name));
-        let opened = stream::once(async move { Reports::open(&node, id, &name).await });
-        let loads = opened.flat_map(|opened| match opened {
-            Ok(Some(reports)) => {
-                stream::unfold(reports, |mut it| async { Some((it.next().await?, it)) }).boxed()
-            }
-            Ok(None) => stream::iter([Load::default()]).chain(stream::pending()).boxed(),
-            Err(_) => stream::empty().boxed(),
-        });
-        let reports = loads.map(Some).chain(stream::iter([None]));
+        let reports = self
+            .subscriptions
+            .loads(&self.node, id, &self.name)
+            .map(Some)
+            .chain(stream::iter([None]));
         let owner = watch::Sender::default();
         self.events.push(owned_by(&owner, reports.map(move |it| Event::Report(id, it))));
         let (load, counter, asking, requests) = Default::default();
@@ -374,7 +413,10 @@ impl Pool {
         }
         let lacks_load =
             self.servers.is_empty() || self.servers.values().any(|it| it.load.is_none());
-        self.starts_at = self.starts_at.filter(|at| lacks_load && *at > now);
+        if self.starts_at.take_if(|at| !lacks_load || *at <= now).is_some() {
+            // Only now are the free slots known.
+            std::mem::take(&mut self.waiters).into_iter().for_each(|waiter| self.admit(waiter));
+        }
         if self.waiters.is_empty() || self.starts_at.is_some() {
             for server in self.servers.values_mut().filter(|server| server.asking > 0) {
                 (server.asking, server.requests) = Default::default();

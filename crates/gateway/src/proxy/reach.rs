@@ -234,7 +234,7 @@ impl Endpoint {
         });
         let client = TokioIo::new(ClientSocket::new(&mut socket, Arc::clone(&state)));
         // After an error, the client has gone, or sees that its response is cut short.
-        let served = server_builder().serve_connection(client, service).await;
+        let served = server_builder().half_close(true).serve_connection(client, service).await;
         if let Err(error) = served
             && error.is_parse()
         {

@@ -1,11 +1,18 @@
 //! The slots of an exposed server, which its node counts for all callers together.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use knhk_mesh::observer::ServerLoad;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::sleep;
+
+/// How long a server is left out after a call without an answer. It doubles with each further one.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const MAX_DOUBLINGS: u32 = 4;
 
 /// What the node of an exposed server counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -17,7 +24,7 @@ pub struct Load {
     pub open: u32,
     /// The calls since it was exposed, or since its node started.
     pub calls: u64,
-    /// How often it refused a connection, gave no answer, or answered with a status from 500.
+    /// How often it refused a connection, gave no whole answer, or gave a status from 500.
     pub failures: u64,
     /// Whether pools leave it out until it answers again.
     pub down: bool,
@@ -28,12 +35,21 @@ pub(crate) struct Slots {
     /// Its waiters get their turns in order, so no caller starves another.
     free: Arc<Semaphore>,
     load: watch::Sender<ServerLoad>,
+    /// How many calls in a row have got no answer.
+    unanswered: AtomicU32,
 }
 
 /// The right to send one call.
 pub(super) struct Slot {
     load: watch::Sender<ServerLoad>,
     _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Slot {
+    /// Notes that the server has broken its response off.
+    pub(super) fn count_failure(&self) {
+        self.load.send_modify(|load| load.failures += 1);
+    }
 }
 
 impl Drop for Slot {
@@ -45,7 +61,12 @@ impl Drop for Slot {
 impl Slots {
     pub(crate) fn new(concurrency: Option<u32>, load: watch::Sender<ServerLoad>) -> Self {
         let count = concurrency.map_or(Semaphore::MAX_PERMITS, |count| count as usize);
-        Slots { concurrency, free: Arc::new(Semaphore::new(count)), load }
+        Slots {
+            concurrency,
+            free: Arc::new(Semaphore::new(count)),
+            load,
+            unanswered: AtomicU32::new(0),
+        }
     }
 
     /// Waits for a slot that does not count as a call. The semaphore is never closed.
@@ -76,7 +97,12 @@ impl Slots {
         self.load.send_modify(|load| load.calls += 1);
     }
 
+    pub(super) fn note_answer(&self) {
+        self.unanswered.store(0, Relaxed);
+    }
+
     pub(super) fn count_failure(&self, is_down: bool) {
+        self.unanswered.fetch_add(is_down.into(), Relaxed);
         self.load.send_modify(|load| {
             load.failures += 1;
             load.is_down |= is_down;
@@ -87,7 +113,13 @@ impl Slots {
         self.load.send_if_modified(|load| std::mem::replace(&mut load.is_down, is_down) != is_down);
     }
 
-    pub(crate) async fn until_down(&self) {
+    /// Returns when the server is down, and should be tried again. One that answers for its card and
+    /// drops each call would otherwise be the least busy one for ever.
+    pub(crate) async fn until_retry(&self) {
         drop(self.load.subscribe().wait_for(|load| load.is_down).await);
+        sleep(
+            FIRST_PAUSE * (1 << self.unanswered.load(Relaxed).saturating_sub(1).min(MAX_DOUBLINGS)),
+        )
+        .await;
     }
 }

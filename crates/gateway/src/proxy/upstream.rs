@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
@@ -26,7 +27,6 @@ use super::slots::{Slot, Slots};
 use super::{
     CALLER, CALLER_ID, Connection, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER, SLOT,
     STREAM_PATH, ServerUrl, failure, remove_headers, retarget, server_builder, set, text,
-    with_guard,
 };
 use crate::error::{Code, Error};
 use crate::state::Host;
@@ -209,10 +209,15 @@ impl Upstream {
         // A server that ends may still accept the connection of the next call.
         let response = self.send(socket, request).await;
         let response = response.inspect_err(|_| self.slots.count_failure(true))?;
+        self.slots.note_answer();
         if response.status().is_server_error() {
             self.slots.count_failure(false);
         }
-        Ok(with_guard(response, slot))
+        let note = move |error| {
+            slot.count_failure();
+            error
+        };
+        Ok(response.map(|body| Body::new(body.map_err(note))))
     }
 
     /// The server's A2A card; `None` if it answers, but has none. This also finds out whether the

@@ -149,7 +149,7 @@ pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Opt
             Outcome::Task(TaskOutcome::Taken(task))
                 if task.details.progress.is_some() && is_older(voter, to).await =>
             {
-                task.details.progress = None
+                task.details.progress = None;
             }
             _ => {}
         }

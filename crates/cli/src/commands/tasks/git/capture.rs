@@ -309,7 +309,7 @@ impl Worktree<'_> {
                 {
                     match checkout.merge_file([before, after, now]).await? {
                         (merged, true) => {
-                            undone.push(Change { new: Some(merged), ..change.clone() })
+                            undone.push(Change { new: Some(merged), ..change.clone() });
                         }
                         _ => kept.push(change.path.clone()),
                     }

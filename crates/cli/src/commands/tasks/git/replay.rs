@@ -122,7 +122,10 @@ impl Checkout<'_> {
     ) -> Result<(Vec<Change>, Vec<PathBuf>), Failure> {
         // For each base, its version of the files that differ from it.
         let mut all: Vec<BTreeMap<PathBuf, Option<Entry>>> = Vec::new();
+        let mut renamed = Vec::new();
         for base in bases {
+            let renames = self.git(&["diff-tree", "-r", "-z", "-M", "--diff-filter=R", base, tree]);
+            renamed.extend(renames.paths().await?.into_iter().skip(1).step_by(3));
             all.push(
                 self.diff(base, tree).await?.into_iter().map(|it| (it.path, it.old)).collect(),
             );
@@ -149,6 +152,8 @@ impl Checkout<'_> {
             for version in versions {
                 outcomes.push(match (&change.old, version, &change.new) {
                     (ours, base, theirs) if ours == base => (theirs.clone(), true),
+                    // Under a new name, the file would lack the edits of the start.
+                    (.., None) => (None, !renamed.contains(&change.path)),
                     (Some(ours), Some(base), Some(theirs))
                         if [ours, base, theirs].iter().all(|it| it.is_file()) =>
                     {
