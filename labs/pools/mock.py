@@ -3,7 +3,7 @@
 usage: python3 -m labs.pools.mock serve PORT
        python3 -m labs.pools.mock call URL CALLERS SECONDS
 
-The server prints each new peak of its open calls. The callers print the time and the status of each.
+The server prints each new peak of its open calls. The callers print when each ends, and how.
 """
 
 from __future__ import annotations

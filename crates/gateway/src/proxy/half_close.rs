@@ -81,7 +81,7 @@ impl AsyncWrite for ClientSocket<'_> {
         true
     }
 
-    /// hyper calls this whenever it has nothing left to write, so it also looks for the client's end.
+    /// hyper calls this whenever it has nothing to write, so it also looks for the client's end.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let gone = Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         if self.reset.is_none() {

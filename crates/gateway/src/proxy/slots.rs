@@ -113,8 +113,8 @@ impl Slots {
         self.load.send_if_modified(|load| std::mem::replace(&mut load.is_down, is_down) != is_down);
     }
 
-    /// Returns when the server is down, and should be tried again. One that answers for its card and
-    /// drops each call would otherwise be the least busy one for ever.
+    /// Returns when the server is down, and should be tried again. One that answers for its card
+    /// and drops each call would otherwise be the least busy one for ever.
     pub(crate) async fn until_retry(&self) {
         drop(self.load.subscribe().wait_for(|load| load.is_down).await);
         sleep(
