@@ -84,7 +84,8 @@ fn the_url_outlasts_a_restart_of_either_node() {
 #[test]
 fn with_a_port_the_url_stays_until_its_secret_is_replaced() {
     let folder = Folder::new();
-    let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
+    let metrics = format!("127.0.0.1:{}", free_port());
+    let ada = Node::start(&folder.path("ada"), &["--name", "ada", "--metrics", &metrics]);
     let _expose = start(&ada, &["expose", "web", &server(), "--concurrency", "2"]);
     let port = free_port().to_string();
     let reach = ["reach", "web", "--pool", "--port", &port];
@@ -99,6 +100,16 @@ fn with_a_port_the_url_stays_until_its_secret_is_replaced() {
     let load = &ada.json(&["agents"])["agents"][0]["load"];
     assert_eq!([&load["concurrency"], &load["calls"]], [2, 2]);
     assert!(ada.tell(&["agents"]).contains(" of 2 "));
+    until("the metrics", || {
+        let all = get(&format!("http://{metrics}/metrics"));
+        let has = |(name, value)| all.lines().any(|it| it.starts_with(name) && it.ends_with(value));
+        let wanted = [
+            ("mesh_server_calls", " 2"),
+            ("mesh_server_failures", " 0"),
+            ("mesh_server_active", " 0"),
+        ];
+        wanted.into_iter().all(has).then_some(())
+    });
 
     second.kill();
     std::fs::write(&file, "short").unwrap();

@@ -215,7 +215,7 @@ fn every_request_is_answered_and_every_tool_has_all_hints() {
     let mut eve = Client::start(&ada.data, &["--name", "eve"]);
     let tools = eve.request("tools/list", &json!({})).result();
     let tools = tools["tools"].as_array().unwrap();
-    assert!(tools.len() <= 21);
+    assert!(tools.len() <= 22);
     assert!(tools.iter().all(|tool| tool["annotations"].as_object().unwrap().len() == 4));
     let deep = "[".repeat(200) + &"]".repeat(200);
     for (tool, value, code) in [

@@ -15,7 +15,7 @@ use super::collector::Received;
 use crate::common::repository;
 
 /// The metrics that may be zero in each export of an exercise.
-const MAY_BE_ZERO: [&str; 13] = [
+const MAY_BE_ZERO: [&str; 16] = [
     "mesh.clock.offset",
     "mesh.disk.failed",
     "mesh.disk.usage",
@@ -26,6 +26,10 @@ const MAY_BE_ZERO: [&str; 13] = [
     "mesh.gossip.lag",
     "mesh.leader.unavailable",
     "mesh.peer.byzantine",
+    // Nobody calls its server. `expose.rs` checks these.
+    "mesh.server.active",
+    "mesh.server.calls",
+    "mesh.server.failures",
     "mesh.peer.failed",
     "mesh.queue.overflows",
     "mesh.queue.size",
