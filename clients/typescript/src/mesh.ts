@@ -527,7 +527,7 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Limits a queue for all its workers together, and returns it. */
-    async throttle(queue: string, options: ThrottleOptions): Promise<models.Queue> {
+    async throttle(queue: string, options: ThrottleOptions = {}): Promise<models.Queue> {
         const { signal, liftHold, ...limits } = checkOptions(
             options,
             "rate",
