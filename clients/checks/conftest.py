@@ -1,7 +1,9 @@
 """Fixtures for the checks that use the mesh from outside. `make clients-test` runs them."""
 
+import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -118,15 +120,26 @@ def browser():
 
 @pytest.fixture
 def page(browser):
-    """An empty tab. An error in its console fails the test, unless its node has stopped."""
+    """An empty tab. An error in its console fails the test, unless its node has stopped, or a busy
+    machine has kept the voter from answering in time."""
+    from playwright.sync_api import Error as PlaywrightError
+
     context = browser.new_context(viewport={"width": 1400, "height": 900})
     context.set_default_timeout(PATIENCE * 1000)
     page, errors = context.new_page(), []
+
+    def check_conflict(response):
+        # The body is gone if the page has moved on.
+        with contextlib.suppress(PlaywrightError):
+            if response.status == 409 and response.json()["error"]["code"] != "no_majority":
+                errors.append(f"{response.url}: {response.text()}")
+
     page.on("console", lambda it: it.type == "error" and errors.append(f"{it.text} {it.location}"))
     page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("response", check_conflict)
     yield page
     context.close()
-    assert [error for error in errors if "net::ERR_" not in error] == []
+    assert [error for error in errors if not re.search("net::ERR_|status of 409", error)] == []
 
 
 @pytest.fixture
