@@ -93,7 +93,9 @@ def pool_llama(lab: Lab) -> None:
     """The client of OpenAI streams from two llama.cpp servers, of which one stops and starts."""
     tools, program = Path(os.environ["POOL_TOOLS"]), shutil.which("llama-server")
     lab.need("llama.cpp", "llama-server", None if program else "it is not in the PATH")
-    line = [str(program), "-m", str(tools / "model.gguf"), "-t", "1", "-np", "1", "-c", "512"]
+    # OpenMP aborts if /proc is that of another PID namespace.
+    line = ["unshare", "--mount-proc", str(program), "-m", str(tools / "model.gguf")]
+    line += ["-t", "1", "-np", "1", "-c", "512"]
     connect(lab)
     servers = {
         it: spawn(lab, it, "llama", [*line, "--port", "8080"]) for it in (lab.home, lab.office)
