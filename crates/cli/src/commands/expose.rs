@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Subcommand;
 use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::exposed::{Exposed, Server};
-use knhk_mesh_gateway::{Forwarder, Json, operations};
+use knhk_mesh_gateway::{Forwarder, Json, PoolOptions, operations};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -57,6 +57,13 @@ async fn expose(
     server.concurrency = concurrency;
     let operation = operations::Expose::new(name, server);
     let mut states = link.stream(operation.clone()).await?;
+    if !json && concurrency > Some(PoolOptions::MAX_OPEN) {
+        eprint(&format!(
+            "warning: one `reach --pool` uses at most {} of these slots; callers at further nodes \
+         can use the rest\n",
+            PoolOptions::MAX_OPEN
+        ));
+    }
     let mut is_first = true;
     loop {
         while let Ok(state) = states.next().await {

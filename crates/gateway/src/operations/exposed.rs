@@ -32,7 +32,7 @@ const MAX_SKILL_BYTES: usize = 64;
 const MAX_NOTE_BYTES: usize = 256;
 const MAX_CONCURRENCY: u32 = 65_535;
 /// How long a list waits for the node of a server, and how many it asks at a time.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_ASKED: usize = 64;
 /// The most servers in a list.
 const MAX_LISTED: usize = 256;

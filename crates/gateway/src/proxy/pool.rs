@@ -60,6 +60,9 @@ impl Default for PoolOptions {
 }
 
 impl PoolOptions {
+    /// The most calls that one pool has open at one server.
+    pub const MAX_OPEN: u32 = MAX_OPEN;
+
     pub(super) fn parse(json: &[u8], address: &str) -> Result<Self, Error> {
         let options: Self = serde_json::from_slice(json)
             .map_err(|why| Error::usage(format!("the header {POOL} is malformed: {why}")))?;
