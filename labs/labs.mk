@@ -41,8 +41,8 @@ calibration: ## Checks the slow lines and disks of the labs, without a node.
 networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
 	$(PYTHON) -B -m labs.networks $(LAB_BINARY) $(CASES) $(NETWORKS_ARGS)
 
-cluster: $(LAB_BUILD) ## Runs the Helm chart on a real control plane; needs root; CASES, BINARY.
-	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(CASES)
+cluster: $(LAB_BUILD) released-source released-binary ## Runs the Helm chart on a real kubelet; needs root; CASES, BINARY, RELEASED_BIN.
+	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(RELEASED_BIN) $(COMPAT)/source $(CASES)
 
 agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scripted model; BINARY, SCRIPTS.
 	@.ci/install git ip jq npm python tmux

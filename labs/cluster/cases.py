@@ -3,109 +3,59 @@
 from __future__ import annotations
 
 import json
-import signal
+import shlex
 import threading
-import time
-import urllib.parse
-from collections.abc import Callable
-from functools import partial
-from pathlib import Path
-from typing import Any
 
-from labs.harness.waiting import Failed, require
-from labs.harness.wiring import Box, run
+from .cluster import CHART, Namespace, Object
 
-from .control import TIMEOUT, Object, spawn
-from .pods import Kubelet, Pod, get
-
-CHART = Path(__file__).resolve().parents[2] / "deploy/helm/knhk-mesh"
+SMALL = {"resources": {"requests": {"cpu": "10m"}}}
+PERMANENT = SMALL | {"storage": {"size": "10Gi"}}
 JOB = 'sleep 1 && knhk-mesh set "did/$KNHK_TASK" yes && echo "$HOSTNAME $KNHK_FENCE"'
-WORKER = {
-    "name": "worker",
-    "image": "localhost/worker",
-    "command": ["knhk-mesh", "work", "jobs", "--", "sh", "-c", JOB],
-}
+PUBLISH = (
+    'wget -qO /dev/null --header "Authorization: Bearer $(cat $MESH_TOKEN_FILE)" '
+    "--post-data hi $MESH_URL/v1/topics/lint"
+)
 
 
-# Each poll runs commands in pods, so it is less frequent than usual.
-wait_for = partial(require, seconds=TIMEOUT, interval=0.5)
+def found(space: Namespace, releases: list[str], version: str = "new") -> None:
+    """Founds a mesh with three permanent nodes in each release, and makes the Secrets."""
+    program = space.cluster.top / version / "knhk-mesh"
+    names = " ".join(f"{release}-{i}" for release in releases for i in range(3))
+    space.shell(f"{program} fleet found fleet {names}")
+    space.shell(f"{program} fleet invite fleet --ephemeral >invitation")
+    for release in releases:
+        space.shell(f"kubectl create secret generic {release}-nodes --from-file=fleet/nodes")
+        space.shell(f"kubectl create secret generic {release}-invitation --from-file=invitation")
 
 
-def ask(pod: Pod, line: str, text: str = "") -> Any:  # noqa: ANN401 (it is any JSON)
-    """What a command prints in the container of a node; `None` if it fails."""
-    ended = pod.node.exec(f"knhk-mesh {line} -o json", text)
-    return json.loads(ended.stdout) if ended.returncode == 0 else None
+def has_groups(space: Namespace, voters: list[int]) -> bool:
+    """Whether each permanent node knows groups with these numbers of voters, which all answer."""
+    known = [space.ask(pod, "leaders") or [] for pod in space.names("lasting")]
+    wanted: list[tuple[int, list[str]]] = [(count, []) for count in voters]
+    return all([(len(it["voters"]), it["silent"]) for it in groups] == wanted for groups in known)
 
 
-class Lab:
-    def __init__(self, kubelet: Kubelet, name: str) -> None:
-        self.kubelet, self.api, self.namespace = kubelet, kubelet.api, name
-        self._began = time.monotonic()
-        self._values: dict[str, list[str]] = {}
-        self.mesh = ""
-        labels = {f"pod-security.kubernetes.io/{it}": "restricted" for it in ("enforce", "warn")}
-        self.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
+def restart_node(space: Namespace, kind: str, signal: str) -> None:
+    """Ends the node's container in the first pod, and waits until the kubelet has restarted it."""
 
-    def check(self, what: str, holds: object, otherwise: object = "") -> None:
-        if not holds:
-            raise Failed(f"{what}: {otherwise}")
-        print(f"ok {time.monotonic() - self._began:4.0f} s  {what}", flush=True)
+    def node() -> Object:
+        status = space.pods(kind)[0]["status"]
+        both = status.get("initContainerStatuses", []) + status["containerStatuses"]
+        return next(it for it in both if it["name"] == "node")
 
-    def await_that(self, what: str, holds: Callable[[], object]) -> None:
-        wait_for(what, holds)
-        self.check(what, True)
-
-    def found(self, releases: dict[str, int]) -> None:
-        """Founds a mesh with these numbers of lasting nodes, and makes the Secrets."""
-        folder, binary = self.kubelet.state / self.namespace, str(self.kubelet.binary)
-        names = [f"{release}-{i}" for release, count in releases.items() for i in range(count)]
-        founded = run([binary, "fleet", "found", str(folder), *names, "-o", "json"])
-        self.mesh = json.loads(founded)["mesh"]
-        invitation = folder / "invitation"
-        invitation.write_text(run([binary, "fleet", "invite", str(folder), "--ephemeral"]))
-        for release in releases:
-            for kind in ("nodes", "invitation"):
-                line = f"create secret generic {release}-{kind} --from-file={folder / kind}"
-                run(["kubectl", "-n", self.namespace, *line.split()])
-
-    def helm(self, release: str, *options: str) -> None:
-        """Installs or upgrades a release. The options of earlier calls stay."""
-        values = self._values.setdefault(release, ["--set=image.repository=localhost/knhk-mesh"])
-        values += options
-        run(["helm", "upgrade", "--install", "-n", self.namespace, release, str(CHART), *values])
-
-    def are_ready(self, kind: str, count: int) -> bool:
-        pods = self.kubelet.pods(kind)
-        return len(pods) == count and all(pod.is_ready for pod in pods)
-
-    def has_groups(self, voters: list[int]) -> bool:
-        """Whether each lasting node knows groups of epoch 0 with these numbers of voters."""
-        known = [ask(pod, "leaders") or [] for pod in self.kubelet.pods("lasting")]
-        return all(
-            [(it["epoch"], len(it["voters"]), it["silent"]) for it in groups]
-            == [(0, count, []) for count in voters]
-            for groups in known
-        )
-
-    def check_one_mesh(self) -> None:
-        pods = self.kubelet.pods("lasting") + self.kubelet.pods("ephemeral")
-        seen = [ask(pod, "status") for pod in pods]
-        meshes = {status["mesh"] for status in seen}
-        self.check(f"all {len(pods)} nodes are in the founded mesh", meshes == {self.mesh}, meshes)
-        names = [status["name"] for status in seen]
-        self.check("each has the name of its pod", names == [pod.name for pod in pods], names)
-
-    def end(self) -> None:
-        run(["helm", "uninstall", "-n", self.namespace, *self._values])
-        wait_for("the end", lambda: self.are_ready("lasting", 0) and self.are_ready("ephemeral", 0))
-        self.kubelet.restarts.clear()
+    before = node()
+    space.shell(f"ctr -n k8s.io tasks kill -s {signal} {before['containerID'].split('//')[1]}")
+    space.await_that(
+        f"the container of a node of the kind {kind} is back after SIG{signal}",
+        lambda: (now := node())["restartCount"] > before["restartCount"] and now["ready"],
+    )
 
 
 class Producer:
-    """Adds tasks all the time, and notes each result that a lasting node shows as accepted."""
+    """Adds tasks all the time, and notes each result that a permanent node shows as accepted."""
 
-    def __init__(self, kubelet: Kubelet) -> None:
-        self._kubelet = kubelet
+    def __init__(self, space: Namespace) -> None:
+        self._space = space
         self.added = 0
         self.accepted: dict[str, object] = {}
         self.changed: set[str] = set()
@@ -114,180 +64,179 @@ class Producer:
         self._thread.start()
 
     def _produce(self) -> None:
-        is_sure = True
-        while not (self._stops.is_set() and is_sure):
-            for pod in [pod for pod in self._kubelet.pods("lasting") if pod.is_ready][-1:]:
-                # After a failure, the same ids are added again.
-                line = f"knhk-mesh task add jobs --lines --attempts 100 --id t{self.added}"
-                is_sure = pod.node.exec(line, "job\n" * 4).returncode == 0
-                self.added += 4 * is_sure
-                self.look(pod)
-            time.sleep(1.5)
+        is_sure, pod = True, 0
+        while not (self._stops.wait(2) and is_sure):
+            # After a failure, the same ids are added again.
+            add = f"knhk-mesh task add jobs --lines --attempts 100 --id t{self.added}"
+            line = f"seq 4 | kubectl exec -i mesh-{pod} -- {add}"
+            is_sure = self._space.attempt(line).returncode == 0
+            self.added += 4 * is_sure
+            self.look(f"mesh-{pod}")
+            pod = (pod + 1) % 3
 
-    def look(self, pod: Pod) -> set[str]:
-        tasks: list[Object] | None = ask(pod, "task list jobs --state done")
+    def look(self, pod: str) -> set[str]:
+        tasks: list[Object] | None = self._space.ask(pod, "task list jobs --state done")
         done = {task["id"]: task["result"] for task in tasks or []}
         if tasks is not None:
             self.changed |= {it for it, result in self.accepted.items() if done.get(it) != result}
             self.accepted = done | self.accepted
         return set(done)
 
-    def await_progress(self, lab: Lab, when: str) -> None:
-        before = len(self.accepted)
-        lab.await_that(f"the queue is worked {when}", lambda: len(self.accepted) >= before + 8)
+    def await_progress(self, when: str) -> None:
+        enough = len(self.accepted) + 8
+        self._space.await_that(f"the queue is worked {when}", lambda: len(self.accepted) >= enough)
 
-    def stop(self) -> None:
+    def stop_and_check(self) -> None:
         self._stops.set()
         self._thread.join()
-
-
-def scrape(lab: Lab) -> None:
-    kubelet, box = lab.kubelet, Box("prometheus")
-    kubelet.switch.plug(box)
-    ephemeral = [f"{pod.address}:9464" for pod in kubelet.pods("ephemeral")]
-    name = f"mesh.{lab.namespace}.svc.cluster.local"
-    job = {
-        "job_name": "knhk-mesh",
-        "scrape_interval": "5s",
-        "dns_sd_configs": [{"names": [name], "type": "A", "port": 9464}],
-        "static_configs": [{"targets": ephemeral}],
-    }
-    config = kubelet.state / "prometheus.json"
-    config.write_text(json.dumps({"scrape_configs": [job]}))
-    line = ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={kubelet.state}/tsdb"]
-    server = spawn([*box.enter, *line], kubelet.logs / "prometheus.log")
-
-    def has_all(query: str) -> bool:
-        url = f"http://{box.addresses[-1]}:9090/api/v1/query?query={urllib.parse.quote(query)}"
-        status, body = get(url)
-        return status == 200 and len(json.loads(body)["data"]["result"]) == 3 + len(ephemeral)
-
-    what = f"Prometheus scrapes {3 + len(ephemeral)} nodes from another network namespace"
-    series = 'count by (instance) ({__name__=~"mesh_.+"}) > 10'
-    lab.await_that(what, lambda: has_all("up == 1") and has_all(series))
-    server.kill()
-
-
-def lose_first_disk(lab: Lab) -> None:
-    first, _, last = lab.kubelet.pods("lasting")
-    node = ask(first, "status")["node"]
-    lab.check("mesh-0 writes a value", ask(first, "set of-the-first kept"))
-    wait_for("the value spreads", lambda: ask(last, "get of-the-first"))
-    first.lose_machine_and_disk()
-    lab.await_that("mesh-0 is ready with an empty disk", lambda: lab.are_ready("lasting", 3))
-    again = lab.kubelet.pods("lasting")[0]
-    is_same = again.address != first.address and ask(again, "status")["node"] == node
-    lab.check("it is the same member at another address", is_same)
-    lab.check("it has its value", ask(again, "get of-the-first")["value"] == "kept")
-    lab.await_that("it votes in the first group again", lambda: lab.has_groups([3]))
-
-
-def lose_quorum(lab: Lab) -> None:
-    first, *others = lab.kubelet.pods("lasting")
-    for pod in others:
-        pod.node.signal(signal.SIGSTOP)
-    wait_for("mesh-0 is not ready", lambda: first.node.probe("readinessProbe") == 503, seconds=40)
-    is_alive = first.node.probe("livenessProbe") == 200
-    for pod in others:
-        pod.node.signal(signal.SIGCONT)
-    lab.check("without a quorum a node is alive and not ready", is_alive)
-    wait_for("mesh-0 is ready", lambda: first.node.probe("readinessProbe") == 200)
-
-
-def check_results(lab: Lab, producer: Producer) -> None:
-    producer.stop()
-    pods = lab.kubelet.pods("lasting")
-    count = producer.added
-    lab.await_that(f"all {count} tasks are done", lambda: len(producer.look(pods[0])) == count)
-    lab.check("no accepted result was lost or changed", not producer.changed, producer.changed)
-    keys = {f"did/{task}" for task in producer.accepted}
-    lab.await_that(
-        "each lasting node has all that the ephemeral ones wrote",
-        lambda: all({it["key"] for it in ask(pod, "list did/") or []} == keys for pod in pods),
-    )
-
-
-def single_region(lab: Lab) -> None:
-    """Three lasting nodes; 0, 30 and 5 ephemeral ones; a lost disk; an upgrade; a revocation."""
-    kubelet, space = lab.kubelet, f"namespaces/{lab.namespace}"
-    lab.found({"mesh": 3})
-    lab.helm("mesh", f"--set-json=ephemeral.agents={json.dumps([WORKER])}")
-    lab.await_that("three lasting nodes start at once", lambda: lab.are_ready("lasting", 3))
-    plain = {"metadata": {"name": "plain"}, "spec": {"containers": [{"name": "c", "image": "c"}]}}
-    refusal = lab.api.status_of("POST", f"/api/v1/{space}/pods", plain)
-    lab.check("the restricted level is enforced", refusal == 403, refusal)
-    zones = {pod.spec["nodeName"] for pod in kubelet.pods("lasting")}
-    lab.check("the scheduler has put them into three zones", len(zones) == 3, zones)
-    lab.await_that("they have one group of three voters", lambda: lab.has_groups([3]))
-    budget = f"/apis/policy/v1/{space}/poddisruptionbudgets/mesh"
-    lab.await_that(
-        "the budget allows one disruption",
-        lambda: lab.api.call("GET", budget)["status"]["disruptionsAllowed"] == 1,
-    )
-    producer = Producer(kubelet)
-    lab.helm("mesh", "--set=ephemeral.replicas=30")
-    lab.await_that("30 ephemeral nodes are ready", lambda: lab.are_ready("ephemeral", 30))
-    producer.await_progress(lab, "by 30")
-    lab.check_one_mesh()
-    scrape(lab)
-    lose_first_disk(lab)
-    producer.await_progress(lab, "after the loss")
-    lab.helm("mesh", "--set=ephemeral.replicas=5")
-    lab.await_that("5 ephemeral nodes are left", lambda: lab.are_ready("ephemeral", 5))
-    producer.await_progress(lab, "by 5")
-    old = kubelet.pods("lasting") + kubelet.pods("ephemeral")
-    lab.helm("mesh", "--set=config.gossip.fanout=8")
-    wait_for("the old pods end", lambda: all(pod.has_ended for pod in old))
-    lab.await_that(
-        "an upgrade has replaced every pod",
-        lambda: lab.are_ready("lasting", 3) and lab.are_ready("ephemeral", 5),
-    )
-    lose_quorum(lab)
-    check_results(lab, producer)
-    lab.await_that("they still have the first group", lambda: lab.has_groups([3]))
-    lab.check_one_mesh()
-    lab.check("no container has failed or was killed", not kubelet.restarts, kubelet.restarts)
-    revoked = ask(kubelet.pods("ephemeral")[0], "fleet revoke /etc/knhk-mesh/secret/invitation")
-    lab.check("a pod revokes the invitation", revoked)
-    wait_for("it spreads", lambda: all(ask(pod, "denied") for pod in kubelet.pods("lasting")))
-    lab.helm("mesh", "--set=ephemeral.replicas=6")
-    lab.await_that("a sixth node is refused", lambda: [it[2] for it in kubelet.restarts] == [8])
-
-
-def _regions(lab: Lab, file: str, releases: dict[str, list[str]], voters: list[int]) -> None:
-    lab.found(dict.fromkeys(releases, 3))
-    # Nobody ever answers at the last seed.
-    seeds = [f"{name}.{lab.namespace}.svc.cluster.local:9000" for name in [*releases, "later"]]
-    for release, options in releases.items():
-        others = json.dumps([seed for seed in seeds if not seed.startswith(f"{release}.")])
-        counts = "--set=lasting.replicas=3,ephemeral.replicas=1"
-        lab.helm(
-            release, f"--values={CHART / file}", f"--set-json=seeds={others}", counts, *options
+        space, count = self._space, self.added
+        space.await_that(f"all {count} tasks are done", lambda: len(self.look("mesh-0")) == count)
+        space.check("no accepted result was lost or changed", not self.changed, self.changed)
+        keys = {f"did/{task}" for task in self.accepted}
+        space.await_that(
+            "each permanent node has all that the ephemeral ones wrote",
+            lambda: all(
+                {it["key"] for it in space.ask(pod, "list did/") or []} == keys
+                for pod in space.names("lasting")
+            ),
         )
-    lab.await_that("six lasting nodes are ready", lambda: lab.are_ready("lasting", 6))
-    lab.await_that("two ephemeral nodes are ready", lambda: lab.are_ready("ephemeral", 2))
-    lab.await_that("the mesh and each region have leaders", lambda: lab.has_groups(voters))
-    lab.check_one_mesh()
-    here, there = lab.kubelet.pods("ephemeral")
-    wait_for("a write", lambda: ask(here, "set greeting hello"))
-    lab.await_that("a value reaches the other region", lambda: ask(there, "get greeting"))
-    lab.check("no container has failed", not lab.kubelet.restarts, lab.kubelet.restarts)
 
 
-def multi_region(lab: Lab) -> None:
-    """Two releases of multi-region.yaml."""
-    releases = {"us": ["--set=region=us-east-1"], "eu": ["--set=region=eu-west-1"]}
-    _regions(lab, "multi-region.yaml", releases, [3, 3, 3])
-
-
-def hierarchical(lab: Lab) -> None:
-    """Two releases of hierarchical.yaml: coordinators, and aggregators with an autoscaler."""
-    scaling = "--set=ephemeral.autoscaling.enabled=true"
-    releases = {
-        "top": ["--set=lasting.level=coordinator"],
-        "r2": ["--set=region=region-2", scaling],
+def with_agents(version: str) -> Object:
+    work = ["knhk-mesh", "work", "jobs", "--", "sh", "-c", JOB]
+    agents = [
+        {"name": "worker", "command": work},
+        {"name": "linter", "command": ["watch", "true"], "token": {"allow": ["pub:lint"]}},
+    ]
+    agents = [agent | {"image": f"lab/agent:{version}"} for agent in agents]
+    return {
+        "lasting": PERMANENT,
+        "ephemeral": SMALL | {"replicas": 2, "agents": agents},
+        "agentCpuRequest": "10m",
+        "terminationGracePeriodSeconds": 20,
     }
-    _regions(lab, "hierarchical.yaml", releases, [3, 3, 3])
 
 
-CASES = {case.__name__: case for case in (single_region, multi_region, hierarchical)}
+def restore_after_loss(space: Namespace, producer: Producer) -> None:
+    space.follow("backup /dev/stdout")
+    space.shell(
+        "kubectl delete pvc data-mesh-1 data-mesh-2 --wait=false\n"
+        "kubectl delete pod mesh-1 mesh-2 --grace-period=1"
+    )
+    space.follow("maintenance=true")
+    space.await_that("two lost volumes are restored", lambda: has_groups(space, [3]))
+    producer.stop_and_check()
+    space.ask("mesh-1", "task add jobs later --id later")
+    space.await_that("the workers go on", lambda: "later" in producer.look("mesh-2"))
+
+
+def upgrade(space: Namespace) -> None:
+    """The last release is upgraded during a job; restarts; the commands of FLEETS.md."""
+    found(space, ["mesh"], "old")
+    space.helm("mesh", with_agents("old"), "--wait", version="old")
+    space.await_that("the last release has three voters", lambda: has_groups(space, [3]))
+    producer = Producer(space)
+    producer.await_progress("by the last release")
+    space.helm("mesh", with_agents("new"), "--reuse-values")
+    space.shell("kubectl rollout status statefulset/mesh deployment/mesh-ephemeral")
+    space.await_that("every pod is upgraded", lambda: space.are_ready("ephemeral", 2))
+    producer.await_progress("after the upgrade")
+    restart_node(space, "ephemeral", "TERM")
+    pod = space.names("ephemeral")[0]
+    publish = f"kubectl exec {pod} -c linter -- sh -c {shlex.quote(PUBLISH)}"
+    space.await_that("its agent's token works", lambda: space.attempt(publish).returncode == 0)
+    restart_node(space, "lasting", "KILL")
+    producer.await_progress("after the restarts")
+    space.follow("fleet add")
+    space.check("a fourth permanent node has joined", space.ask("mesh-3", "list did/"))
+    space.follow("retire mesh-3")
+    space.await_that("it is removed again", lambda: has_groups(space, [3]))
+    producer.stop_and_check()
+    restore_after_loss(space, producer)
+
+
+def values(space: Namespace) -> None:
+    """Each documented value; the image on a volume with fsGroup."""
+    found(space, ["mesh"])
+    level = [{"name": "RUST_LOG", "value": "warn"}, {"name": "KNHK_MESH_ZONE", "value": "rack-1"}]
+    source = [{"secretRef": {"name": "none", "optional": True}}]
+    agent = {"name": "a", "image": "lab/agent:new", "command": ["watch", "true"], "token": {}}
+    both: Object = SMALL | {
+        "config": {"gossip": {"fanout": 8}},
+        "extraEnv": level,
+        "envFrom": source,
+        "agents": [agent | {"env": [{"name": "MESH_URL", "value": "http://localhost:7701"}]}],
+        "nodeSelector": {"kubernetes.io/hostname": "lab"},
+        "tolerations": [{"key": "spot", "operator": "Exists"}],
+        "podAnnotations": {"prometheus.io/scrape": "false"},
+    }
+    account = {"serviceAccount": {"annotations": {"role": "backups"}}}
+    scaled = {"replicas": None, "secret": "mesh-invitation", "autoscaling": {"enabled": True}}
+    chosen: Object = account | {
+        "imagePullSecrets": [{"name": "registry"}],
+        "seeds": ["later.example.org:9000"],
+        "extraEnv": level,
+        "envFrom": source,
+        "extraVolumes": [{"name": "more", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
+        "agentPort": 7701,
+        "lasting": both | PERMANENT | {"whenZonesAreUneven": "DoNotSchedule"},
+        "ephemeral": both | account | scaled,
+    }
+    space.helm("mesh", chosen, "--wait")
+    space.await_that("nodes start with all values set", lambda: has_groups(space, [3]))
+    container = {
+        "name": "node",
+        "image": "lab/knhk-mesh:new",
+        "args": ["up"],
+        "volumeMounts": [{"name": "data", "mountPath": "/var/lib/knhk-mesh"}],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
+    context = {"fsGroup": 65532, "runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
+    volume = {"name": "data", "persistentVolumeClaim": {"claimName": "alone"}}
+    pod = {"containers": [container], "securityContext": context, "volumes": [volume]}
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+
+    def create(kind: str, spec: object) -> None:
+        whole = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "alone"}, "spec": spec}
+        space.shell(f"kubectl create -f - <<<{shlex.quote(json.dumps(whole))}")
+
+    create("PersistentVolumeClaim", claim)
+    create("Pod", pod)
+    space.await_that("the image founds a mesh", lambda: space.ask("alone", "set k v"))
+    space.shell("kubectl delete pod alone")
+    create("Pod", pod)
+    space.await_that("it starts again under fsGroup", lambda: space.ask("alone", "get k"))
+
+
+def _regions(space: Namespace, file: str, releases: dict[str, Object]) -> None:
+    found(space, list(releases))
+    # Nobody ever answers at the last seed.
+    seeds = [f"{name}.{space.name}.svc.cluster.local:9000" for name in [*releases, "later"]]
+    for release, own in releases.items():
+        chosen = own | {
+            "seeds": [seed for seed in seeds if not seed.startswith(f"{release}.")],
+            "lasting": PERMANENT | {"replicas": 3} | own.get("lasting", {}),
+            "ephemeral": SMALL | {"replicas": 1},
+        }
+        space.helm(release, chosen, f"--values={CHART}/{file}")
+    space.await_that("six permanent nodes are ready", lambda: space.are_ready("lasting", 6))
+    space.await_that("two ephemeral nodes are ready", lambda: space.are_ready("ephemeral", 2))
+    space.await_that("the mesh and each region have voters", lambda: has_groups(space, [3, 3, 3]))
+    here, there = space.names("ephemeral")
+    space.await_that("a write", lambda: space.ask(here, "set greeting hello"))
+    space.await_that("it reaches the other region", lambda: space.ask(there, "get greeting"))
+
+
+def multi_region(space: Namespace) -> None:
+    """Two releases of multi-region.yaml."""
+    _regions(space, "multi-region.yaml", {"us": {"region": "us-east-1"}, "eu": {"region": "eu-west-1"}})
+
+
+def hierarchical(space: Namespace) -> None:
+    """Two releases of hierarchical.yaml: coordinators and aggregators."""
+    releases: dict[str, Object] = {"top": {"lasting": {"level": "coordinator"}}, "r2": {"region": "region-2"}}
+    _regions(space, "hierarchical.yaml", releases)
+
+
+CASES = {case.__name__: case for case in (upgrade, values, multi_region, hierarchical)}

@@ -115,17 +115,17 @@ fn an_ephemeral_machine_that_is_refused_says_so_and_is_not_told_to_recover() {
     let (ci, _) = member(&folder, "ci", "ci", &["join", invitation.trim()]);
     ci.tell(&["set", "result", "42"]);
     ada.await_value("result", "42");
-    // A node that is excluded with its inviter gets no denial of its own.
+
     ada.tell(&["deny", "bob", "--yes"]);
     bob.kill();
     assert!(text(&ada.ask(&["changes", "--by", "bob"]).stderr).contains("`knhk-mesh denied`"));
     let refusal =
         until("the refusal", || Some(ci.logged("problem")).filter(|it| it["code"] == "refused"));
-    assert!(refusal["help"].as_str().unwrap().contains("`knhk-mesh denied`"));
+    assert!(refusal["message"].as_str().unwrap().contains("`knhk-mesh join`"));
     let status = text(&ci.ask(&["status", "--timeout", "2m"]).stdout);
-    assert!(status.contains("refused it") && !status.contains("recover"), "{status}");
+    assert!(status.contains("invited it was denied") && !status.contains("recover"), "{status}");
     let down = text(&ci.ask(&["down"]).stderr);
-    assert!(down.contains("A member refuses it"), "{down}");
+    assert!(down.contains("Its inviter was denied"), "{down}");
 }
 
 /// One ephemeral machine writes, claims and ends. A third of them are killed.

@@ -45,6 +45,7 @@ mod operations;
 mod options;
 mod partition;
 mod recovery_guide;
+mod removal;
 mod run;
 #[cfg(feature = "s3")]
 mod s3;

@@ -47,14 +47,14 @@ fn the_guide_admits_limits_and_undoes_and_the_log_names_each_step() {
         let line = ada.logged(event);
         assert_eq!((&line["node"], &line["by"]), (&ci_id, &json!("operator")), "{line}");
     };
-    follow(&ada, "freeze");
+    follow(&ada, "freeze ci");
     logged("node frozen");
     ada.await_value("ci/report", "good");
     assert!(follow(&ada, "changes").contains("ci/report"));
-    follow(&ada, "unfreeze");
+    follow(&ada, "unfreeze ci");
     logged("node unfrozen");
     ada.await_value("ci/report", "bad");
-    follow(&ada, "deny");
+    follow(&ada, "deny ci");
     logged("node denied");
     ada.await_value("ci/report", "good");
     assert_eq!(ada.json(&["changes", "--by", &ci_id.as_str().unwrap()[..8]])["node"], ci_id);

@@ -210,7 +210,7 @@ pub enum WriteError {
     #[error("the node's key signed forks: it needs a new key")]
     Convicted,
     /// The operator denied the node, or it was retired.
-    #[error("this node was denied or retired: it needs a new key and to be admitted again")]
+    #[error("this node was denied or retired, or its inviter was denied")]
     Denied,
     /// Another process with the same key started later. This one has stopped writing.
     #[error("another process uses the key of this node: run one of them, or give it a new key")]

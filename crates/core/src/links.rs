@@ -26,6 +26,8 @@ pub struct Link {
     /// Whether the reputation of the peer is below the threshold. Only some rounds go to such
     /// peers.
     distrusted: bool,
+    /// Whether the peer was retired. It may hand over its own records, and is sent none.
+    retired: bool,
     /// Whether the peer said that it has records of this node's region.
     has_region_records: bool,
     /// The state of each scope that the link carries, indexed by [`Scope`].
@@ -95,6 +97,7 @@ impl Link {
             role: Role::Ordinary,
             chosen,
             distrusted: false,
+            retired: false,
             has_region_records: false,
             scopes,
         }
@@ -133,6 +136,17 @@ impl Link {
     /// Sets whether the reputation of the peer is below the threshold.
     pub const fn set_distrusted(&mut self, yes: bool) {
         self.distrusted = yes;
+    }
+
+    /// Whether the peer was retired.
+    #[must_use]
+    pub const fn is_retired(&self) -> bool {
+        self.retired
+    }
+
+    /// Marks the link as one with a retired peer.
+    pub(crate) const fn set_retired(&mut self) {
+        self.retired = true;
     }
 
     /// The link has come up, or has carried a request, an answer or a direct message.

@@ -24,6 +24,6 @@ pub(crate) use knhk_mesh_net::admission::*;
 pub use knhk_mesh_net::admission::{
     AdmissionError, CertificateError, Credentials, Denial, Grant, Invitation, InvitationLine,
     InvitationRefused, InviteError, Membership, NEVER, NodeSecret, NodeSecretError,
-    NotAStandingInvitation, NotAdmitted, NotAnInvitation, Pass, StandingInvitation, StandingTerms,
-    Terms,
+    NotAStandingInvitation, NotAdmitted, NotAnInvitation, OpenInvitation, Pass, StandingInvitation,
+    StandingTerms, Terms, invitation_id,
 };

@@ -30,7 +30,7 @@ use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
 use crate::protocol::{Answer, PAGE, Query, Request, Rpc};
 use crate::refusals::RefusalLog;
 use crate::task_storage::live::{AttemptKey, LiveLogs};
-use crate::{discovery, life, survey};
+use crate::{discovery, invitations, life, survey};
 
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
@@ -214,9 +214,27 @@ impl Dispatcher {
         Ok(Answer::Held(monitor.blobs.holds_task_contents(region, blobs)))
     }
 
+    async fn invitations(&self, asker: NodeId, used_by: Option<[u8; 32]>) -> Answered {
+        let open = invitations::list(&self.handle, asker, used_by.map(NodeId)).await?;
+        open.map(Answer::Invitations).ok_or(RefusalCause::NoRightToInvitations)
+    }
+
+    async fn usage(&self) -> Answered {
+        let usage = self.monitor.upgrade().ok_or(Stopped)?.usage(&self.handle).await;
+        Ok(Answer::Usage(usage.ok_or(Stopped)?))
+    }
+
+    async fn revoke(&self, asker: NodeId, id: Option<[u8; 32]>, operator: Vec<u8>) -> Answered {
+        if !invitations::may_end(&self.handle, asker, operator).await? {
+            return Err(RefusalCause::NoRightToInvitations);
+        }
+        let ended = invitations::end(&self.handle, id).await;
+        Ok(Answer::Invitations(ended.map_err(std::io::Error::other)?))
+    }
+
     async fn answer(&self, from: &Caller, request: Request) -> Answered {
         use RefusalCause::NotHere;
-        let Dispatcher { handle, leaders, agents, monitor, .. } = self;
+        let Dispatcher { handle, leaders, agents, .. } = self;
         let Leaders { voters, recoveries, .. } = &**leaders;
         let asker = from.node;
         match request {
@@ -262,10 +280,9 @@ impl Dispatcher {
                 self.wait_for_log(from, (queue, fence), offsets).await
             }
             Request::HoldsBlobs { region, blobs } => self.holds_blobs(from, &region, &blobs),
-            Request::Usage => {
-                let usage = monitor.upgrade().ok_or(Stopped)?.usage(handle).await;
-                Ok(Answer::Usage(usage.ok_or(Stopped)?))
-            }
+            Request::Invitations { used_by } => self.invitations(asker, used_by).await,
+            Request::EndInvitations { id, operator } => self.revoke(asker, id, operator).await,
+            Request::Usage => self.usage().await,
             // The node task answers these itself.
             Request::Inbox(_) => Err(NotHere("that inbox")),
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
@@ -325,6 +342,8 @@ fn describe(request: &Request) -> Cow<'static, str> {
         Request::LiveLog { .. } | Request::WaitForLog { .. } => "read the output of an attempt",
         Request::HoldsBlobs { .. } => "list copies of long bodies and results",
         Request::Usage => "read quotas",
+        Request::Invitations { .. } => "list invitations",
+        Request::EndInvitations { .. } => "end invitations",
         Request::Inbox { .. } => "ask an agent",
     })
 }

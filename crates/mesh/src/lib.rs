@@ -51,6 +51,7 @@ mod monitor;
 
 mod agents;
 mod blobs;
+mod invitations;
 pub mod leaders;
 mod life;
 mod multiplexer;
@@ -88,6 +89,7 @@ pub use api::files::{FileInfo, FileReader, FileWriter, StoredFile};
 pub use api::freezing::{FreezeError, ValueChange};
 pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};
+pub use api::invitations::{InvitationList, RevokeError};
 pub use api::life::LeaveError;
 pub use api::mail::SendError;
 pub use api::many::{BatchError, MAX_BATCH};

@@ -9,6 +9,8 @@ use knhk_mesh::admission::{
 use knhk_mesh::clock::WallMs;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::ClaimState;
+use knhk_mesh::tasks::lies::Lie;
+use knhk_mesh::tasks::{NewTask, RejectionCause};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
 use knhk_mesh_core::node::Phase;
@@ -101,6 +103,20 @@ async fn the_first_node_starts_the_leaders_once_and_returns_as_itself_without_it
     let again = first.claim("task", HOUR).await;
     assert!(matches!(again, Err(ClaimError::Taken(it)) if it.state == ClaimState::Done));
     assert_eq!(second.status().await.unwrap().members, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_fleet_rejects_unsigned_tasks() {
+    let operator = key_file::fresh().unwrap();
+    let secret = NodeSecret::found(&operator, &["a", "b", "c"], NEVER).unwrap().remove(1);
+    assert_eq!(secret.to_string().parse::<NodeSecret>().unwrap(), secret);
+    let mut fleet = Fleet::found(NEVER);
+    let nodes = fleet.start_all().await;
+    let queue = nodes[1].queue("q");
+    eventually(|| async { queue.add(NewTask::new("").id("a")).await.is_ok() }).await;
+    nodes.iter().for_each(|node| node.lie_about_tasks("q", Some(Lie::UnsignedTask)));
+    let rejected = queue.get("a").await.unwrap().rejected;
+    assert_eq!(rejected.map(|why| why.cause), Some(RejectionCause::Unsigned));
 }
 
 #[tokio::test(start_paused = true)]

@@ -194,14 +194,17 @@ fn a_retired_member_that_starts_hands_over_its_last_write_and_stays_out() {
     world.kill(3);
     world.heal(0);
     world.retire(0, world.id(3), true).unwrap();
+    write(&mut world, 0, &set("before", "its start")).unwrap();
     for _ in 0..2 {
         world.restart(3, true, &[1]);
         world.run_for(seconds(3));
+        write(&mut world, 1, &set("during", "its link")).unwrap();
         assert_eq!(write(&mut world, 3, &set("k", "v")), Err(WriteError::Denied));
         world.run_for(seconds(30));
         assert_eq!(status(&mut world, 3).phase, Phase::Denied);
         assert_eq!((status(&mut world, 1).members, status(&mut world, 1).links), (3, 2));
         assert_eq!(shown(&world, 0, "last").as_deref(), Some("word"));
+        assert_eq!([shown(&world, 3, "before"), shown(&world, 3, "during")], [None, None]);
         world.kill(3);
     }
     // Whoever retires honest members can be denied, which takes that back.

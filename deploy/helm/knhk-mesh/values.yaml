@@ -24,7 +24,11 @@ clusterDomain: cluster.local
 # Set this if the pods have IPv6 addresses, so that the probes listen there too.
 ipv6: false
 
-# Variables for all nodes, in the form of a container's `env` and `envFrom`.
+# With true, the pods start no node and no agent, so that backups can be restored into their volumes.
+maintenance: false
+
+# Variables for all nodes, in the form of a container's `env` and `envFrom`. Those below `lasting`
+# and `ephemeral` override them.
 extraEnv: []
 envFrom: []
 # Further volumes of all pods, and where the nodes mount them.

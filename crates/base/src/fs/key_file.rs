@@ -1,7 +1,7 @@
 //! The file that holds a node's secret key: comments and one line of base32. It is created for its
 //! owner only, and refused if others may read it, except with the mode of a mounted secret. The
-//! comments hold the format version and the node id, which serves as a checksum. A file with only
-//! the key line is accepted as well.
+//! mode that `fsGroup` leaves is narrowed again. The comments hold the format version and the node
+//! id, which serves as a checksum. A file with only the key line is accepted as well.
 //!
 //! A node that lost its data folder gets its records back from its peers before it writes. A new
 //! key has no records, and the first node of a mesh has no peers. A second file, `node.key.unused`,
@@ -9,7 +9,7 @@
 //! as the node's own state is on disk.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE32_NOPAD;
@@ -24,8 +24,10 @@ pub const KEY_FILE: &str = "node.key";
 /// are on read-only mounts, and the service reads them through the group bits.
 #[cfg(unix)]
 const MOUNTED_SECRET: u32 = 0o440;
-/// The read limit; no valid key file is this long.
-const MAX_BYTES: u64 = 4_096;
+/// The mode that the kubelet gives a key at each mount of a volume with `fsGroup`. It also sets the
+/// setgid bit of the folders.
+#[cfg(unix)]
+const OF_FS_GROUP: u32 = 0o660;
 const SECRET_BYTES: usize = 32;
 /// The prefix of the comment line with the node id.
 const IDENTITY: &str = "# knhk-mesh identity of node ";
@@ -155,8 +157,7 @@ pub fn load(path: &Path) -> Result<Keypair, KeyFileError> {
     let failed = |source| KeyFileError::Io { path: path.into(), source };
     let file = File::open(path).map_err(failed)?;
     check_mode(path, &file)?;
-    let mut text = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
+    let mut text = text_file::read_from(file, text_file::MAX_BYTES).map_err(failed)?;
     let keypair = parse(&text);
     let keypair = keypair.filter(|keypair| matches_comment(&text, &keypair.node_id()));
     let format = text_file::format_in(&text);
@@ -247,10 +248,21 @@ fn create(path: &Path, keypair: &Keypair) -> io::Result<()> {
 
 #[cfg(unix)]
 fn check_mode(path: &Path, file: &File) -> Result<(), KeyFileError> {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
     let metadata =
         file.metadata().map_err(|source| KeyFileError::Io { path: path.into(), source })?;
-    let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
+    let mode = metadata.mode() & 0o777;
     if mode & 0o077 == 0 || mode == MOUNTED_SECRET {
+        return Ok(());
+    }
+    let folder = path.parent().and_then(|folder| folder.join(".").metadata().ok());
+    let is_of_volume =
+        |folder: fs::Metadata| folder.mode() & 0o2000 != 0 && folder.gid() == metadata.gid();
+    if mode == OF_FS_GROUP
+        && folder.is_some_and(is_of_volume)
+        && file.set_permissions(fs::Permissions::from_mode(0o600)).is_ok()
+    {
         return Ok(());
     }
     Err(KeyFileError::Exposed { path: path.into(), mode })

@@ -64,12 +64,25 @@ pub fn read_up_to(path: &Path, max: u64) -> io::Result<String> {
 /// # Errors
 /// The system's error, or [`io::ErrorKind::FileTooLarge`].
 pub fn read_bytes(path: &Path, max: u64) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
-    if file.metadata()?.len() > max || file.take(max + 1).read_to_end(&mut bytes)? as u64 > max {
-        let message = format!("it is larger than {} MiB", max >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    let file = File::open(path)?;
+    if file.metadata()?.len() > max { Err(too_large(max)) } else { read_from(file, max) }
+}
+
+/// Like [`read_bytes`], for input that is open already.
+///
+/// # Errors
+/// Fails like [`read_bytes`].
+pub fn read_from(input: impl Read, max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if input.take(max + 1).read_to_end(&mut bytes)? as u64 > max {
+        Err(too_large(max))
+    } else {
+        Ok(bytes)
     }
-    Ok(bytes)
+}
+
+fn too_large(max: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {} MiB", max >> 20))
 }
 
 /// Atomically replaces the file at `path`. `content` must consist of whole lines.

@@ -1,7 +1,8 @@
 //! `backup`: lets a running node copy what it holds into a file, or into object storage.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::io::{self, IsTerminal, Write as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -17,6 +18,7 @@ use crate::node::config::{self, NodeFlags};
 use crate::node::node_yaml;
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout};
+use crate::s3::staging::Staged;
 use crate::s3::{self, S3Flags};
 
 #[derive(Debug, Subcommand)]
@@ -35,7 +37,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// The new file, or s3://BUCKET/PREFIX; an existing file is not overwritten
+    /// The new file, /dev/stdout or s3://BUCKET/PREFIX; an existing file is not overwritten
     file: PathBuf,
     /// Add the node's key, its membership, the operator's key and node.yaml. The file is then a
     /// secret
@@ -54,13 +56,18 @@ pub(crate) struct Backup {
 pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Failure> {
     match s3::url(&backup.file) {
         Some(url) => to_bucket(&backup, url, json),
-        None => backup.s3.refuse().and_then(|()| until_interrupted(to_file(backup, json))),
+        None if backup.file == Path::new("/dev/stdout") => {
+            backup.s3.refuse().and_then(|()| until_interrupted(to_stdout(backup)))
+        }
+        None => backup
+            .s3
+            .refuse()
+            .and_then(|()| until_interrupted(to_file(&backup, &backup.file, json))),
     }
 }
 
-fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&backup.connection)?;
-    // The node writes its copy there, and a hardened service may write nowhere else.
+/// The data folder. The node writes its copy there, and a hardened service may write nowhere else.
+fn staging_folder(backup: &Backup, link: &Link) -> Result<PathBuf, Failure> {
     let folder = socket::named_folder(backup.connection.data_dir.as_deref()).unwrap_or_else(|| {
         link.socket.canonicalize().unwrap_or_else(|_| link.socket.clone()).with_file_name(".")
     });
@@ -70,6 +77,26 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
         let help = "name it with --data-dir: the plain copy with the keys is written only there";
         return Err(Failure::new(Code::Usage, &message, help));
     }
+    Ok(folder)
+}
+
+async fn to_stdout(backup: Backup) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        let help = "redirect it into a file, and run `kubectl exec` without -t";
+        return Err(Failure::new(Code::Usage, &"a backup is not written to a terminal", help));
+    }
+    let folder = staging_folder(&backup, &Link::to(&backup.connection)?)?;
+    let staged = Staged::new(&folder, &std::process::id().to_string());
+    to_file(&backup, &staged.path(), false).await?;
+    let copy = |(mut file, _)| io::copy(&mut file, &mut io::stdout());
+    staged.take().and_then(copy).and_then(|_| io::stdout().flush()).map_err(|why| {
+        Failure::new(Code::Output, &format!("the backup is incomplete: {why}"), "back up again")
+    })
+}
+
+fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&backup.connection)?;
+    let folder = staging_folder(backup, &link)?;
     let file = config::named(backup.config.as_deref()).or_else(|| node_yaml::find(&folder));
     let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.s3.values())?;
     let answer = s3::back_up(link, &folder, url, &config.backup)?;
@@ -93,8 +120,8 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
     stdout::print_line(&answer["file"].as_str().unwrap_or_default())
 }
 
-async fn to_file(backup: Backup, json: bool) -> Result<(), Failure> {
-    let file = absolute_path(&backup.file)?.display().to_string();
+async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure> {
+    let file = absolute_path(file)?.display().to_string();
     let request = BackUp::new(knhk_mesh_gateway::Backup::new(file, backup.with_keys));
     let mut link = Link::to(&backup.connection)?;
     let spinner = match link.connection.timeout.is_none() && has_files(&backup.connection).await? {
@@ -113,7 +140,7 @@ async fn to_file(backup: Backup, json: bool) -> Result<(), Failure> {
     }
     // A node of release 0.1.0 never stores claims, and lacks the field.
     let lacks_claims = answer.parse()?.claims.is_none() && answer.text().contains("\"claims\":");
-    eprint(&remarks(&backup, lacks_claims));
+    eprint(&remarks(backup, lacks_claims));
     if let missing @ 1.. = answer.parse()?.files_missing {
         eprint(&format!(
             "The backup lacks {}: start the holders, or raise `storage.file_quota_mib` on this \

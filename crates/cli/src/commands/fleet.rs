@@ -11,10 +11,11 @@ use knhk_mesh::admission::{
 use knhk_mesh::clock::WallMs;
 use knhk_mesh::identity::{Genesis, Keypair, Signer};
 use knhk_mesh::key_file;
+use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::operations::{self, GetStatus};
 use serde_json::json;
 
-use super::{bytes_of, until_interrupted};
+use super::until_interrupted;
 use crate::control::OPERATOR_FILE;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local, exit};
@@ -248,9 +249,13 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
 }
 
 async fn revoke(Revoke { file, connection }: &Revoke, json: bool) -> Result<(), Failure> {
-    let help = "without the invitation, use its id: knhk-mesh deny ID --key operator.key";
+    let help = "without the invitation, use its id: knhk-mesh invite --revoke ID";
     let text = match file == Path::new("-") {
-        true => String::from_utf8_lossy(&bytes_of("-")?).into(),
+        true => {
+            let read = text_file::read_from(std::io::stdin(), text_file::MAX_BYTES);
+            let failed = |why| Failure::new(Local::Input, &format!("standard input: {why}"), help);
+            String::from_utf8_lossy(&read.map_err(failed)?).into()
+        }
         false => entry::read(file, help)?,
     };
     let invitation = text.parse::<StandingInvitation>().map_err(|why| {

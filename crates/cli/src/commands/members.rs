@@ -5,23 +5,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use knhk_mesh::Host;
+
 use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
 use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
 use knhk_mesh_gateway::operations::admission::Exclusion;
 use knhk_mesh_gateway::operations::freezes::{Freezing, Frozen};
 use knhk_mesh_gateway::operations::{self, DenyNode, GetAuthor, GetNode, GetStatus, ListDenials};
-use knhk_mesh_gateway::{Denied, Excluded, Grant, Status, WholeGrant, WholeInvited};
+use knhk_mesh_gateway::{Denied, Excluded, Status};
 
+use super::invitations::{self, Invite, ways_back};
 use super::key_path::KeyPath;
 use super::{print_json, show, until_interrupted, without_controls};
 use crate::control::OPERATOR_FILE;
 use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{ConnectionFlags, MemberRights, duration, millis};
-use crate::node::up;
+use crate::flags::ConnectionFlags;
+
 use crate::operator;
 use crate::output::formatting::{counted, short};
 use crate::output::terminal::escaped;
@@ -33,7 +34,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print an invitation, with which other machines join
+    /// Print an invitation, with which other machines join; or list and revoke invitations
     ///
     /// They run `knhk-mesh join INVITATION`.
     ///
@@ -46,8 +47,8 @@ pub(crate) enum Command {
     Leave(Leave),
     /// Take a machine that is gone out of the mesh; what it wrote stays
     ///
-    /// It no longer counts for the quorum, votes or holds its name. Run this on a machine that can
-    /// invite, or give the operator's key.
+    /// It receives nothing more, and no longer counts for the quorum, votes or holds its name. Run
+    /// this on a machine that can invite, or give the operator's key.
     Retire(Retire),
     /// Cut a node off and hide what it did, until `unfreeze`
     ///
@@ -124,41 +125,9 @@ pub(crate) struct Deny {
     connection: ConnectionFlags,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Invite {
-    /// How many machines can use it [default: any number; with --admin, 1]
-    #[arg(long, value_name = "N")]
-    uses: Option<u32>,
-    /// How long it can be used, such as 30m or 1h
-    #[arg(long, value_name = "D", value_parser = duration, default_value = "24h")]
-    within: Duration,
-    /// The only region in which the machines become members [default: any]
-    #[arg(long, value_name = "NAME")]
-    region: Option<String>,
-    /// Let the machines invite others, too
-    #[arg(long, conflicts_with_all = ["allow", "roles"])]
-    inviter: bool,
-    /// Let the machines do all that needs the operator's key: invite, deny, recover the leaders
-    #[arg(long, conflicts_with_all = ["region", "no_lead", "ephemeral", "allow", "roles"])]
-    admin: bool,
-    /// Dial the new machine at its public name or address, because it cannot reach a member
-    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
-    via: Vec<Host>,
-    /// Never let the machines become leaders, which are trusted with claims
-    #[arg(long, conflicts_with = "inviter")]
-    no_lead: bool,
-    /// For short-lived machines: they never count for a quorum, and are gone when they stop
-    #[arg(long, conflicts_with = "inviter")]
-    ephemeral: bool,
-    #[command(flatten)]
-    rights: MemberRights,
-    #[command(flatten)]
-    connection: ConnectionFlags,
-}
-
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Invite(options) => until_interrupted(invite(options, json)),
+        Command::Invite(options) => until_interrupted(invitations::run(options, json)),
         Command::Denied(connection) => until_interrupted(list_denied(&connection, json)),
         Command::Retire(options) => until_interrupted(retire(&options, json)),
         Command::Freeze(options) => until_interrupted(freeze(&options, true, json)),
@@ -168,36 +137,6 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Deny(options) => block_on_current_thread(deny(&options, true, json)),
         Command::Forget(options) => block_on_current_thread(deny(&options, false, json)),
     }
-}
-
-async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
-    let rights = options.rights.parse()?;
-    let Invite {
-        uses, within, region, inviter, admin, via, no_lead, ephemeral, connection, ..
-    } = options;
-    let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
-    let via: Vec<_> = via.iter().map(ToString::to_string).collect();
-    let mut grant = WholeGrant::new(grant, ephemeral);
-    (grant.admin, grant.via, grant.allow) = (admin, via.clone(), rights.texts());
-    let invite = operations::Invite::new(grant);
-    let text = |whole: WholeInvited| {
-        // Standard output is the invitation alone, so that it can be given to `join`.
-        if via.is_empty() {
-            eprint(&up::describe_addresses(&whole.addresses, whole.advice.as_deref()));
-        } else {
-            let hosts = via.join(", ");
-            eprint(&format!("This node dials {hosts} for an hour: run `knhk-mesh join` there.\n"));
-        }
-        if admin {
-            let admins = counted(uses.unwrap_or(1) as usize, "admin");
-            eprint(&format!("It admits {admins}. An admin can remove any member and its data.\n"));
-        }
-        if !rights.is_all() {
-            eprint(&format!("The rights of the new members: {rights}\n"));
-        }
-        whole.invited.invitation + "\n"
-    };
-    show(&Link::to(&connection)?, invite, json, text).await
 }
 
 async fn list_denied(connection: &ConnectionFlags, json: bool) -> Result<(), Failure> {
@@ -236,16 +175,18 @@ async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     progress.enable_steady_tick(Duration::from_millis(100));
     let request = operations::Leave::new(Departure::new(options.force));
     let answer = link.json(request).await;
+    progress.finish_and_clear();
+    let answer = answer?;
+    // In a container, this process ends with the node.
+    if json { print_json(&answer) } else { stdout::print(&left(&without_controls(&answer)?)) }?;
     // The next command may be `join`, which needs the folder. The other nodes of `dev` go on.
     let ended = async {
-        while answer.is_ok() && !socket::is_free(&link.socket) {
+        while !socket::is_free(&link.socket) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     let _ = tokio::time::timeout(Duration::from_secs(5), ended).await;
-    progress.finish_and_clear();
-    let answer = answer?;
-    if json { print_json(&answer) } else { stdout::print(&left(&without_controls(&answer)?)) }
+    Ok(())
 }
 
 fn left(left: &Left) -> String {
@@ -294,6 +235,15 @@ fn retired(retired: Retired) -> String {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
     }
+    text += &ways_back(&retired.joined_with, false);
+    if retired.was_admin {
+        text += "It was an admin. Revoke each fleet's invitation that it has made or could read: \
+                 `knhk-mesh invite --list`.\n";
+    }
+    if !retired.still_serving.is_empty() {
+        let names = retired.still_serving.join(", ");
+        text += &format!("It can still read from these until they are upgraded: {names}.\n");
+    }
     text
 }
 
@@ -331,7 +281,7 @@ fn frozen_in_words(answer: Frozen) -> String {
 
 /// Signs a denial, for ever or up to now. The node says which mesh it is for.
 async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&options.connection)?;
+    let link = Link::to(&with_default_timeout(&options.connection))?;
     let own_key = link.socket.with_file_name(OPERATOR_FILE);
     let whole = link.call(GetStatus::new()).await?;
     let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
@@ -398,13 +348,17 @@ fn side_effects(denied: &Denied) -> String {
     let mut text = String::new();
     if !denied.also_excluded.is_empty() {
         let names = denied.also_excluded.join(", ");
-        text += &format!("Excluded too, because it admitted them: {names}.\n");
+        text += &format!(
+            "Excluded too, because it admitted them: {names}. Each keeps its data if it joins with \
+             a new invitation.\n"
+        );
     }
     if !denied.revoked.is_empty() {
-        text += "Its denials of these nodes are revoked. Restart each to bring it back, or deny it \
-                 again:\n";
+        text += "Its denials of these nodes are revoked. Each returns by itself, unless you deny \
+                 it again:\n";
         text.extend(denied.revoked.iter().map(|node| format!("  {node}\n")));
     }
+    text += &ways_back(&denied.joined_with, true);
     if denied.invitations_ended {
         text += "The invitations made on this machine ended, because the removed node could come \
                  back with them.\n`knhk-mesh invite` makes a new one.\n";

@@ -12,6 +12,7 @@ pub(crate) mod claims;
 pub(crate) mod expose;
 pub(crate) mod files;
 pub(crate) mod fleet;
+mod invitations;
 mod key_path;
 pub(crate) mod keys;
 pub(crate) mod mail;

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use clap::ValueEnum;
+use knhk_mesh::storage::text_file;
 use serde_json::{Map, Value};
 
 /// Without the project's settings, Claude Code does not load this file either.
@@ -71,7 +72,8 @@ fn own_rules(here: &Path) -> Option<Value> {
     let mut all = Value::Null;
     for name in [".claude/settings.json", ".claude/settings.local.json"] {
         // `claude --print` also ignores a file that it cannot read.
-        let bytes = std::fs::read(root.join(name)).unwrap_or_default();
+        let bytes =
+            text_file::read_bytes(&root.join(name), text_file::MAX_BYTES).unwrap_or_default();
         let mut settings: Map<_, _> = serde_json::from_slice(&bytes).unwrap_or_default();
         settings.retain(|key, _| RULES.contains(&key.as_str()));
         merge(&mut all, settings.into());

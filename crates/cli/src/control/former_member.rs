@@ -4,7 +4,8 @@
 use std::io;
 use std::path::Path;
 
-use knhk_mesh::identity::Signer as _;
+use knhk_mesh::admission::Membership;
+use knhk_mesh::identity::{MeshId, Signer as _};
 use knhk_mesh::key_file::{self, KEY_FILE};
 use knhk_mesh::storage::text_file;
 
@@ -20,14 +21,14 @@ pub(crate) const START_AGAIN: &str =
 /// The file with the hashes of agent tokens.
 pub(crate) const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// Name prefixes of the files that belong to one node key.
-const IDENTITY_FILES: [&str; 8] = [
+pub(crate) const IDENTITY_FILES: [&str; 8] = [
     "state.",
     "others.",
     "leaders",
     "peers",
     "invitations",
-    "membership",
     AGENT_TOKENS_FILE,
+    "membership",
     KEY_FILE,
 ];
 
@@ -70,13 +71,15 @@ pub(crate) fn is_marked(folder: &Path) -> bool {
     folder.join(LEFT_MARKER).exists()
 }
 
-/// Moves the files of a node that is gone out of the way. Returns whether there was one. The caller
-/// holds the lock of the folder.
-pub(crate) fn archive_former_node(folder: Option<&Path>) -> Result<bool, Failure> {
+/// Moves the files of a node that is gone out of the way, before the machine joins `mesh`. Returns
+/// whether there was one. The caller holds the lock of the folder.
+pub(crate) fn archive_former_node(folder: Option<&Path>, mesh: MeshId) -> Result<bool, Failure> {
     let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(false) };
     // The key moves last, so a move that was interrupted goes on into the same folder.
     let moved = match key_file::load(&folder.join(KEY_FILE)) {
-        Ok(key) => move_files(folder, &folder.join(format!("former-{}", key.node_id().short()))),
+        Ok(key) => {
+            move_files(folder, &folder.join(format!("former-{}", key.node_id().short())), mesh)
+        }
         Err(_) => Ok(false),
     };
     moved.and_then(|moved| std::fs::remove_file(folder.join(LEFT_MARKER)).map(|()| moved)).map_err(
@@ -87,11 +90,16 @@ pub(crate) fn archive_former_node(folder: Option<&Path>) -> Result<bool, Failure
     )
 }
 
-fn move_files(folder: &Path, to: &Path) -> io::Result<bool> {
+fn move_files(folder: &Path, to: &Path, mesh: MeshId) -> io::Result<bool> {
     std::fs::create_dir_all(to)?;
     let names = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
-    for start in IDENTITY_FILES {
+    // An ephemeral node leaves at every stop, and the agents beside it keep running.
+    let is_ephemeral = Membership::read(folder).is_ok_and(|kept| {
+        kept.is_some_and(|kept| kept.pass.is_ephemeral() && kept.mesh_id() == mesh)
+    });
+    for start in IDENTITY_FILES.into_iter().filter(|it| !(is_ephemeral && *it == AGENT_TOKENS_FILE))
+    {
         for name in names.iter().filter(|name| name.to_string_lossy().starts_with(start)) {
             std::fs::rename(folder.join(name), to.join(name))?;
         }

@@ -2,20 +2,18 @@
 //! so the node does not start if it cannot use them.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::{Loopback, Token};
 use tokio::net::TcpListener;
 
 use super::log::{Log, text};
 use crate::failure::{Failure, Local};
-
-/// The maximum number of bytes that are read from a token file.
-const MAX_FILE: u64 = 4_096;
 
 #[derive(Default)]
 pub(crate) struct FixedAccess {
@@ -87,10 +85,10 @@ fn token_in(file: &Path) -> Result<Token, Failure> {
         let message = format!("{} (http.token_file): {why}", file.display());
         Failure::new(Local::BadConfiguration, &message, help)
     };
-    let mut bytes = Vec::new();
-    let read = create_if_missing(file)
-        .and_then(|()| fs::File::open(file)?.take(MAX_FILE).read_to_end(&mut bytes));
-    read.map_err(|error| failed(&error, "name a file that this user can read or create"))?;
+    let read =
+        create_if_missing(file).and_then(|()| text_file::read_bytes(file, text_file::MAX_BYTES));
+    let bytes =
+        read.map_err(|error| failed(&error, "name a file that this user can read or create"))?;
     str::from_utf8(bytes.trim_ascii()).ok().and_then(Token::new).ok_or_else(|| {
         let why = "a token has 16 to 256 characters of ASCII, and no spaces";
         failed(&why, "name a file that does not exist, and the node makes a token")

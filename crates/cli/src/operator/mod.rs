@@ -4,4 +4,5 @@ pub(crate) mod cert;
 pub(crate) mod genesis;
 pub(crate) mod key;
 pub(crate) mod keygen;
+mod replaced;
 pub(crate) mod restore;

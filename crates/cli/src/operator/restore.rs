@@ -1,7 +1,7 @@
 //! `restore`: fills the data folder of a stopped node from a backup, and names the commands that
 //! follow. The node takes newer records from its peers when it starts.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -13,6 +13,7 @@ use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
 use knhk_mesh::storage::text_file;
 use serde_json::{Value, json};
 
+use super::replaced::Replaced;
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
@@ -20,12 +21,13 @@ use crate::node::node_yaml;
 use crate::output::eprint;
 use crate::output::stdout;
 use crate::output::terminal::escaped;
+use crate::s3::staging::Staged;
 use crate::s3::{self, S3Flags};
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup file, or s3://BUCKET/PREFIX for the newest backup under it, or one object
+    /// The backup file, /dev/stdin, s3://BUCKET/PREFIX for the newest backup under it, or one object
     file: PathBuf,
     /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else from the configuration]
     #[arg(long, value_name = "DIR")]
@@ -40,6 +42,9 @@ pub(crate) struct Restore {
     /// would be lost
     #[arg(long)]
     newest: bool,
+    /// Move what the stopped node has stored into DIR/replaced-TIME first
+    #[arg(long)]
+    replace: bool,
     #[command(flatten)]
     s3: S3Flags,
 }
@@ -55,21 +60,42 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     ];
     let flags = flags.into_iter().flatten().chain(restore.s3.values());
     let config = config::load_with(restore.config.as_deref(), &NodeFlags::default(), flags)?;
-    if s3::url(&restore.file).is_none() && !s3::is_encrypted(&restore.file) {
-        return from_file(restore, &config, (&restore.file, json!({})), json);
-    }
     let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
+    let is_piped = restore.file == Path::new("/dev/stdin");
+    let staged =
+        is_piped.then(|| from_stdin(folder.as_deref().ok_or_else(no_folder)?)).transpose()?;
+    let source = staged.as_ref().map_or_else(|| restore.file.clone(), Staged::path);
+    if s3::url(&source).is_none() && !s3::is_encrypted(&source) {
+        return from_file(restore, &config, (&source, json!({})), json);
+    }
     let folder = folder.ok_or_else(no_folder)?;
     // Check this before the download, which may take long.
-    if folder.join("state.redb").symlink_metadata().is_ok() {
+    if !restore.replace && folder.join("state.redb").symlink_metadata().is_ok() {
         return Err(occupied(&folder));
     }
-    s3::restore(&restore.file, &folder, &config.backup, |file, origin| {
+    s3::restore(&source, &folder, &config.backup, |file, origin| {
         if !json {
             eprint(&where_from(&origin));
         }
         from_file(restore, &config, (file, origin), json)
     })
+}
+
+/// Copies standard input into `folder`, because a backup is not read in order.
+fn from_stdin(folder: &Path) -> Result<Staged, Failure> {
+    let mut staged = Staged::new(folder, "stdin");
+    let copied = staged.create().and_then(|mut file| io::copy(&mut io::stdin(), &mut file));
+    match copied {
+        Ok(0) => {
+            let help = "redirect the backup into this command, and run `kubectl exec` with -i";
+            Err(Failure::new(Code::Usage, &"standard input is empty", help))
+        }
+        Ok(_) => Ok(staged),
+        Err(why) => {
+            let message = format!("cannot copy the backup into {}: {why}", folder.display());
+            Err(Failure::new(Local::DataDir, &message, "choose a folder with enough free space"))
+        }
+    }
 }
 
 /// Says which backup was taken, and why it was not a newer one.
@@ -93,7 +119,8 @@ fn no_folder() -> Failure {
 
 fn occupied(folder: &Path) -> Failure {
     let message = format!("{} holds a node already", folder.display());
-    let help = "restore into an empty folder: --data-dir DIR; nothing was changed";
+    let help =
+        "restore into an empty folder with --data-dir DIR, or add --replace; nothing was changed";
     Failure::new(Code::Conflict, &message, help)
 }
 
@@ -111,6 +138,7 @@ fn from_file(
     let folder = config.node.data_dir.clone().or_else(default).ok_or_else(no_folder)?;
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
+    let replaced = restore.replace.then(|| Replaced::begin(&folder, file)).transpose()?;
     let restored = if has_keys {
         let whole = backup::restore_with_keys(file, &folder, trust);
         whole.map(|contents| (contents.node, contents.own))
@@ -120,12 +148,15 @@ fn from_file(
     };
     let (node, own) = restored.map_err(|error| match error {
         RestoreError::Exists { .. } | RestoreError::Copy(StoreError::Foreign { .. })
-            if has_keys =>
+            if has_keys && !restore.replace =>
         {
             occupied(&folder)
         }
         _ => refused(&error),
     })?;
+    if let Some(kept) = replaced.and_then(Replaced::keep).filter(|_| !json) {
+        eprint(&format!("The former files are in {}.\n", kept.display()));
+    }
     let flag = running::selecting_flag(&socket::in_folder(&folder));
     let start = match &config.file {
         Some(file) => format!("knhk-mesh run -c {file}{flag}"),

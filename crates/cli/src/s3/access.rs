@@ -1,11 +1,12 @@
 //! The S3 endpoint and credentials, from the configuration and the `AWS_*` variables.
 
 use std::collections::BTreeMap;
-use std::io::Read;
+
 use std::path::Path;
 use std::time::Duration;
 
 use knhk_mesh::config_file::sections::Backup;
+use knhk_mesh::storage::text_file;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{BackoffConfig, ClientOptions, RetryConfig};
 
@@ -17,7 +18,6 @@ const TOKEN: &str = "aws_session_token";
 /// The timeout of one request, which may carry a whole part of an upload.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
-const MAX_CREDENTIALS_BYTES: u64 = 1 << 20;
 
 /// Configures a client, without network access. `environment` has the variables of the process.
 pub(super) fn client(
@@ -97,10 +97,7 @@ fn credentials_in(file: &Path, profile: &str) -> Result<BTreeMap<String, String>
                     AWS_SECRET_ACCESS_KEY=...; AWS_PROFILE chooses among its sections";
         Failure::new(Local::Key, &message, help)
     };
-    let mut text = String::new();
-    std::fs::File::open(file)
-        .and_then(|file| file.take(MAX_CREDENTIALS_BYTES).read_to_string(&mut text))
-        .map_err(|error| failed(&error))?;
+    let text = text_file::read(file).map_err(|error| failed(&error))?;
     let (mut found, mut counts) = (BTreeMap::new(), true);
     for line in text.lines().map(str::trim) {
         if let Some(heading) = line.strip_prefix('[') {

@@ -20,7 +20,7 @@ mod names;
 #[cfg(feature = "s3")]
 mod schedule;
 #[cfg(feature = "s3")]
-mod staging;
+pub(crate) mod staging;
 #[cfg(feature = "s3")]
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,5 @@
-//! The temporary, unencrypted copy of a backup during an upload or a download. It contains the
-//! keys, so it is kept in the data folder and only its owner can read it.
+//! The temporary, unencrypted copy of a backup during a transfer. It may contain the keys,
+//! so it is kept in the data folder and only its owner can read it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -13,7 +13,7 @@ const STALE: Duration = Duration::from_secs(3_600);
 
 /// The path of a temporary copy. Dropping it removes all files whose names begin with its name,
 /// which includes those that the node is still writing.
-pub(super) struct Staged {
+pub(crate) struct Staged {
     folder: PathBuf,
     name: String,
     /// The folders that were made for it, the innermost first. Those that stay empty are removed.
@@ -22,19 +22,19 @@ pub(super) struct Staged {
 
 impl Staged {
     /// `tag` distinguishes this copy from concurrent ones.
-    pub(super) fn new(folder: &Path, tag: &str) -> Self {
+    pub(crate) fn new(folder: &Path, tag: &str) -> Self {
         let name = format!("{PREFIX}{tag}.plain");
         let staged = Staged { folder: folder.into(), name, created_folders: Vec::new() };
         staged.remove_leftovers();
         staged
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.folder.join(&self.name)
     }
 
     /// Makes an empty file, and the folder if it is missing.
-    pub(super) fn create(&mut self) -> io::Result<File> {
+    pub(crate) fn create(&mut self) -> io::Result<File> {
         let is_missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.exists();
         self.created_folders
             .extend(self.folder.ancestors().take_while(is_missing).map(Path::to_owned));
@@ -44,7 +44,7 @@ impl Staged {
     }
 
     /// Opens the file and unlinks it, so that nothing is left behind however the upload ends.
-    pub(super) fn take(self) -> io::Result<(File, u64)> {
+    pub(crate) fn take(self) -> io::Result<(File, u64)> {
         let file = File::open(self.path())?;
         let length = file.metadata()?.len();
         Ok((file, length))

@@ -1,4 +1,4 @@
-//! What the Helm chart renders. `make cluster` runs it on a real control plane.
+//! What the Helm chart renders. `make cluster` runs it on a real kubelet.
 
 use knhk_mesh_testkit::{Folder, Run, program, text};
 use serde_json::{Value, json};
@@ -71,4 +71,39 @@ fn the_quota_of_files_leaves_room_for_a_backup_unless_it_is_given() {
         let config: Value = serde_saphyr::from_str(config).unwrap();
         assert_eq!(config["storage"]["file_quota_mib"].as_u64(), quota, "{values}");
     }
+}
+
+#[test]
+#[ignore = "needs helm: make chart-test"]
+fn the_last_variable_of_a_name_counts_and_maintenance_starts_no_node_or_agent() {
+    let variable = |name, value| json!({ "name": name, "value": value });
+    let agents =
+        [json!({ "name": "a", "image": "a", "token": {}, "env": [variable("MESH_URL", "own")] })];
+    let mut values = json!({
+        "extraEnv": [variable("RUST_LOG", "warn"), variable("KNHK_MESH_ZONE", "rack-1")],
+        "lasting": { "extraEnv": [variable("RUST_LOG", "info")], "agents": agents,
+                     "podAnnotations": { "prometheus.io/scrape": "false" } },
+    });
+    let pod =
+        |values: &Value| find(&render(values), "StatefulSet", "mesh")["spec"]["template"].clone();
+    let running = pod(&values);
+    let of = |kind: &str, name: &str| {
+        let all = running["spec"][kind][0]["env"].as_array().unwrap().iter();
+        Vec::from_iter(all.filter(|it| it["name"] == name).map(|it| it["value"].clone()))
+    };
+    assert_eq!(
+        [
+            of("initContainers", "RUST_LOG"),
+            of("initContainers", "KNHK_MESH_ZONE"),
+            of("containers", "MESH_URL")
+        ],
+        [["info"], ["rack-1"], ["own"]]
+    );
+    assert_eq!(running["metadata"]["annotations"]["prometheus.io/scrape"], "false");
+    values["maintenance"] = true.into();
+    let idle = pod(&values)["spec"].clone();
+    assert!(
+        idle["initContainers"].is_null()
+            && idle["containers"][0]["args"].to_string().contains("--idle")
+    );
 }

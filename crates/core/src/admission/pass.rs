@@ -239,6 +239,12 @@ impl Pass {
         self.chain().skip(1).chain(first).map(|pass| pass.terms.node)
     }
 
+    /// Each node that this pass names, with the inviter that signed its pass.
+    pub(crate) fn invitees(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        let passes = self.chain().chain(self.first.iter().flat_map(|first| first.chain()));
+        passes.filter_map(|pass| Some((pass.terms.node, pass.inviter()?)))
+    }
+
     /// Whether half of its lifetime has passed, so that it should be renewed.
     #[must_use]
     pub fn is_half_over(&self, now: WallMs) -> bool {

@@ -25,6 +25,8 @@ impl Kind {
     pub const AGENTS: Kind = Kind(4);
     /// A list of retired members, in [`Slot::RETIRED`].
     pub const RETIRED: Kind = Kind(5);
+    /// Hashes of agent names, in [`Slot::AGENT_NAMES`].
+    pub const AGENT_NAMES: Kind = Kind(6);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.

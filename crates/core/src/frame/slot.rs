@@ -22,6 +22,8 @@ impl Slot {
     pub const AGENTS: Slot = Slot(4);
     /// The members that the author has retired.
     pub const RETIRED: Slot = Slot(5);
+    /// Hashes of the names that the author's agents have had.
+    pub const AGENT_NAMES: Slot = Slot(6);
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.

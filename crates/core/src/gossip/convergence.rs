@@ -57,7 +57,8 @@ impl Gossip {
         // Peers that agree send their roots rarely.
         let longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
         let window = move |root: u64| if Some(root) == mine { longest } else { recent };
-        let heard = links.carrying(self.scope).filter_map(|(_, in_scope)| in_scope.last_root);
+        let members = links.carrying(self.scope).filter(|(link, _)| !link.is_retired());
+        let heard = members.filter_map(|(_, in_scope)| in_scope.last_root);
         heard.filter(move |(root, at)| now.since(*at) <= window(*root)).map(|(root, _)| root)
     }
 

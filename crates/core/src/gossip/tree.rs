@@ -80,7 +80,10 @@ impl Gossip {
         }
         let to_all = lane == Lane::Broadcast;
         let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
-            (to_all || in_scope.eager) && !link.distrusted() && Some(link.peer) != from
+            (to_all || in_scope.eager)
+                && !link.distrusted()
+                && !link.is_retired()
+                && Some(link.peer) != from
         };
         let links = context.links.carrying(self.scope).filter(is_recipient);
         let mut to: Vec<PeerIx> = links.map(|(link, _)| link.peer).collect();
@@ -104,7 +107,8 @@ impl Gossip {
     /// Whether this node has a link with every member, and there are few.
     fn has_links_with_all<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
         let peers = self.peers(context);
-        let links = context.links.carrying(self.scope).filter(|(link, _)| !link.distrusted());
+        let links = context.links.carrying(self.scope).map(|(link, _)| link);
+        let links = links.filter(|link| !link.distrusted() && !link.is_retired());
         peers <= MAX_BROADCAST && links.count() >= peers
     }
 

@@ -44,6 +44,14 @@ impl Founded {
         Founded { version, signature: operator.sign(&Self::statement(mesh, version)) }
     }
 
+    pub(crate) const fn with_signature(version: u8, signature: [u8; 64]) -> Self {
+        Founded { version, signature }
+    }
+
+    pub(crate) const fn signature(&self) -> [u8; 64] {
+        self.signature
+    }
+
     pub(crate) fn is_signed(&self, operator: &NodeId, mesh: &MeshId) -> bool {
         operator.has_signed(&Self::statement(mesh, self.version), &self.signature)
     }

@@ -24,6 +24,7 @@ impl Node {
         let own = Proof { node: self.id(), at: now.wall, proof };
         self.writer.rights = own.rights(&self.settings);
         self.writer.proof = own.proof;
+        self.check_own_pass();
         self.own_vote =
             if self.is_ephemeral(&self.id()) { OwnVote::Never } else { OwnVote::Counts };
         if self.phase == Phase::Ready {
@@ -107,6 +108,13 @@ impl Node {
             self.place(now, Scope::Mesh, RecordHead { ephemeral: true, ..head }, index);
         }
         Some(is_new)
+    }
+
+    /// Replaces the record with the names that this node's agents have had. It is opaque to the
+    /// node. Call it only after [`Node::announce_agents`] has succeeded.
+    pub fn announce_agent_names(&mut self, now: Now, names: &[u8]) {
+        let head = RecordHead::new(Slot::AGENT_NAMES, Kind::AGENT_NAMES, Hlc::default());
+        self.place(now, Scope::Mesh, RecordHead { ephemeral: true, ..head }, names);
     }
 
     /// The member record of `node`.

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The operator's denial of an admin revokes that admin's denials and freezes. The nodes that it
-//! denied are members again after a restart. Their records come back from the archive
-//! ([`super::archive`]), or from their own disks.
+//! denied are members again ([`super::own_exclusion`]). Their records come back from the archive
+//! ([`super::archive`]), or from themselves.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ impl Node {
     /// Whether `node` is denied for ever.
     #[must_use]
     pub fn is_denied(&self, node: &NodeId) -> bool {
-        self.store(Scope::Mesh).denies(node)
+        self.store(Scope::Mesh).denies(node) || self.is_revocably_denied(node)
     }
 
     /// Whether `node` is an admin, and neither gone nor appointed by one that was denied.
@@ -124,6 +124,9 @@ impl Node {
         if !self.store(Scope::Mesh).is_news(denial) {
             return;
         }
+        if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
+            return self.await_revocation(denial, sink);
+        }
         let mut erased = Vec::new();
         if denial.admin().is_some() && denial.node != self.id() {
             // The node's own records must not push what it has erased out of the archive.
@@ -174,6 +177,7 @@ impl Node {
                 self.freeze_changed(now, &node, sink);
             }
         }
+        self.update_own_exclusion(denial, sink);
     }
 
     /// Brings back or hides what depends on whether `node` is denied.
@@ -222,11 +226,6 @@ impl Node {
         freezes: &[Denial],
         sink: &mut dyn Sink,
     ) {
-        if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
-            // A denied node has no link over which it could hear of a revocation. So it asks its
-            // peers again after each start.
-            return;
-        }
         let key = |node: &NodeId| Bytes::copy_from_slice(&node.0);
         let bytes = Message::Denial(denial.clone()).encode();
         if denial.is_of_itself() && denial.node != self.id() {

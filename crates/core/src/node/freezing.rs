@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::Denial;
-use crate::error::WriteError;
+
 use crate::identity::Incarnation;
 use crate::messages::sink::Stored;
 use crate::messages::{Close, Message, Sink};
@@ -38,7 +38,8 @@ impl Node {
 
     fn is_denied_by_others(&self, node: &NodeId) -> bool {
         // A node that left keeps its first incarnations.
-        self.is_denied(node) && self.store(Scope::Mesh).voids(node, Incarnation(0))
+        let store = self.store(Scope::Mesh);
+        (store.denies(node) && store.voids(node, Incarnation(0))) || self.is_revocably_denied(node)
     }
 
     /// The nodes for which [`Node::is_excluded`] holds, sorted. O(denials).
@@ -57,13 +58,6 @@ impl Node {
         nodes.dedup();
         nodes.retain(|node| self.is_frozen(node) && !self.is_denied_by_others(node));
         nodes
-    }
-
-    /// Why this node writes and sends nothing, if it was retired or frozen.
-    pub(super) fn own_exclusion(&self) -> Option<WriteError> {
-        let me = self.id();
-        let retired = self.is_retired(&me).then_some(WriteError::Denied);
-        retired.or_else(|| self.is_frozen(&me).then_some(WriteError::Frozen))
     }
 
     /// Applies a freeze or an unfreeze whose signature is valid. Returns whether it was new.
@@ -130,7 +124,7 @@ mod tests {
     use super::*;
     use crate::config::{Config, Settings};
     use crate::crdt::ValueKind;
-    use crate::error::StoreFault;
+    use crate::error::{StoreFault, WriteError};
     use crate::identity::{Keypair, PeerIx, Seq};
     use crate::mail::{Mail, MailId};
     use crate::messages::sink::{PersistId, WriteId};

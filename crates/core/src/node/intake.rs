@@ -102,6 +102,10 @@ impl Node {
         }
         let message = Unverified::read(bytes)?;
         let fields = &message.header().fields;
+        // What else a retired node holds is outdated, or is by nodes that it has admitted since.
+        if self.has_retired_link(via) && self.peer(&fields.author) != Some(via) {
+            return Err(Refused::UnknownPeer);
+        }
         if let Some(scope) = self.settings.topics_of(fields.scope) {
             return self.check_messages(now, scope, message);
         }

@@ -32,6 +32,7 @@ mod intake;
 mod joined;
 mod links;
 mod mail;
+mod own_exclusion;
 mod pacer;
 mod pacing;
 mod phase;
@@ -90,6 +91,7 @@ use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
 use intake::Delayed;
 use mail::Mailbox;
+use own_exclusion::OwnExclusion;
 use pacer::Pacer;
 pub use phase::Phase;
 pub use presence::EPHEMERAL_SILENCE;
@@ -168,6 +170,7 @@ pub struct Node {
     /// Whether this node counts for the quorum, according to its pass.
     own_vote: OwnVote,
     retirements: Retirements,
+    exclusion: OwnExclusion,
     limited: slot_limits::Limited,
     swept: erasing::Swept,
     /// `None` until the first message.
@@ -302,6 +305,7 @@ impl Node {
             presences: Presences::default(),
             own_vote: OwnVote::Counts,
             retirements: Retirements::default(),
+            exclusion: OwnExclusion::default(),
             limited: slot_limits::Limited::default(),
             swept: erasing::Swept::default(),
             archive: None,
@@ -389,6 +393,9 @@ impl Node {
         let Some(link) = self.links.get_mut(via) else {
             return self.counters.refuse(Refused::UnknownPeer);
         };
+        if link.is_retired() && matches!(message, Message::Denial(_) | Message::Report(_)) {
+            return;
+        }
         if matches!(message, Message::Call(_) | Message::Mail(_) | Message::MailStatus(_)) {
             link.note_use(now.mono);
         }

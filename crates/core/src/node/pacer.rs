@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::intake::approximate_len;
 use super::mail::MAIL_DISCOUNT;
 use super::requests::{CALL_DISCOUNT, price_of_call};
+use super::retirement::is_for_retired;
 use crate::codec::Reader;
 use crate::config::Settings;
 use crate::frame::SignedHeader;
@@ -171,6 +172,8 @@ pub(super) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
+    /// The linked peers that were retired.
+    retired: Vec<PeerIx>,
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
@@ -186,6 +189,7 @@ impl Pacer {
         Pacer {
             usual: RateLimit { per_second: settings.rate_limit_per_peer, has_discounts: true },
             limits: BTreeMap::new(),
+            retired: Vec::new(),
             topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
@@ -215,6 +219,14 @@ impl Pacer {
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
         self.backlogs.remove(&peer);
+        self.retired.retain(|other| *other != peer);
+    }
+
+    /// From now on, drops all that a retired `peer` must not get.
+    pub(super) fn set_retired(&mut self, peer: PeerIx) {
+        if !self.retired.contains(&peer) {
+            self.retired.push(peer);
+        }
     }
 
     fn cost(&self, peer: PeerIx, message: &Message) -> Duration {
@@ -254,6 +266,9 @@ impl Pacer {
 
     /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
     pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
+        if self.retired.contains(&peer) && !is_for_retired(message) {
+            return false;
+        }
         let cost = self.cost(peer, message);
         let class = Class::of(lane, message);
         let overtakes = |backlog: &Backlog| match class {

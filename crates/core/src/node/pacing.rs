@@ -35,6 +35,9 @@ impl Node {
                 true => pacer.set_limit(peer, self.rate_limit_of(peer), now.mono),
                 false => pacer.forget(peer),
             }
+            if self.has_retired_link(peer) {
+                pacer.set_retired(peer);
+            }
         }
         self.counters.congested = self.counters.congested.saturating_add(pacer.take_dropped());
         self.pacer = Some(pacer);

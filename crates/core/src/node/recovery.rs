@@ -40,8 +40,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for peers that are still sending, if another one has sent everything.
 const SENDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of one page in bytes, which fits the queue of a link.
-const MAX_ANSWER: usize = 512 * 1024;
-const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
+pub(super) const MAX_ANSWER: usize = 512 * 1024;
+pub(super) const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
 
 #[derive(Default)]
 pub(super) struct Recovery {

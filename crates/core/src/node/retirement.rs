@@ -5,26 +5,29 @@
 //! record. The list is valid if its author is an inviter, or if the operator's key signed it. So
 //! denying an inviter also revokes its retirements.
 //!
-//! A retired node that starts is not a member, but keeps its links for a moment, so that it learns
-//! of its retirement and the mesh gets what it wrote while it was away.
+//! A retired node that starts keeps its links for a moment, so that the mesh gets what it wrote
+//! while it was offline. It is sent its retirement, who votes, and digests (ADR 0128).
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::recovery::{FIRST_PAGE, MAX_ANSWER};
 use super::{Node, NodeId, Now, Phase, Scope};
+use crate::admission::Pass;
 use crate::codec::{Reader, Writer};
 use crate::error::{Refused, WriteError};
 use crate::frame::{Kind, RecordHead, Slot};
-use crate::identity::{MeshId, Signer};
+use crate::identity::{MeshId, PeerIx, Signer};
+use crate::links::Link;
 use crate::membership::Presence;
-use crate::messages::{Close, Sink};
+use crate::messages::{Close, Lane, Message, Page, Sink};
 use crate::telemetry::Event;
 use crate::time::{Hlc, Time};
 
 const DOMAIN: &[u8] = b"knhk-mesh retired v1\0";
 /// The maximum number of members in one list, which has to fit into its slot.
 const MAX_RETIRED: usize = 500;
-/// How long a retired node keeps its links.
+/// How long a retired node keeps its links after it has sent its records.
 const RETIRED_LINGER: Duration = Duration::from_secs(10);
 
 /// Why a member was not retired. Nothing was changed.
@@ -48,6 +51,8 @@ pub(super) struct Retirements {
     by_author: BTreeMap<NodeId, List>,
     /// When this node, which was retired, ends its links.
     ends: Option<Time>,
+    /// The peer to which this node, which was retired, sends its records, and their next page.
+    handover: Option<(PeerIx, Option<Page>)>,
 }
 
 struct List {
@@ -79,6 +84,19 @@ fn statement(mesh: &MeshId, author: &NodeId, nodes: &BTreeSet<NodeId>) -> Vec<u8
     [DOMAIN, &mesh.0, &author.0, &encode(nodes)].concat()
 }
 
+/// Whether a retired peer may get `message`. These hold no content, and let a node that does not
+/// send its records by itself hand them over in sessions.
+pub(super) const fn is_for_retired(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::Digest(_)
+            | Message::Ranges(_)
+            | Message::Want(..)
+            | Message::Heartbeat { .. }
+            | Message::MailStatus(_)
+    )
+}
+
 impl Node {
     /// Whether `node` was retired.
     #[must_use]
@@ -87,6 +105,53 @@ impl Node {
             |region: &String| self.member(node).is_some_and(|member| member.region == *region);
         let mut lists = self.retirements.by_author.values();
         lists.any(|list| list.nodes.contains(node) && list.region.as_ref().is_none_or(is_in))
+    }
+
+    /// Whether `node` was retired, or has left.
+    #[must_use]
+    pub fn is_former_member(&self, node: &NodeId) -> bool {
+        self.is_retired(node) || (self.is_denied(node) && !self.is_excluded(node))
+    }
+
+    /// Whether a former member has admitted the holder of `pass`, or one of its inviters, without
+    /// the mesh having heard of that node. A former inviter keeps its key, and a pass has no date.
+    #[must_use]
+    pub fn is_invited_by_former_member(&self, pass: &Pass) -> bool {
+        let store = self.store(Scope::Mesh);
+        let is_known = |node: &NodeId| {
+            store.record(node, Slot::MEMBER).is_some() || store.denial_of(node).is_some()
+        };
+        pass.invitees().any(|(node, inviter)| self.is_former_member(&inviter) && !is_known(&node))
+    }
+
+    pub(super) fn has_retired_link(&self, peer: PeerIx) -> bool {
+        self.links.get(peer).is_some_and(Link::is_retired)
+    }
+
+    /// Adds the link with the retired `node`, and sends it the lists that retire it. It also gets
+    /// the announcements of the Raft groups, so that a former voter steps down and lists its tasks.
+    pub(super) fn add_retired_link(
+        &mut self,
+        now: Now,
+        mut link: Link,
+        node: &NodeId,
+        sink: &mut dyn Sink,
+    ) {
+        let peer = link.peer;
+        link.set_retired();
+        self.links.add(link);
+        let store = self.store(Scope::Mesh);
+        let lists = self.retirements.by_author.iter().filter(|(_, list)| list.nodes.contains(node));
+        let groups = store.authors().flat_map(|author| Slot::GROUPS.map(|slot| (author, slot)));
+        for (author, slot) in lists.map(|(author, _)| (author, Slot::RETIRED)).chain(groups) {
+            let Some(record) = store.export_alone(author, slot) else { continue };
+            for message in self.proof_of(author).into_iter().chain([record]) {
+                sink.send(&[peer], Lane::Bulk, &Message::exported(message));
+            }
+        }
+        let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+        gossip.send_root(&mut context, peer);
+        self.mail_link_up(now, node, sink);
     }
 
     /// The number of members that this node has retired, and its limit.
@@ -135,6 +200,7 @@ impl Node {
         if let Some(operator) = operator {
             payload.extend(operator.sign(&statement(&self.settings.mesh, &me, &nodes)));
         }
+
         let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());
         self.put(now, Scope::Mesh, head, &payload, sink);
         self.sign_pending(now, sink);
@@ -145,7 +211,7 @@ impl Node {
     /// any.
     fn may_retire_in(&self, author: &NodeId) -> Option<Option<String>> {
         // The node's own pass arrives as an input, so at the start only its member record has it.
-        let recorded = || crate::admission::Pass::decode(&self.member(author)?.proof).ok();
+        let recorded = || Pass::decode(&self.member(author)?.proof).ok();
         let pass = self.pass_of(author).or_else(|| (*author == self.id()).then(recorded)?)?;
         (pass.terms().inviter && !self.is_of_denied(&pass)).then(|| pass.terms().region.clone())
     }
@@ -176,6 +242,9 @@ impl Node {
     pub(super) fn retirements_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         for node in self.read_retirements(author) {
             if !self.is_retired(&node) {
+                if let Some(peer) = self.peer(&node).filter(|peer| self.has_retired_link(*peer)) {
+                    self.end_link(peer, Close::Rotated, sink);
+                }
                 self.member_changed(now, &node, sink);
             } else if self.forget_member(&node, Close::Rotated, sink) {
                 sink.emit(Event::MemberLeft(node));
@@ -185,13 +254,37 @@ impl Node {
         }
     }
 
-    /// If this node is retired, closes its links after [`RETIRED_LINGER`].
+    /// Sends the next page of this node's records to a member, one of its region if possible.
+    /// Sessions would not find them among all that has changed since. Returns false at the end.
+    fn send_own_records(&mut self, sink: &mut dyn Sink) -> bool {
+        let is_member =
+            |link: &&Link| self.registry.get(link.peer).is_some_and(|it| it.is_member());
+        let is_near = |link: &Link| link.in_scope(Scope::Region).is_some();
+        let first = || self.links.iter().filter(is_member).max_by_key(|link| is_near(link));
+        let running = self.retirements.handover.filter(|(peer, _)| self.has_link(*peer));
+        let next = running.or_else(|| Some((first()?.peer, Some(FIRST_PAGE))));
+        let Some((peer, Some((scope, slot)))) = next else { return false };
+        if sink.is_congested(peer) {
+            return true;
+        }
+        let store = self.store(scope);
+        let (own, rest) = store.part_of(&self.id(), slot, MAX_ANSWER);
+        for message in store.export(&own, usize::MAX).messages {
+            sink.send(&[peer], Lane::Bulk, &Message::Signed(message));
+        }
+        let has_region = scope == Scope::Mesh && self.links.get(peer).is_some_and(is_near);
+        let region = has_region.then_some((Scope::Region, Slot(0)));
+        self.retirements.handover = Some((peer, rest.map(|slot| (scope, slot)).or(region)));
+        true
+    }
+
+    /// If this node is retired, hands over its records, and then closes its links.
     pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.retirements.by_author.is_empty() {
             return;
         }
         let is_over = self.phase.takes_part() && self.presence(&self.id()) == Some(Presence::Gone);
-        if !is_over || self.links.is_empty() {
+        if !is_over || self.links.is_empty() || self.send_own_records(sink) {
             self.retirements.ends = None;
         } else if now.mono >= *self.retirements.ends.get_or_insert(now.mono + RETIRED_LINGER) {
             self.stop_taking_part(sink);

@@ -11,7 +11,7 @@ use core::time::Duration;
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::PROTOCOL_VERSION;
 use crate::frame::Slot;
-use crate::identity::Signer;
+use crate::identity::{MeshId, Signer};
 use crate::membership::{Announced, Founded};
 use crate::messages::Sink;
 use crate::partition::PartitionStatus;
@@ -136,6 +136,21 @@ impl Node {
         let founded = Founded::sign(operator, &self.settings.mesh, PROTOCOL_VERSION);
         self.version.founded = Some(Box::new(founded));
         self.version.reached = PROTOCOL_VERSION;
+    }
+
+    /// Signs that `mesh` begins with signed tasks, for [`Node::begin_with_version_3`]. It names
+    /// version 3, so that nodes of that version can be among the first.
+    #[must_use]
+    pub fn sign_version_3(operator: &impl Signer, mesh: &MeshId) -> [u8; 64] {
+        Founded::sign(operator, mesh, 3).signature()
+    }
+
+    /// Like [`Node::found_mesh`], for a node that has only the operator's `signature`.
+    pub fn begin_with_version_3(&mut self, signature: [u8; 64]) {
+        self.adopt_founding(Some(&Founded::with_signature(3, signature)));
+        if self.began_with_version_3() {
+            self.version.reached = self.version.reached.max(3);
+        }
     }
 
     /// Tells the node whether it has seeds, and whether they have answered.

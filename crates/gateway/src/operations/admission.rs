@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::contacts::{MAX_HOSTS, parse_hosts};
+use super::invitations::{Invitations, used_by};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 
@@ -93,6 +94,9 @@ pub struct WholeInvited {
     /// What to do if machines in other networks cannot use any of them; otherwise null.
     #[serde(default)]
     pub advice: Option<String>,
+    /// The id under which it is listed and revoked. It is not secret.
+    #[serde(default)]
+    pub id: String,
 }
 
 /// The effect of a denial.
@@ -114,6 +118,10 @@ pub struct Denied {
     /// The ids of the nodes whose denials are revoked, because they depend on this former admin.
     #[serde(default)]
     pub revoked: Vec<String>,
+    /// The invitations with which the machine could have returned. Each inviter ends those that
+    /// are not a fleet's when it hears of the denial.
+    #[serde(default)]
+    pub joined_with: Invitations,
 }
 
 /// How an admin denies a node.
@@ -233,7 +241,8 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
     let invited = Invited { invitation: line.to_string(), until_ms: line.invitation.until.0 };
     let advice = line.advice().filter(|_| hosts.is_empty());
     call.node.dial_invited(hosts);
-    Ok(WholeInvited { invited, addresses: line.addresses(), advice })
+    let id = admission::invitation_id(&line.invitation).to_string();
+    Ok(WholeInvited { invited, addresses: line.addresses(), advice, id })
 }
 
 operation! {
@@ -290,6 +299,10 @@ async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
     let revoked = call.node.denials().await?.into_iter().filter(|other| denial.revokes(other));
     let revoked = revoked.map(|other| other.node.to_string()).collect();
     let mut excluded = call.node.member_states().await?;
+    let joined_with = match is_permanent && call.node.names().await?.contains_key(&node) {
+        true => used_by(&call.node, node).await?,
+        false => Invitations::default(),
+    };
     let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
     let remaining = call.node.member_states().await?;
     let remaining: BTreeSet<_> = remaining.iter().map(|member| member.id).chain([node]).collect();
@@ -298,7 +311,15 @@ async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
     let records = held.saturating_sub(call.node.records_of(node).await?);
     let ended =
         is_permanent && call.node.end_invitations().await.map_err(|error| failed(&error))?;
-    Ok(Denied { node: denied, new, invitations_ended: ended, records, also_excluded, revoked })
+    Ok(Denied {
+        node: denied,
+        new,
+        invitations_ended: ended,
+        records,
+        also_excluded,
+        revoked,
+        joined_with,
+    })
 }
 
 operation! {

@@ -10,6 +10,7 @@ use knhk_mesh::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::invitations::{Invitations, used_by};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 
@@ -103,6 +104,15 @@ pub struct Retired {
     pub new: bool,
     /// Whether too few voters are left, so that claims need `leaders recover`.
     pub majority_lost: bool,
+    /// The invitations with which the machine could join again, as a new member.
+    #[serde(default)]
+    pub joined_with: Invitations,
+    /// The names of the members that run release 0.1.2 or older, and so still send it records.
+    #[serde(default)]
+    pub still_serving: Vec<String>,
+    /// Whether it was an admin, whose standing invitations go on if they are in use.
+    #[serde(default)]
+    pub was_admin: bool,
 }
 
 /// What the node holds of one author.
@@ -173,39 +183,52 @@ async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Er
     }
     let key = super::admission::load_operator_key(key)?;
     let (id, author) = author(&call.node, &node).await?;
-    let new = call.node.retire(id, key).await.map_err(|error| {
-        let (code, help) = match error {
-            RetireError::Stopped(stopped) => return stopped.into(),
-            RetireError::Refused(NotRetired::Write(WriteError::Busy { .. })) => {
-                let message = "this node cannot write yet, so it cannot retire a member";
-                return Error::with_code(
-                    Code::Busy,
-                    message,
-                    "`knhk-mesh status` says what it waits for",
-                );
-            }
-            RetireError::Refused(NotRetired::Write(error)) => return error.into(),
-            RetireError::Here(_) => (Code::Conflict, "run `knhk-mesh leave` on that machine"),
-            RetireError::Unknown(_) => (Code::NotFound, "list the nodes with `knhk-mesh peers`"),
-            RetireError::NoKey => (
-                Code::NoAdmissionKey,
-                "a member that has failed stops counting for the quorum after an hour",
-            ),
-            RetireError::Version(_) => (Code::Conflict, "upgrade these machines first"),
-            RetireError::Refused(NotRetired::Full) => (
-                Code::QuotaExceeded,
-                "use another inviter, and admit short-lived machines with `knhk-mesh invite \
+    let was_admin = call.node.admins().await?.contains(&id);
+    let new = call.node.retire(id, key).await.map_err(not_retired)?;
+    Ok(Retired {
+        author,
+        new,
+        majority_lost: call.node.has_lost_majority().await?,
+        joined_with: used_by(&call.node, id).await?,
+        still_serving: call.node.versions().await?.below(4),
+        was_admin,
+    })
+}
+
+fn not_retired(error: RetireError) -> Error {
+    let (code, help) = match error {
+        RetireError::Stopped(stopped) => return stopped.into(),
+        RetireError::Refused(NotRetired::Write(WriteError::Busy { .. })) => {
+            let message = "this node cannot write yet, so it cannot retire a member";
+            return Error::with_code(
+                Code::Busy,
+                message,
+                "`knhk-mesh status` says what it waits for",
+            );
+        }
+        RetireError::Refused(NotRetired::Write(error)) => return error.into(),
+        RetireError::Here(_) => (
+            Code::Conflict,
+            "run `knhk-mesh leave` on that machine. Or `freeze` it, retire it, and `unfreeze` it",
+        ),
+        RetireError::Unknown(_) => (Code::NotFound, "list the nodes with `knhk-mesh peers`"),
+        RetireError::NoKey => (
+            Code::NoAdmissionKey,
+            "a member that has failed stops counting for the quorum after an hour",
+        ),
+        RetireError::Version(_) => (Code::Conflict, "upgrade these machines first"),
+        RetireError::Refused(NotRetired::Full) => (
+            Code::QuotaExceeded,
+            "use another inviter, and admit short-lived machines with `knhk-mesh invite \
                  --ephemeral`",
-            ),
-            _ => (
-                Code::Denied,
-                "run the command on a machine that can invite, or name a copy of operator.key: \
+        ),
+        _ => (
+            Code::Denied,
+            "run the command on a machine that can invite, or name a copy of operator.key: \
                  --key FILE",
-            ),
-        };
-        Error::with_code(code, error, help)
-    })?;
-    Ok(Retired { author, new, majority_lost: call.node.has_lost_majority().await? })
+        ),
+    };
+    Error::with_code(code, error, help)
 }
 
 operation! {

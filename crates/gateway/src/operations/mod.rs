@@ -18,6 +18,7 @@ pub mod freezes;
 pub mod health;
 pub mod inbox;
 pub mod inspection;
+pub mod invitations;
 pub mod keys;
 pub mod life;
 pub mod logs;
@@ -91,6 +92,7 @@ table! {
     backup: BackUp;
     tokens: CreateToken, ListTokens, RevokeToken, GetRights;
     admission: Invite, ListDenials, Deny, DenyNode;
+    invitations: ListInvitations, RevokeInvitations;
     freezes: Freeze;
     changes: ListChanges;
     life: GetAuthor, Leave, Retire;

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::table::{listed_in, read_index};
-use super::{Agents, REQUEST_TIMEOUT};
+use super::{Agents, REQUEST_TIMEOUT, past_names};
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{AgentState, Filter, Standing, typed};
 
@@ -41,7 +41,7 @@ pub(super) struct Cache {
 pub(crate) enum Located {
     At(Vec<Location>),
     /// Other nodes have to be asked.
-    Unsure(Search),
+    Unsure(Box<Search>),
 }
 
 /// What a search is for.
@@ -49,9 +49,9 @@ pub(crate) enum Located {
 pub(crate) enum Goal {
     /// The agents with the highest rank.
     Best,
-    /// All agents that have the name of a member. There mostly are none, so that result is cached
+    /// All agents that have the name of the member `of`. There mostly are none, so that is cached
     /// too, and nodes whose index does not name one are asked only if `is_thorough`.
-    Namesakes { is_thorough: bool },
+    Namesakes { of: NodeId, is_thorough: bool },
 }
 
 impl Goal {
@@ -63,13 +63,29 @@ impl Goal {
         self,
         own: Option<Location>,
         others: &[Location],
-        limited: &BTreeSet<NodeId>,
+        limited: &Limited,
     ) -> Vec<Location> {
-        match self {
-            Goal::Best => best(own, others, limited),
-            Goal::Namesakes { .. } => own.into_iter().chain(others.iter().copied()).collect(),
+        let mut all: Vec<Location> = own.into_iter().chain(others.iter().copied()).collect();
+        let is_limited = |(node, _): &Location| limited.nodes.contains(node);
+        let is_contested = match self {
+            Goal::Best => !all.is_empty(),
+            Goal::Namesakes { of, .. } => limited.nodes.contains(&of),
+        };
+        if is_contested && all.iter().all(is_limited) {
+            all.extend(
+                limited.owners.iter().map(|node| (*node, Standing::Attached(AgentState::Gone))),
+            );
         }
+        if self == Goal::Best { best(all, &limited.nodes) } else { all }
     }
+}
+
+/// What keeps a limited member from taking over a name.
+struct Limited {
+    /// The other nodes that have only some rights.
+    nodes: BTreeSet<NodeId>,
+    /// If there are any, the members with all rights that have or had an agent of the name.
+    owners: Vec<NodeId>,
 }
 
 pub(crate) struct Search {
@@ -77,8 +93,7 @@ pub(crate) struct Search {
     goal: Goal,
     indexes: u64,
     own: Option<Location>,
-    /// The other nodes that have only some rights.
-    limited: BTreeSet<NodeId>,
+    limited: Limited,
     found: BTreeMap<NodeId, Standing>,
     /// The nodes whose index has only counts, and whether each can be asked for one agent.
     large: Vec<(NodeId, bool)>,
@@ -97,8 +112,7 @@ const fn rank(standing: Standing) -> u8 {
 
 /// An agent of a `limited` node ranks like one that has gone, so that it diverts no mail from an
 /// agent of a member with all rights.
-fn best(own: Option<Location>, others: &[Location], limited: &BTreeSet<NodeId>) -> Vec<Location> {
-    let mut all: Vec<Location> = own.into_iter().chain(others.iter().copied()).collect();
+fn best(mut all: Vec<Location>, limited: &BTreeSet<NodeId>) -> Vec<Location> {
     let has_unlimited = all.iter().any(|(node, _)| !limited.contains(node));
     let rank_of = |(node, standing): &Location| {
         if has_unlimited && limited.contains(node) { 0 } else { rank(*standing) }
@@ -106,6 +120,16 @@ fn best(own: Option<Location>, others: &[Location], limited: &BTreeSet<NodeId>) 
     let highest = all.iter().map(rank_of).max();
     all.retain(|location| Some(rank_of(location)) == highest);
     all
+}
+
+impl Limited {
+    fn among(view: &NodeView<'_>, name: &str, all: &[NodeId]) -> Self {
+        let is_limited = |node: &NodeId| *node != view.node.id() && view.node.is_limited(node);
+        let nodes: BTreeSet<NodeId> = all.iter().copied().filter(is_limited).collect();
+        let owners =
+            if nodes.is_empty() { Vec::new() } else { past_names::owners(view.node, name, all) };
+        Limited { nodes, owners }
+    }
 }
 
 impl Agents {
@@ -130,7 +154,7 @@ impl Agents {
         // The agent of a reader is found only by an address that names its node.
         let counts = |node: &NodeId| nodes.len() == 1 || !view.node.is_reader(node);
         let others = || nodes.iter().copied().filter(|node| *node != me && counts(node));
-        let limited: BTreeSet<NodeId> = others().filter(|it| view.node.is_limited(it)).collect();
+        let limited = Limited::among(view, name, nodes);
         let index = |node| store.record(&node, Slot::AGENTS).map(|live| live.record);
         let mut hasher = DefaultHasher::new();
         others()
@@ -173,13 +197,13 @@ impl Agents {
                 search.unlikely.push((node, true));
             }
         }
-        if goal == (Goal::Namesakes { is_thorough: false }) {
+        if matches!(goal, Goal::Namesakes { is_thorough: false, .. }) {
             search.unlikely.clear();
         }
         if search.large.is_empty() && search.unlikely.is_empty() {
             return Located::At(search.conclude(self));
         }
-        Located::Unsure(search)
+        Located::Unsure(Box::new(search))
     }
 }
 
@@ -205,7 +229,7 @@ impl Search {
     pub(crate) async fn finish(mut self, agents: &Agents, handle: &NodeHandle) -> Vec<Location> {
         let large = std::mem::take(&mut self.large);
         self.ask(handle, large).await;
-        let unlimited = self.found.iter().filter(|(node, _)| !self.limited.contains(node));
+        let unlimited = self.found.iter().filter(|(node, _)| !self.limited.nodes.contains(node));
         let own = self.own.as_ref().map(|(_, standing)| standing);
         let mut all = unlimited.map(|(_, standing)| standing).chain(own);
         if self.goal != Goal::Best || !all.any(|standing| rank(*standing) == 2) {

@@ -8,6 +8,7 @@
 mod find;
 mod known;
 mod locate;
+mod past_names;
 mod table;
 
 use std::mem::take;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use knhk_mesh_core::admission::MissingRight;
 use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::node::Node;
 use knhk_mesh_core::summary::Aggregate;
 use knhk_mesh_core::token_bucket::TokenBucket;
 use parking_lot::Mutex;
@@ -148,7 +150,11 @@ impl Agents {
                     && take(&mut table.index_changed);
                 let summary = numbers_at <= now && take(&mut table.numbers_changed);
                 let waits = table.index_changed || table.numbers_changed;
-                (index.then(|| table.index()), summary.then(|| table.summary()), waits)
+                (
+                    index.then(|| (table.index(), table.names())),
+                    summary.then(|| table.summary()),
+                    waits,
+                )
             };
             if summary.is_some() {
                 numbers_at = now + REPORT_EVERY;
@@ -158,7 +164,10 @@ impl Agents {
                 }
                 continue;
             }
-            let Some((is_new, members)) = handle.announce_agents(index, summary).await else {
+            let (index, names) = index.unzip();
+            let names = move |node: &Node| past_names::updated(node, &names?);
+            let Some((is_new, members)) = handle.announce_agents(index, names, summary).await
+            else {
                 return;
             };
             price = INDEX_EVERY * members as u32;

@@ -14,6 +14,7 @@ use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::summary::{MAX_KEYS, Summary};
 
 use super::AgentError;
+use super::past_names::{MAX_NAMES, NameHash, hash};
 use crate::dropped::Dropped;
 use crate::health::{Quota, QuotaKind};
 use crate::protocol::{Agent, AgentState, Filter};
@@ -42,6 +43,8 @@ pub(crate) struct Table {
     keys: Names,
     /// The agents that hold a claim, a path or a task. They count as working instead of idle.
     holders: BTreeSet<String>,
+    /// The first names that have attached or read their inbox in this process.
+    noted: BTreeSet<NameHash>,
     pub(super) index_changed: bool,
     pub(super) numbers_changed: bool,
 }
@@ -123,6 +126,7 @@ impl Table {
                 }
             }
         };
+        self.note_name(&name);
         let name: Arc<str> = name.into();
         self.gone.retain(|gone| *gone != name);
         let (reported, state) = (state, self.shown(&name, state));
@@ -130,6 +134,17 @@ impl Table {
         self.agents.insert(Arc::clone(&name), Box::new(entry));
         self.index_changed = true;
         Ok(name)
+    }
+
+    /// Adds `name` to [`Table::names`].
+    pub(crate) fn note_name(&mut self, name: &str) {
+        self.index_changed |= self.noted.len() < MAX_NAMES / 2 && self.noted.insert(hash(name));
+    }
+
+    /// The names for the record of [`super::past_names`].
+    pub(super) fn names(&self) -> BTreeSet<NameHash> {
+        let listed = self.agents.keys().take(MAX_NAMES / 2).map(|name| hash(name));
+        listed.chain(self.noted.iter().copied()).collect()
     }
 
     fn shown(&self, name: &str, reported: AgentState) -> AgentState {

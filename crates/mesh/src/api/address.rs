@@ -96,7 +96,7 @@ impl Mesh {
         let finish = |search: Search| search.finish(&self.inner.agents, &self.inner.handle);
         match located {
             Located::At(locations) => locations,
-            Located::Unsure(search) => finish(search).await,
+            Located::Unsure(search) => finish(*search).await,
         }
     }
 
@@ -181,7 +181,7 @@ pub(super) fn resolve(
         Ok(node) if ids.contains(&node) => {
             // Such a member is the least trusted, so it is worth a request to each linked node.
             let is_thorough = is_untrusted(view.node, &node);
-            let goal = Goal::Namesakes { is_thorough };
+            let goal = Goal::Namesakes { of: node, is_thorough };
             return Ok(match agents.locate(view, address, goal, &ids) {
                 Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
                     Resolved::To(Address { node, agent: String::new() })

@@ -29,6 +29,9 @@ impl Mesh {
     /// them itself with [`Mesh::remove_message`].
     #[must_use]
     pub fn consumer(&self, limit: usize) -> Consumer {
+        if !self.agent.is_empty() {
+            self.inner.agents.change(|table| table.note_name(&self.agent));
+        }
         let (number, turn, freed) =
             self.inner.inboxes.lock().add_consumer(&self.agent, limit.max(1));
         Consumer { mesh: self.clone(), number, turn, freed }

@@ -21,6 +21,7 @@ pub(crate) mod files;
 pub(crate) mod freezing;
 pub(crate) mod health;
 pub(crate) mod inbox;
+pub(crate) mod invitations;
 mod leaders;
 pub(crate) mod life;
 pub(crate) mod mail;

@@ -83,6 +83,15 @@ impl Mesh {
         self.query(|view| view.node.is_retired(&view.node.id())).await
     }
 
+    /// Whether an admin has denied this node. It keeps dialling, and is a member again if the
+    /// operator's key revokes that denial.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn is_denied_by_admin(&self) -> Result<bool, Stopped> {
+        self.query(|view| view.node.revocable_denial().is_some()).await
+    }
+
     /// Whether `node` answers this node or one of its peers.
     async fn answers(&self, node: NodeId) -> Result<bool, Stopped> {
         let mut asking = JoinSet::new();

@@ -28,6 +28,8 @@ pub(super) struct Peer {
     pub(super) name: String,
     pub(super) is_here: bool,
     pub(super) is_lasting: bool,
+    /// Whether it is given copies: it is permanent, and has all rights.
+    pub(super) takes_copies: bool,
     pub(super) is_always_on: bool,
     /// Whether it answers [`Ask::Prove`].
     pub(super) can_prove: bool,
@@ -84,6 +86,7 @@ pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -
             name: member.name,
             is_here: member.presence == Presence::Here,
             is_lasting: !node.is_ephemeral(&member.id),
+            takes_copies: !node.is_ephemeral(&member.id) && !node.is_limited(&member.id),
             is_always_on: node.is_always_on(&member.id),
             can_prove: reads(&member.id, 3),
         })

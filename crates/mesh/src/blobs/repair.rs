@@ -55,7 +55,7 @@ struct Snapshot {
     is_lasting: bool,
     own_announcements: BTreeSet<Content>,
     announcements: BTreeSet<(Content, NodeId)>,
-    /// The other lasting members, by scope.
+    /// The other members that are given copies, by scope.
     peers: [Vec<Peer>; 2],
 }
 
@@ -70,7 +70,7 @@ impl Snapshot {
             .map(|(content, _)| *content)
             .collect();
         let lasting =
-            |scope| peers(view, scope).into_iter().filter(|peer| peer.is_lasting).collect();
+            |scope| peers(view, scope).into_iter().filter(|peer| peer.takes_copies).collect();
         let is_lasting = !view.node.is_ephemeral(&own);
         Snapshot {
             is_ready,

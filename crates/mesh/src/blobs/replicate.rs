@@ -65,7 +65,7 @@ impl Blobs {
             let found = self.handle.read(move |view| {
                 let announcements = catalogue::holders(view, &content);
                 let mut all = peers_for(view, &content);
-                all.retain(|peer| peer.is_lasting);
+                all.retain(|peer| peer.takes_copies);
                 all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
                 all
             });

@@ -107,7 +107,10 @@ impl Blobs {
                 (named.content == content).then_some(named.entry.author)
             };
             let named = key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner));
-            (is_leaving, named, !content.of_task || may_store_for_tasks(view.node, &asker))
+            // A node of release 0.1.2 asks limited members too.
+            let may_store = !view.node.is_limited(&view.node.id())
+                && (!content.of_task || may_store_for_tasks(view.node, &asker));
+            (is_leaving, named, may_store)
         });
         let (is_leaving, named, may_store) = lookup.await?;
         if is_leaving {

@@ -255,7 +255,7 @@ impl Blobs {
         let lasting = self.handle.read(|view| {
             Scope::ALL.map(|scope| {
                 let peers = peers_in_version(view, scope, 3).into_iter();
-                peers.filter(|peer| peer.is_lasting).collect::<Vec<_>>()
+                peers.filter(|peer| peer.takes_copies).collect::<Vec<_>>()
             })
         });
         let lasting = lasting.await.ok_or(Stopped)?;

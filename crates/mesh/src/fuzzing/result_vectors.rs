@@ -5,6 +5,7 @@ use std::time::Duration;
 use knhk_mesh_table::Table;
 
 use super::vectors::{Samples, batch, holder, name};
+use crate::admission::OpenInvitation;
 use crate::protocol::quotas::Size;
 use crate::protocol::results::{LogTime, ResultCursor, ResultQuery};
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskQuery, TaskRequest, TaskSpec, TaskState};
@@ -50,11 +51,17 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
             encode(&Request::WaitForLog { queue: name("q"), fence: 1, offsets: [2, 3] }),
         ),
         ("holds_blobs", encode(&Request::HoldsBlobs { region: "eu".into(), blobs })),
+        ("invitations", encode(&Request::Invitations { used_by: Some([3; 32]) })),
+        (
+            "end_invitations",
+            encode(&Request::EndInvitations { id: Some([4; 32]), operator: vec![5; 64] }),
+        ),
     ];
     let answers = vec![
         ("finished", reply(finished)),
         ("results", reply(results)),
         ("held", encode(&Answer::Held(vec![true, false]))),
+        ("open_invitations", encode(&Answer::Invitations(vec![open_invitation()]))),
     ];
     let entries = vec![
         ("options", encode(&batch(commands()))),
@@ -62,4 +69,12 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let tables = vec![("options", table.freeze().encode())];
     [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]
+}
+
+fn open_invitation() -> OpenInvitation {
+    let mut open = OpenInvitation::default();
+    (open.id, open.until_ms, open.uses, open.used) = ([4; 32], 9, Some(3), 2);
+    (open.region, open.rights) = (Some("eu".into()), Some(vec!["work:lint".into()]));
+    (open.inviter, open.ephemeral) = (true, true);
+    open
 }

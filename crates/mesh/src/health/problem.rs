@@ -25,7 +25,8 @@ pub enum Problem {
     /// The operator removed this node.
     #[error(
         "this node was removed from the mesh. To come back, it needs a new data folder and a new \
-         invitation"
+         invitation. It returns by itself only if the operator's key denies the admin that \
+         removed it"
     )]
     Removed,
     /// The key signed contradicting records.
@@ -381,6 +382,12 @@ pub enum Problem {
         /// The bytes that it has fetched so far.
         bytes: u64,
     },
+    /// An inviter on whom the pass of this node depends was denied.
+    #[error(
+        "this node is not a member, because the machine that invited it was denied. Run \
+         `knhk-mesh down`, and `knhk-mesh join` with a new invitation. It keeps its data"
+    )]
+    InviterDenied,
     /// The operator or an admin froze this node.
     #[error(
         "this node is frozen: the others refuse it and ignore what it wrote. `knhk-mesh unfreeze` \
@@ -410,7 +417,7 @@ impl Problem {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            Problem::Refused(_) => "refused",
+            Problem::Refused(_) | Problem::InviterDenied => "refused",
             Problem::Removed => "removed",
             Problem::Convicted => "convicted",
             Problem::KeyInUse => "key_in_use",
@@ -473,6 +480,7 @@ impl Problem {
             Problem::Removed
                 | Problem::Retired
                 | Problem::Frozen
+                | Problem::InviterDenied
                 | Problem::NotCounted(_)
                 | Problem::Convicted
                 | Problem::KeyInUse

@@ -39,6 +39,8 @@ pub(crate) enum RefusalCause {
     NotHere(&'static str),
     #[error("the pass of the caller does not allow it to lead")]
     MayNotLead,
+    #[error("the caller may not list or end the invitations of this node")]
+    NoRightToInvitations,
 
     #[error("this node is no voter or learner of the group")]
     NoVoter,

@@ -27,7 +27,10 @@ pub(super) fn explain(
     names: &Names<'_>,
     problems: &mut Vec<Problem>,
 ) {
-    if problems.iter().any(|it| matches!(it, Problem::Frozen | Problem::Removed | Problem::Retired))
+    if view.node.is_pass_void()
+        || problems
+            .iter()
+            .any(|it| matches!(it, Problem::Frozen | Problem::Removed | Problem::Retired))
     {
         problems.retain(|problem| !lacks_leader(problem));
     }

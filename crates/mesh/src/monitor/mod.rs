@@ -229,7 +229,8 @@ impl Monitor {
             .iter()
             .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
         let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
-            && !view.node.is_retired(&status.node);
+            && !view.node.is_retired(&status.node)
+            && !view.node.is_pass_void();
         let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
         Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }

@@ -32,6 +32,7 @@ pub(super) fn problems(
         _ if view.node.is_retired(&status.node) => Some(Problem::Retired),
         Phase::Denied => Some(Problem::Removed),
         _ if view.node.is_frozen(&status.node) => Some(Problem::Frozen),
+        _ if view.node.is_pass_void() => Some(Problem::InviterDenied),
         Phase::Convicted => Some(Problem::Convicted),
         Phase::KeyInUse => Some(Problem::KeyInUse),
         Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,

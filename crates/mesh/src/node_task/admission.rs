@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::messages::Input;
+use knhk_mesh_core::messages::{Close, Input};
 use tokio::sync::oneshot;
 
 use super::NodeTask;
@@ -49,13 +49,34 @@ impl NodeTask {
     pub(super) fn exclusion_changed(&mut self, node: NodeId) {
         let store = self.node.store(Scope::Mesh);
         self.trust.set_freeze(node, store.freeze_of(&node));
-        store.denial_of(&node).into_iter().for_each(|denial| self.trust.deny(denial));
-        if self.node.is_denied(&self.node.id()) {
+        if let Some(denial) = self.node.denial_of(&node) {
+            if denial.is_exclusion() {
+                self.trust.end_invitations_of(&node);
+            }
+            self.trust.deny(denial);
+        }
+        // After an admin's denial the node keeps dialling, to learn of a revocation.
+        if store.denies(&self.node.id()) {
             self.effects.dialler.stop();
         }
         if node != self.node.id() && self.node.is_excluded(&node) {
             self.context().lose_questions(node);
         }
+    }
+
+    /// Applies what only the node knows about the peer of a new `link`. Returns false if that has
+    /// closed the link.
+    pub(super) fn check_new_link(&self, link: &Link) -> bool {
+        if self.node.is_retired(&link.node()) {
+            link.refuse_relaying();
+        }
+        let pass = self.trust.pass_of_peer(&link.node());
+        let is_refused = pass.is_some_and(|pass| self.node.is_invited_by_former_member(&pass));
+        if is_refused {
+            link.refuse_relaying();
+            link.close(Close::Denied);
+        }
+        !is_refused
     }
 
     /// Handles a change of `Trust`: a new proof of admission, or a denial of this node from a peer.

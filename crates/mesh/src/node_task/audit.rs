@@ -44,7 +44,7 @@ impl Audit {
                     tracing::info!(target: "knhk_mesh", %node, %name, "member {what}");
                     continue;
                 }
-                Event::Denied(node) => ("denied", node, store.denial_of(&node)),
+                Event::Denied(node) => ("denied", node, state.denial_of(&node)),
                 Event::Forgotten(node, _) => ("forgotten", node, store.denial_of(&node)),
                 Event::Frozen(node) => ("frozen", node, store.freeze_of(&node).cloned()),
                 Event::Unfrozen(node) => ("unfrozen", node, store.freeze_of(&node).cloned()),

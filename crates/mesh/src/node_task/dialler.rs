@@ -265,6 +265,13 @@ impl Dialler {
         }
     }
 
+    /// Notes it if the peer at `addr` has ended its link because it does not admit this node.
+    pub(crate) fn note_refusal(&mut self, addr: SocketAddr, why: Down) {
+        if why == Down::ClosedByPeer(Some(Close::Denied)) {
+            self.refused_by = Some(addr);
+        }
+    }
+
     /// A link ended.
     pub(crate) fn link_down(&mut self, link: LinkId, why: Down, now: Instant) {
         let Some(seed) = self.seeds.iter_mut().find(|seed| seed.link == Some(link)) else { return };

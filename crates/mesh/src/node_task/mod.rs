@@ -289,6 +289,7 @@ impl NodeTask {
                 }
                 return messages.len();
             }
+            Event::Up(link) if !self.check_new_link(&link) => {}
             Event::Up(link) => {
                 let node = link.node();
                 self.end_old_link(&link);
@@ -310,6 +311,8 @@ impl NodeTask {
                 }
             }
             Event::Down { link, why, .. } => {
+                let ended = self.effects.links.peer(link).and_then(|it| self.effects.links.get(it));
+                ended.inspect(|ended| self.effects.dialler.note_refusal(ended.addr(), why));
                 self.effects.dialler.link_down(link, why, Instant::now());
                 self.suspect_twin(link, why);
                 if let Some(peer) = self.effects.links.remove(link) {

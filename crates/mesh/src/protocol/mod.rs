@@ -42,6 +42,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use typed::{RequestError, Typed};
 
 use crate::dropped::Dropped;
+use knhk_mesh_net::admission::OpenInvitation;
 use survey::Report;
 
 /// The reserved agent name under which every node forwards the direct messages of a node that
@@ -135,6 +136,12 @@ pub(crate) enum Request {
     WaitForLog { queue: Name, fence: u64, offsets: [u64; 2] },
     /// From any member to any other: which of these blobs of tasks it has, by hash and size.
     HoldsBlobs { region: String, blobs: Vec<([u8; 32], u64)> },
+    /// From a member with all rights to an inviter: its open invitations, or those that this node
+    /// may have used.
+    Invitations { used_by: Option<NodeKey> },
+    /// From an admin to an inviter: it ends this invitation, or all. A node that is no admin adds a
+    /// signature of the operator's key.
+    EndInvitations { id: Option<[u8; 32]>, operator: Vec<u8> },
 }
 
 /// A request that has arrived, decoded as far as is needed to route it.
@@ -205,4 +212,6 @@ pub(crate) enum Answer {
     GroupQuotas(Box<quotas::GroupQuotas>),
     /// One for each blob of a [`Request::HoldsBlobs`].
     Held(Vec<bool>),
+    /// Those that are open, or those that were ended.
+    Invitations(Vec<OpenInvitation>),
 }

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use knhk_mesh_net::admission::OpenInvitation;
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
@@ -139,6 +140,17 @@ pub(crate) fn wait_for_log(queue: Name, fence: u64, offsets: [u64; 2]) -> Typed<
 
 pub(crate) fn holds_blobs(region: String, blobs: Vec<([u8; 32], u64)>) -> Typed<Vec<bool>> {
     typed!(Request::HoldsBlobs { region, blobs }, Answer::Held(held) => held)
+}
+
+pub(crate) fn invitations(used_by: Option<NodeKey>) -> Typed<Vec<OpenInvitation>> {
+    typed!(Request::Invitations { used_by }, Answer::Invitations(open) => open)
+}
+
+pub(crate) fn end_invitations(
+    id: Option<[u8; 32]>,
+    operator: Vec<u8>,
+) -> Typed<Vec<OpenInvitation>> {
+    typed!(Request::EndInvitations { id, operator }, Answer::Invitations(ended) => ended)
 }
 
 // Requests about Raft groups.

@@ -1,16 +1,25 @@
-//! Start-up with a pass that has expired by the node's own clock. That clock may be wrong, so the
-//! start fails only after a handshake with a member, which shows that the clocks agree.
+//! Start-up with a pass that may have ended: it has expired by the node's own clock, which may be
+//! wrong, or its inviter may have been denied. The node asks members to renew it, to find out.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_core::identity::{Keypair, Signer};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
+use super::fleet::look_up;
 use super::{JoinError, MeshBuilder};
-use crate::admission::{AdmissionError, Credentials, Membership, NotAdmitted, OPERATOR_FILE};
+use crate::admission::{
+    AdmissionError, Credentials, InvitationRefused, Membership, NotAdmitted, OPERATOR_FILE,
+};
 use crate::node_task::PeerCache;
-use crate::transport::quic::ask::{Asker, Question};
-use crate::transport::{BindError, Settings, Target};
+use crate::transport::quic::ask::{Answer, Asker, Question};
+use crate::transport::{BindError, DialError, Settings, Target};
+
+/// How long a start waits to hear whether its pass is void. An answer takes two round trips.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the `stored` membership, unless its pass has certainly expired.
 pub(super) async fn unless_ended(
@@ -30,6 +39,47 @@ pub(super) async fn unless_ended(
     for seed in &options.seeds {
         addresses.extend(options.tcp.names.look_up_seed(seed).await.into_iter().flatten());
     }
+    let mut asking = ask_to_renew(&stored, addresses, options, keypair)?;
+    while let Some(answer) = asking.join_next().await {
+        if matches!(answer, Ok(Ok(_))) {
+            return Err(BindError::from(AdmissionError::OwnPass(NotAdmitted::Expired)).into());
+        }
+    }
+    Ok(stored)
+}
+
+/// Whether the first member that answers says that the `stored` pass is void. It asks at
+/// `addresses`, and at the seeds and further hosts of `options`.
+pub(super) async fn is_void(
+    stored: &Membership,
+    addresses: &[SocketAddr],
+    options: &MeshBuilder,
+    keypair: &Arc<Keypair>,
+) -> bool {
+    // Only the denial of an inviter makes a pass void, and the operator's key is none.
+    if stored.pass.inviters().next().is_none() {
+        return false;
+    }
+    let first_answer = async {
+        let addresses = [addresses, &look_up(options).await.0].concat();
+        let mut asking = ask_to_renew(stored, addresses, options, keypair).ok()?;
+        loop {
+            if let Ok(Ok(answer)) = asking.join_next().await? {
+                return Some(answer);
+            }
+        }
+    };
+    timeout(ANSWER_TIMEOUT, first_answer).await
+        == Ok(Some(Answer::Refused(InvitationRefused::Excluded)))
+}
+
+/// This request presents the pass, so that a member can report whose pass has expired.
+fn ask_to_renew(
+    stored: &Membership,
+    addresses: Vec<SocketAddr>,
+    options: &MeshBuilder,
+    keypair: &Arc<Keypair>,
+) -> Result<JoinSet<Result<Answer, DialError>>, BindError> {
     let mut settings = Settings {
         credentials: Credentials::Membership(stored.clone()),
         folder: None,
@@ -37,18 +87,9 @@ pub(super) async fn unless_ended(
     };
     settings.bind.set_port(0);
     let asker = Arc::new(Asker::open(&settings, &options.tcp)?);
-    let mut asking = JoinSet::new();
-    for addr in addresses {
+    let ask = |addr| {
         let asker = Arc::clone(&asker);
-        // This request presents the pass, so that the member can report whose pass has expired.
-        asking.spawn(
-            async move { asker.ask(Target { node: None, addr }, |_| Question::Renew).await },
-        );
-    }
-    while let Some(answer) = asking.join_next().await {
-        if matches!(answer, Ok(Ok(_))) {
-            return Err(BindError::from(AdmissionError::OwnPass(NotAdmitted::Expired)).into());
-        }
-    }
-    Ok(stored)
+        async move { asker.ask(Target { node: None, addr }, |_| Question::Renew).await }
+    };
+    Ok(addresses.into_iter().map(ask).collect())
 }

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, Signer};
@@ -23,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::ended_pass::is_void;
 use super::membership::{JOIN_TIMEOUT, MAX_ASKED, PAUSE};
 use super::{Identity, JoinError, MeshBuilder};
 use crate::admission::{
@@ -115,8 +117,12 @@ pub(super) async fn redeem(
             return Err(AdmissionError::OtherMesh(stored.mesh_id()).into());
         }
         Some(stored) if stored.check(&own, options.clock.now()).is_ok() => {
-            let is_within = invitation.terms().rights.covers(stored.pass.rights());
-            return if is_within { Ok(false) } else { Err(AdmissionError::WiderRights.into()) };
+            if !invitation.terms().rights.covers(stored.pass.rights()) {
+                return Err(AdmissionError::WiderRights.into());
+            }
+            if !boxed(is_void(&stored, &[], options, keypair)).await {
+                return Ok(false);
+            }
         }
         _ => {}
     }
@@ -164,7 +170,7 @@ pub(super) async fn redeem(
 }
 
 /// The present addresses of the seeds and further hosts, and why some have none.
-async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
+pub(super) async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
     let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
     let via = options.via.iter().map(|host| host.or_port(USUAL_PORT).to_string());
     let hosts: Vec<String> = via.chain(options.seeds.iter().cloned()).collect();
@@ -224,13 +230,13 @@ async fn ask_all(
 /// Whenever another node applies for a pass, tells the transport what this node knows about its
 /// mesh. Runs until the node stops.
 pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) -> Option<()> {
-    let (sender, mut asked) = mpsc::channel::<oneshot::Sender<Outlook>>(MAX_APPLICATIONS);
+    let (sender, mut asked) = mpsc::channel::<(_, oneshot::Sender<Outlook>)>(MAX_APPLICATIONS);
     let trust = handle.trust().await?;
     trust.outlook.set(sender).ok()?;
     drop(trust);
     let mut had_seen = false;
     loop {
-        let reply = asked.recv().await?;
+        let (signer, reply) = asked.recv().await?;
         let query = handle.read_with_status(move |view, status| {
             let node = view.node;
             let has_seen = had_seen || node.has_seen_mesh();
@@ -245,7 +251,8 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             let inviters = others.take(NAMED_INVITERS).collect();
             let knows_rights = node.announced_by_members().all(|(_, told)| told.protocol >= 3);
             let version = node.mesh_version();
-            (has_seen, Outlook { is_informed, version, knows_rights, inviters })
+            let is_signer_gone = node.is_former_member(&signer);
+            (has_seen, Outlook { is_informed, version, knows_rights, inviters, is_signer_gone })
         });
         let (has_seen, outlook) = query.await?;
         had_seen = has_seen;

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{Invitation, Pass};
 use knhk_mesh_core::config::OutOfRange;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
@@ -22,7 +23,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ended_pass::unless_ended;
+use super::ended_pass::{is_void, unless_ended};
 use super::{JoinError, MeshBuilder};
 use crate::admission::{
     AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE, port_of,
@@ -86,7 +87,7 @@ pub(crate) async fn become_member(
     let membership = match (stored, invitation) {
         // A new invitation replaces a pass that has ended.
         (Some(stored), None) => Some(unless_ended(stored, options, keypair).await?),
-        (Some(stored), Some(new)) if keeps_pass(&stored, &new, options, own)? => Some(stored),
+        (Some(old), Some(new)) if keeps_pass(&old, &new, options, keypair).await? => Some(old),
         (_, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
@@ -137,21 +138,22 @@ pub(crate) async fn become_member(
 }
 
 /// Whether a member keeps its `stored` pass although it was given an `invitation`.
-fn keeps_pass(
+async fn keeps_pass(
     stored: &Membership,
     invitation: &Invitation,
     options: &MeshBuilder,
-    own: NodeId,
+    keypair: &Arc<Keypair>,
 ) -> Result<bool, JoinError> {
     let now = options.clock.now();
-    if stored.check(&own, now).is_err() {
+    if stored.check(&keypair.node_id(), now).is_err() {
         return Ok(false);
     }
     if invitation.is_limited() && stored.pass.rights().is_all() {
         return Err(AdmissionError::WiderRights.into());
     }
     if !promotes(invitation, &stored.pass, now) {
-        return Ok(true);
+        return Ok(now >= invitation.until
+            || !boxed(is_void(stored, &invitation.addresses, options, keypair)).await);
     }
     // The pass of an admin names no region, so the node would move to the configured one.
     if stored.pass.terms().region.as_ref().is_some_and(|own| *own != options.config.region) {

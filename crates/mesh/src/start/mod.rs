@@ -306,8 +306,12 @@ fn prepare(
     founder.into_iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
     node.set_small_room(options.small_room);
-    if is_empty && options.secret.as_ref().is_some_and(|secret| now.wall >= secret.founding_ends) {
-        node.answer_only_when_recovered();
+    match &options.secret {
+        Some(secret) if now.wall < secret.founding_ends => {
+            secret.founded.into_iter().for_each(|signature| node.begin_with_version_3(signature));
+        }
+        Some(_) if is_empty => node.answer_only_when_recovered(),
+        _ => {}
     }
 }
 

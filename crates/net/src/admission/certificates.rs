@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::fs::text_file;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
 use knhk_mesh_core::time::WallMs;
 use rcgen::{
@@ -17,8 +18,6 @@ use rustls::pki_types::{CertificateDer, TrustAnchor};
 pub(crate) const BACKDATED: Duration = Duration::from_secs(3_600);
 /// The maximum number of certificates read from one file.
 const MAX_CERTIFICATES: usize = 64;
-/// The read limit for a PEM file.
-const MAX_BYTES: u64 = 1 << 20;
 
 /// Why a certificate could not be created or read. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -99,11 +98,8 @@ pub(crate) fn set_dates(params: &mut CertificateParams, now: WallMs, valid: Dura
 
 /// Every certificate of a PEM file, at least one.
 pub(crate) fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    use std::io::Read;
     let failed = |source| CertificateError::Io { path: path.into(), source };
-    let mut text = Vec::new();
-    let file = std::fs::File::open(path).map_err(failed)?;
-    file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
+    let text = text_file::read_bytes(path, text_file::MAX_BYTES).map_err(failed)?;
     let malformed = |_| CertificateError::Malformed { path: path.into() };
     let read: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(&text).take(MAX_CERTIFICATES).collect();

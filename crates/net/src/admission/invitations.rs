@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use knhk_mesh_core::admission::{Pass, Rights};
+use knhk_mesh_core::admission::{Invitation, Pass, Rights};
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{AdmissionError, InvitationRefused};
+use super::{AdmissionError, InvitationRefused, StandingTerms};
 use crate::dropped::Dropped;
 use crate::fs::new_file;
 use crate::fs::sealed::{self, Unreadable};
@@ -25,7 +26,7 @@ const SEALED: u32 = 2;
 /// Format 3 adds rights. It is written only while an invitation has some.
 const FORMAT: u32 = 3;
 /// The maximum number of open invitations. A further one evicts the one that expires first, and a
-/// standing one only if there is no other.
+/// standing one only if most are standing ones without a limit, or if there is no other.
 const MAX_OPEN: usize = 256;
 /// The highest limit on the uses of an invitation.
 pub const MAX_USES: u32 = 1_000;
@@ -70,8 +71,49 @@ struct Open {
     /// Whether the entry only counts the uses of a standing invitation. Removing it would not end
     /// that invitation, but reset its count.
     standing: bool,
-    /// The nodes that used it, if uses are counted.
+    /// The first [`MAX_USES`] nodes that used it.
     used_by: BTreeSet<NodeId>,
+    /// Whether `used_by` has all. Release 0.1.2 recorded them only if uses were limited.
+    knows_users: bool,
+}
+
+impl Open {
+    fn may_be_used_by(&self, node: &NodeId) -> bool {
+        self.used_by.contains(node) || (self.uses.is_none() && !self.knows_users)
+    }
+
+    fn admits(&self, now: WallMs) -> bool {
+        self.until > now && self.uses.is_none_or(|uses| self.used_by.len() < uses as usize)
+    }
+}
+
+/// The id and the terms of an invitation that still admits. It holds no secret.
+// The order of the fields is part of the protocol.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OpenInvitation {
+    /// Its id.
+    pub id: [u8; 32],
+    /// Whether it is the standing invitation of a fleet, which any inviter redeems.
+    pub is_standing: bool,
+    /// When it expires, in milliseconds since 1970.
+    pub until_ms: u64,
+    /// How many nodes may use it.
+    pub uses: Option<u32>,
+    /// How many nodes have used it at this inviter, counted up to 1,000.
+    pub used: u32,
+    /// The only region in which the nodes become members.
+    pub region: Option<String>,
+    /// Whether the nodes may invite others.
+    pub inviter: bool,
+    /// Whether the nodes are admins.
+    pub admin: bool,
+    /// Whether the nodes are ephemeral.
+    pub ephemeral: bool,
+    /// Whether the nodes may vote.
+    pub may_lead: bool,
+    /// The only rights of the nodes; `None` if they have all.
+    pub rights: Option<Vec<String>>,
 }
 
 /// What a node gets for its invitation.
@@ -91,7 +133,13 @@ pub(crate) struct Granted {
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Invitations(BTreeMap<[u8; 32], Open>);
 
-fn id(secret: &[u8; 16]) -> [u8; 32] {
+/// The id under which `invitation` is listed and revoked. It is not secret.
+#[must_use]
+pub fn invitation_id(invitation: &Invitation) -> NodeId {
+    NodeId(id(&invitation.secret))
+}
+
+pub(super) fn id(secret: &[u8; 16]) -> [u8; 32] {
     Sha256::digest(secret).into()
 }
 
@@ -137,8 +185,10 @@ impl Invitations {
     }
 
     fn insert(&mut self, id: [u8; 32], grant: Grant, until: WallMs, standing: bool) {
-        let first =
-            self.0.iter().min_by_key(|(_, open)| (open.standing, open.until)).map(|(id, _)| *id);
+        let is_record = |open: &Open| open.standing && open.uses.is_none();
+        let has_many = self.0.values().filter(|open| is_record(open)).count() > MAX_OPEN / 2;
+        let rank = |open: &Open| (!(has_many && is_record(open)), open.standing, open.until);
+        let first = self.0.iter().min_by_key(|(_, open)| rank(open)).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
         }
@@ -157,6 +207,7 @@ impl Invitations {
             rights,
             standing,
             used_by,
+            knows_users: true,
         };
         self.0.insert(id, open);
     }
@@ -189,6 +240,45 @@ impl Invitations {
         self.0.len() < before
     }
 
+    /// Ends the invitation `id`, unless it is a standing one.
+    pub fn end(&mut self, id: &[u8; 32]) {
+        self.0.retain(|other, open| open.standing || other != id);
+    }
+
+    /// Ends the invitations that `node` has used, except the standing ones; with `if_unknown`, also
+    /// those whose users are not known. Returns whether there were any.
+    pub(crate) fn end_used_by(&mut self, node: &NodeId, if_unknown: bool) -> bool {
+        let before = self.0.len();
+        let is_used =
+            |open: &Open| open.used_by.contains(node) || (if_unknown && open.may_be_used_by(node));
+        self.0.retain(|_, open| open.standing || !is_used(open));
+        self.0.len() < before
+    }
+
+    pub(crate) fn has(&self, id: &NodeId) -> bool {
+        self.0.contains_key(&id.0)
+    }
+
+    /// Those that still admit; with `used_by`, only those that this node may have used.
+    pub(crate) fn list(&self, used_by: Option<&NodeId>, now: WallMs) -> Vec<OpenInvitation> {
+        let is_wanted =
+            |open: &Open| open.admits(now) && used_by.is_none_or(|node| open.may_be_used_by(node));
+        let describe = |(id, open): (&[u8; 32], &Open)| OpenInvitation {
+            id: *id,
+            is_standing: open.standing,
+            until_ms: open.until.0,
+            uses: open.uses,
+            used: open.used_by.len() as u32,
+            region: open.region.clone(),
+            inviter: open.inviter,
+            admin: open.admin,
+            ephemeral: open.ephemeral,
+            may_lead: open.may_lead,
+            rights: open.rights.texts(),
+        };
+        self.0.iter().filter(|(_, open)| is_wanted(open)).map(describe).collect()
+    }
+
     /// Makes the invitations that expire after `since` expire `by_ms` earlier. Returns whether
     /// there were any.
     pub(crate) fn set_back(&mut self, since: WallMs, by_ms: u64) -> bool {
@@ -206,19 +296,22 @@ impl Invitations {
         self.count(&id(secret), node, now)
     }
 
-    /// Counts a use of the standing invitation `id`, which allows `uses` of them and expires at
-    /// `until`. Its id stands in place of the hash of a secret, so no secret redeems the entry.
+    /// Counts a use of the standing invitation `id`. Its id stands in place of the hash of a
+    /// secret, so no secret redeems the entry.
     pub(crate) fn count_standing(
         &mut self,
-        (id, uses, until): (NodeId, u32, WallMs),
+        (id, terms): (NodeId, &StandingTerms),
         node: NodeId,
         now: WallMs,
     ) -> Result<(), InvitationRefused> {
+        if !self.has(&id) {
+            self.insert(id.0, Grant { uses: terms.uses, ..Grant::default() }, terms.until, true);
+        }
+        // An entry from an older file lacks these.
         if let Some(open) = self.0.get_mut(&id.0) {
-            // An entry from an older file lacks the flag.
-            open.standing = true;
-        } else {
-            self.insert(id.0, Grant { uses: Some(uses), ..Grant::default() }, until, true);
+            (open.standing, open.ephemeral) = (true, terms.ephemeral);
+            (open.region, open.rights) = (terms.region.clone(), terms.rights.clone());
+            open.may_lead = terms.may_lead && !terms.ephemeral;
         }
         self.count(&id.0, node, now).map(drop)
     }
@@ -231,12 +324,11 @@ impl Invitations {
     ) -> Result<Granted, InvitationRefused> {
         self.0.retain(|_, open| open.until > now);
         let open = self.0.get_mut(id).ok_or(InvitationRefused::Ended)?;
-        if let Some(uses) = open.uses {
-            let is_known = open.used_by.contains(&node);
-            if !is_known && open.used_by.len() >= uses as usize {
+        if !open.used_by.contains(&node) {
+            if !open.admits(now) {
                 return Err(InvitationRefused::Used);
             }
-            open.used_by.insert(node);
+            open.knows_users &= open.used_by.len() < MAX_USES as usize && open.used_by.insert(node);
         }
         let Open { region, inviter, may_lead, ephemeral, admin, rights, uses, .. } = open;
         Ok(Granted {
@@ -257,12 +349,8 @@ impl Invitations {
             let [inviter, no_lead, ephemeral, admin] =
                 [open.inviter, !open.may_lead, open.ephemeral, open.admin].map(u8::from);
             let [limited, standing] = [!open.rights.is_all(), open.standing].map(u8::from);
-            w.u8(inviter
-                | no_lead << 1
-                | ephemeral << 2
-                | admin << 3
-                | limited << 4
-                | standing << 5);
+            let flags = inviter | no_lead << 1 | ephemeral << 2 | admin << 3 | limited << 4;
+            w.u8(flags | standing << 5 | u8::from(open.knows_users) << 6);
             if !open.rights.is_all() {
                 w.bytes(&open.rights.encode());
             }
@@ -308,6 +396,7 @@ impl Invitations {
                     rights,
                     standing,
                     used_by,
+                    knows_users: flags & 64 != 0,
                 },
             );
         }
@@ -399,8 +488,24 @@ mod tests {
     }
 
     #[test]
+    fn a_denial_ends_the_invitations_that_its_node_used_or_may_have_used() {
+        let mut all = Invitations::default();
+        (1..=3).for_each(|number| all.add(&[number; 16], Grant::default(), WallMs(NOW.0 + 10)));
+        all.redeem(&[1; 16], node(5_000), NOW).unwrap();
+        assert!((0..=1_000).all(|number| all.redeem(&[2; 16], node(number), NOW).is_ok()));
+        all.count_standing((node(9), &StandingTerms::default()), node(5_000), NOW).unwrap();
+        let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
+        assert_eq!(all.list(Some(&node(5_000)), NOW).len(), 3);
+        assert!(all.end_used_by(&node(5_000), false) && !all.end_used_by(&node(5_000), false));
+        assert!(all.end_used_by(&node(5_000), true), "the users of the second are not all known");
+        let left: BTreeSet<_> = all.list(None, NOW).iter().map(|open| open.id).collect();
+        assert_eq!(left, BTreeSet::from([id(&[3; 16]), node(9).0]));
+    }
+
+    #[test]
     fn the_uses_of_a_standing_invitation_outlast_a_restart() {
-        let (mut all, terms) = (Invitations::default(), (node(9), 1, WallMs(u64::MAX)));
+        let once = StandingTerms { uses: Some(1), ..StandingTerms::default() };
+        let (mut all, terms) = (Invitations::default(), (node(9), &once));
         all.count_standing(terms, node(1), NOW).unwrap();
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
         assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
@@ -409,7 +514,9 @@ mod tests {
 
     #[test]
     fn a_used_up_standing_invitation_stays_so_when_others_end_or_the_clock_is_set_back() {
-        let (mut all, terms) = (Invitations::default(), (node(9), 1, WallMs(NOW.0 + 5)));
+        let once =
+            StandingTerms { uses: Some(1), until: WallMs(NOW.0 + 5), ..StandingTerms::default() };
+        let (mut all, terms) = (Invitations::default(), (node(9), &once));
         all.count_standing(terms, node(1), NOW).unwrap();
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
         assert!(!all.set_back(NOW, 5));

@@ -18,6 +18,7 @@ mod doubts;
 mod ends;
 mod invitations;
 mod inviters;
+mod issuing;
 pub mod legacy;
 mod line;
 mod membership;
@@ -39,7 +40,7 @@ use crate::fs::sealed::Unreadable;
 
 pub use certificates::CertificateError;
 pub use ends::CredentialKind;
-pub use invitations::Grant;
+pub use invitations::{Grant, OpenInvitation, invitation_id};
 pub use knhk_mesh_core::admission::{
     Denial, Invitation, NEVER, NotAdmitted, NotAnInvitation, Pass, Terms,
 };
@@ -202,7 +203,7 @@ impl AdmissionError {
 #[non_exhaustive]
 pub enum InvitationRefused {
     /// It has expired, or the node that made it does not know it.
-    #[error("the invitation has ended: ask for a new one")]
+    #[error("the invitation has expired or was revoked: ask for a new one")]
     Ended,
     /// As many nodes have used it as it allows.
     #[error("the invitation was used by as many nodes as it allows: ask for a new one")]

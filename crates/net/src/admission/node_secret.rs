@@ -7,6 +7,7 @@ use std::str::FromStr;
 use knhk_mesh_core::codec::{Reader, Writer};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::{Genesis, Keypair, MeshId, NodeId, Signer};
+use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
 
 use super::{Membership, NEVER, Pass, Terms, armor};
@@ -14,6 +15,8 @@ use crate::fs::key_file::{self, KeyFileError};
 use crate::protocol::group_id::GroupId;
 
 const PREFIX: &str = "knhkn1";
+/// The start of the line with [`NodeSecret::founded`]. It is a comment, which release 0.1.2 skips.
+const FOUNDED: &str = "# founded ";
 
 /// The operator's permission for one node to start the first group of leaders.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,6 +42,9 @@ pub struct NodeSecret {
     pub founding_ends: WallMs,
     #[doc(hidden)]
     pub first_group: Option<FirstGroup>,
+    /// The operator's signature that the mesh began with signed tasks.
+    #[doc(hidden)]
+    pub founded: Option<[u8; 64]>,
 }
 
 /// Why no [`NodeSecret`] was made or read.
@@ -98,7 +104,14 @@ impl NodeSecret {
         let key = key_file::fresh().map_err(NodeSecretError::Randomness)?;
         let membership = admit(key.node_id());
         let (name, key) = (name.into(), key.secret());
-        Ok(NodeSecret { name, key, membership, founding_ends: WallMs(0), first_group: None })
+        Ok(NodeSecret {
+            name,
+            key,
+            membership,
+            founding_ends: WallMs(0),
+            first_group: None,
+            founded: None,
+        })
     }
 
     /// Creates the secrets of a new mesh's first nodes. The first node starts the Raft group once
@@ -121,7 +134,10 @@ impl NodeSecret {
         group.sign(&all[0].mesh_id(), operator);
         let others = all[1..].iter().map(Self::node_id).collect();
         all[0].first_group = Some(FirstGroup { group, others });
-        all.iter_mut().for_each(|secret| secret.founding_ends = until);
+        let founded = Some(Node::sign_version_3(operator, &all[0].mesh_id()));
+        for secret in &mut all {
+            (secret.founding_ends, secret.founded) = (until, founded);
+        }
         Ok(all)
     }
 
@@ -168,7 +184,8 @@ impl NodeSecret {
         let len = usize::from(r.u16()?);
         let membership = Membership::decode(r.take(len)?).map_err(|_| Refused::Malformed)?;
         let founding_ends = WallMs(r.u64()?);
-        let mut secret = NodeSecret { name, key, membership, founding_ends, first_group: None };
+        let mut secret =
+            NodeSecret { name, key, membership, founding_ends, first_group: None, founded: None };
         if r.remaining() > 0 {
             let (random, signature) = (r.u64()?, r.take(64)?.to_vec());
             let group = GroupId { epoch: 0, random, region: String::new(), signature };
@@ -188,7 +205,11 @@ impl FromStr for NodeSecret {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let bytes = armor::decode(PREFIX, text);
-        bytes.and_then(|bytes| Self::decode(&bytes).ok()).ok_or(NodeSecretError::Malformed)
+        let secret = bytes.and_then(|bytes| Self::decode(&bytes).ok());
+        let signature =
+            |line| armor::decode("", str::strip_prefix(line, FOUNDED)?)?.try_into().ok();
+        let founded = text.lines().find_map(signature);
+        Ok(NodeSecret { founded, ..secret.ok_or(NodeSecretError::Malformed)? })
     }
 }
 
@@ -196,6 +217,9 @@ impl fmt::Display for NodeSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# knhk-mesh secret of {}, the node {}", self.name, self.node_id())?;
         writeln!(f, "# Whoever reads it is the node, and can invite others.")?;
+        if let Some(signature) = &self.founded {
+            writeln!(f, "{}", armor::encode(FOUNDED, signature))?;
+        }
         writeln!(f, "{}", armor::encode(PREFIX, &self.encode()))
     }
 }

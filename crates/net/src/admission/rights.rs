@@ -33,10 +33,15 @@ impl Trust {
         }
     }
 
-    /// Asks the node task what it knows about the mesh.
-    pub(super) async fn ask_outlook(&self) -> Result<Outlook, InvitationRefused> {
+    /// The pass that `node` has shown in a handshake.
+    pub fn pass_of_peer(&self, node: &NodeId) -> Option<Pass> {
+        self.state.lock().peer_passes.get(node).cloned()
+    }
+
+    /// Asks the node task what it knows about the mesh, and about `signer`.
+    pub(super) async fn ask_outlook(&self, signer: NodeId) -> Result<Outlook, InvitationRefused> {
         let (reply, outlook) = oneshot::channel();
-        let asked = self.outlook.get().and_then(|node| node.try_send(reply).ok());
+        let asked = self.outlook.get().and_then(|node| node.try_send((signer, reply)).ok());
         asked.ok_or(InvitationRefused::Busy)?;
         outlook.await.map_err(|_| InvitationRefused::Busy)
     }

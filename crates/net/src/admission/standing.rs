@@ -188,6 +188,8 @@ pub struct Outlook {
     pub knows_rights: bool,
     /// One address each of some other inviters.
     pub inviters: Vec<SocketAddr>,
+    /// Whether the node that signs, or has signed the invitation, has left or was retired.
+    pub is_signer_gone: bool,
 }
 
 /// Admits any number of nodes, at any inviter, until it ends or is revoked. It holds no address, so

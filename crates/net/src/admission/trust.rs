@@ -3,15 +3,15 @@
 //! roots change.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Rights, Terms};
+
+use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Rights};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::time::WallMs;
@@ -23,15 +23,12 @@ use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
 use super::doubts::{Doubt, Doubts};
-use super::invitations::{self, Granted};
+
 use super::legacy::Gate;
 use super::{
-    AdmissionError, Application, Credentials, InvitationRefused, Invitations, Membership, Outlook,
-    Proven, StandingTerms, Unproven, certificates,
+    AdmissionError, Credentials, Invitations, Membership, Outlook, Proven, Unproven, certificates,
 };
 use crate::clock::WallClock;
-use crate::dropped::Dropped;
-use crate::fs::new_file;
 
 /// The size of the cache of peers' passes, which resumed sessions need.
 const MAX_PEER_PASSES: usize = 8_192;
@@ -44,11 +41,11 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 pub struct Trust {
     /// This node's key.
     pub keypair: Arc<Keypair>,
-    own: NodeId,
+    pub(super) own: NodeId,
     /// The id of its mesh.
     pub mesh: MeshId,
     /// The id of the operator's key, if the mesh has one.
-    admission_key: Option<NodeId>,
+    pub(super) admission_key: Option<NodeId>,
     /// The operator's key, at the node that founded the mesh.
     pub operator: Option<Arc<Keypair>>,
     /// What admits this node.
@@ -67,11 +64,12 @@ pub struct Trust {
     pub(super) changes: watch::Sender<u64>,
     /// Notifies the node task of a new own proof or a denial of this node.
     pub update: Notify,
-    saving: Mutex<()>,
+    /// What this process has last written into the file of invitations.
+    pub(super) saved_invitations: Mutex<Vec<u8>>,
     /// Whether the stored denials have been loaded through [`Trust::deny`].
     knows_denials: AtomicBool,
     /// The channel for asking the node task about the mesh.
-    pub outlook: OnceLock<mpsc::Sender<oneshot::Sender<Outlook>>>,
+    pub outlook: OnceLock<mpsc::Sender<(NodeId, oneshot::Sender<Outlook>)>>,
 }
 
 /// The mutable part of [`Trust`].
@@ -103,10 +101,14 @@ pub struct State {
 }
 
 impl State {
-    /// Whether an inviter on whom `pass` depends was denied.
-    pub(super) fn has_denied_inviter(&self, pass: &Pass) -> bool {
+    /// The denial of an inviter on whom `pass` depends.
+    pub(super) fn denial_of_inviter(&self, pass: &Pass) -> Option<&Denial> {
         let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
-        denials.any(|denial| denial.voids(pass))
+        denials.find(|denial| denial.voids(pass))
+    }
+
+    pub(super) fn has_denied_inviter(&self, pass: &Pass) -> bool {
+        self.denial_of_inviter(pass).is_some()
     }
 }
 
@@ -141,7 +143,7 @@ impl Trust {
             anchors: RwLock::new(Arc::new(Anchors::SelfSigned)),
             changes: watch::Sender::new(0),
             update: Notify::new(),
-            saving: Mutex::default(),
+            saved_invitations: Mutex::default(),
             knows_denials: AtomicBool::new(false),
             outlook: OnceLock::new(),
         };
@@ -268,9 +270,6 @@ impl Trust {
     pub(crate) fn check_pass(&self, node: &NodeId, pass: &Pass) -> Result<(), NotAdmitted> {
         let key = self.admission_key.as_ref().ok_or(NotAdmitted::Signature)?;
         let now = self.now();
-        if self.state.lock().has_denied_inviter(pass) {
-            return Err(NotAdmitted::Denied);
-        }
         let checked = pass.check(node, key, &self.mesh, now);
         if checked == Err(NotAdmitted::Expired) {
             pass.check(node, key, &self.mesh, WallMs(0))?;
@@ -286,8 +285,9 @@ impl Trust {
         {
             state.peer_passes.remove(&first);
         }
+        // A void pass is cached too, so that its holder is sent the denial of its inviter.
         state.peer_passes.insert(*node, pass.clone());
-        Ok(())
+        if state.has_denied_inviter(pass) { Err(NotAdmitted::Denied) } else { Ok(()) }
     }
 
     /// Whether this node should ask for a new pass now.
@@ -318,129 +318,6 @@ impl Trust {
         Ok(())
     }
 
-    /// Gives `node` a pass for the secret of an invitation. A counted use is on disk before this
-    /// returns.
-    pub async fn redeem(
-        self: &Arc<Self>,
-        node: NodeId,
-        secret: &[u8; 16],
-    ) -> Result<Membership, InvitationRefused> {
-        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        if self.state.lock().frozen.contains_key(&self.own) {
-            return Err(InvitationRefused::Ended);
-        }
-        let granted = self.state.lock().invitations.redeem(secret, node, self.now())?;
-        // An outdated member may have joined since the invitation was made.
-        if !granted.rights.is_all() && !self.ask_outlook().await?.knows_rights {
-            return Err(InvitationRefused::Outdated);
-        }
-        // If saving fails, the use stays reserved for the node, which can retry.
-        let what = "the use of an invitation cannot be stored";
-        if granted.counted && self.save_invitations().await.or_debug(what).is_none() {
-            return Err(InvitationRefused::Busy);
-        }
-        let given = self.admit(node, granted, None)?;
-        tracing::info!(target: "knhk_mesh", %node, "admitted a node");
-        Ok(given)
-    }
-
-    /// Gives `node` a pass for a standing invitation. If this node cannot sign such a pass, it
-    /// returns the addresses of other inviters.
-    pub async fn apply(
-        self: &Arc<Self>,
-        node: NodeId,
-        application: &Application,
-    ) -> Result<Result<Membership, Vec<SocketAddr>>, InvitationRefused> {
-        let StandingTerms { until, region, may_lead, ephemeral, rights, uses } =
-            application.voucher.terms.clone();
-        let is_signed = |key: NodeId| application.is_signed(&node, &key, &self.mesh);
-        if until <= self.now() || !self.admission_key.is_some_and(is_signed) {
-            return Err(InvitationRefused::Ended);
-        }
-        let outlook = self.ask_outlook().await?;
-        let invitation = application.voucher.id;
-        self.check_node(&invitation).map_err(|_| InvitationRefused::Revoked)?;
-        if application.voucher.admin.as_ref().is_some_and(|admin| self.excludes(admin)) {
-            return Err(InvitationRefused::Revoked);
-        }
-        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        if !rights.is_all() && !outlook.knows_rights {
-            return Err(InvitationRefused::Outdated);
-        }
-        let granted = Granted { region, may_lead, ephemeral, rights, ..Granted::default() };
-        let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
-        // Members of protocol version 1 would count an ephemeral one for the quorum.
-        if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
-            return Err(InvitationRefused::Busy);
-        }
-        if let Some(uses) = uses {
-            self.state.lock().invitations.count_standing(
-                (invitation, uses, until),
-                node,
-                self.now(),
-            )?;
-            let saved = self.save_invitations().await;
-            saved
-                .or_debug("the use of an invitation cannot be stored")
-                .ok_or(InvitationRefused::Busy)?;
-        }
-        // An audit log: if an invitation leaks, it shows whom to deny. The handshake rate limit
-        // bounds it.
-        tracing::info!(target: "knhk_mesh", %node, %invitation, "admitted a node");
-        Ok(Ok(given))
-    }
-
-    /// Gives `node` a new pass for the valid one that it showed.
-    pub(crate) fn renew(&self, node: NodeId, pass: &Pass) -> Result<Membership, InvitationRefused> {
-        let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
-        valid.map_err(|_| InvitationRefused::Excluded)?;
-        let Terms { region, inviter, .. } = pass.terms().clone();
-        let may_lead = pass.may_lead();
-        let ephemeral = pass.is_ephemeral();
-        let rights = pass.rights().clone();
-        self.admit(
-            node,
-            Granted { region, inviter, may_lead, ephemeral, rights, ..Granted::default() },
-            Some(pass),
-        )
-    }
-
-    /// Signs a pass, which may renew the pass `old`: with the operator's key if this node has it,
-    /// so that the pass does not depend on this node.
-    fn admit(
-        &self,
-        node: NodeId,
-        Granted { region, inviter, may_lead, ephemeral, admin, rights, .. }: Granted,
-        old: Option<&Pass>,
-    ) -> Result<Membership, InvitationRefused> {
-        let (Credentials::Membership(Membership { genesis, .. }), Some(own)) =
-            (&self.credentials, self.pass())
-        else {
-            return Err(InvitationRefused::Ended);
-        };
-        // A frozen node is cut off, and so would miss revocations and denials.
-        if self.state.lock().frozen.contains_key(&self.own) {
-            return Err(InvitationRefused::Ended);
-        }
-        let lasts = if ephemeral { Pass::LASTS_EPHEMERAL } else { Pass::LASTS }.as_millis() as u64;
-        let until = if inviter { NEVER } else { WallMs(self.now().0.saturating_add(lasts)) };
-        let terms = Terms { node, region, inviter, may_lead, until };
-        let (signer, own) = match &self.operator {
-            Some(operator) => (operator, None),
-            None => (&self.keypair, Some(own)),
-        };
-        let pass = match admin {
-            true => Pass::for_admin(&**signer, own, &self.mesh, node),
-            false => Pass::sign(&**signer, own, &self.mesh, terms, old),
-        };
-        let pass = if ephemeral { pass.into_ephemeral(&**signer, &self.mesh) } else { pass };
-        let pass = pass.with_rights(rights, &**signer, &self.mesh);
-        let given = Membership { genesis: genesis.clone(), pass };
-        // This node may not be an inviter, or not one for this region.
-        given.check(&node, self.now()).map_err(|_| InvitationRefused::Ended)?;
-        Ok(given)
-    }
-
     /// Adds a denial from the node's state.
     pub fn deny(&self, denial: Denial) {
         // Keep the link of a node that denies itself to leave: its goodbye is still in flight.
@@ -466,19 +343,30 @@ impl Trust {
         self.knows_denials.load(Ordering::Acquire)
     }
 
-    /// The encoded denial or freeze of the node with these certificates; empty if there is none.
+    /// The encoded denial or freeze of the node with these certificates, or the denial of its
+    /// inviter; empty if there is none.
     pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
         let denial = node.and_then(|node| self.state.lock().denials.get(&node).cloned());
         let denial = denial.filter(Denial::is_for_ever);
         let denial = denial.or_else(|| self.state.lock().frozen.get(&node?).cloned());
+        let denial = denial.or_else(|| {
+            let state = self.state.lock();
+            state
+                .denial_of_inviter(state.peer_passes.get(&node?)?)
+                .filter(|it| it.is_exclusion())
+                .cloned()
+        });
         denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
     }
 
-    /// Keeps `reason`, with which a peer closed a connection, if it is a valid denial of this node.
+    /// Keeps `reason`, with which a peer closed a connection, if it is a valid denial of this node
+    /// or of its inviter.
     pub(crate) fn receive_denial(&self, reason: &Bytes) {
+        let is_inviter =
+            |node| self.pass().is_some_and(|pass| pass.inviters().any(|it| it == node));
         if let Ok(Message::Denial(denial)) = Message::decode(reason)
-            && denial.node == self.own
+            && (denial.node == self.own || (denial.is_exclusion() && is_inviter(denial.node)))
             && !denial.admin().is_some_and(|admin| self.excludes(admin))
             && self.admission_key.is_some_and(|key| denial.check(&key, &self.mesh).is_ok())
         {
@@ -515,31 +403,6 @@ impl Trust {
     /// again.
     pub async fn updated(&self) {
         self.update.notified().await;
-    }
-
-    /// Handles a clock that was set back by `by_ms` from `since`: shortens the open invitations,
-    /// which would otherwise last that much longer than intended.
-    pub fn set_invitations_back(self: &Arc<Self>, since: WallMs, by_ms: u64) {
-        if self.state.lock().invitations.set_back(since, by_ms) {
-            let trust = Arc::clone(self);
-            // After a failure they are written with the next invitation.
-            tokio::spawn(boxed(async move { trust.save_invitations().await }));
-        }
-    }
-
-    /// Writes the open invitations to the disk.
-    pub async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
-        let Some(folder) = &self.folder else { return Ok(()) };
-        let path = folder.join(invitations::FILE);
-        let trust = Arc::clone(self);
-        let write = move || {
-            // Lock inside the blocking task, which keeps running if the caller is cancelled.
-            let _one_at_a_time = trust.saving.lock();
-            let bytes = trust.state.lock().invitations.to_file();
-            new_file::replace(&path, &bytes)
-                .map_err(|source| AdmissionError::Io { path: path.clone(), source })
-        };
-        tokio::task::spawn_blocking(write).await.unwrap_or(Err(AdmissionError::Stopped))
     }
 
     /// Reads this node's certificate, if an authority issues it. Blocks on the disk.

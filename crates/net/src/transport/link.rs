@@ -4,7 +4,7 @@ pub(crate) mod outbox;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -93,6 +93,8 @@ struct Inner {
     traffic: TrafficCounters,
     read_rate: ReadRate,
     ended: OnceLock<Down>,
+    /// See [`Link::refuse_relaying`].
+    refuses_relaying: AtomicBool,
     /// Milliseconds since 1970 at which the peer's admission ends.
     admitted_until: AtomicU64,
     /// Milliseconds since 1970 at which a new handshake is due.
@@ -107,6 +109,16 @@ struct Inner {
 pub struct Link(Arc<Inner>);
 
 impl Link {
+    /// From now on, forwards no packet from or to the peer.
+    #[doc(hidden)]
+    pub fn refuse_relaying(&self) {
+        self.0.refuses_relaying.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn refuses_relaying(&self) -> bool {
+        self.0.refuses_relaying.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn new(
         node: NodeId,
         addr: SocketAddr,
@@ -124,6 +136,7 @@ impl Link {
             traffic: TrafficCounters::default(),
             read_rate: ReadRate::default(),
             ended: OnceLock::new(),
+            refuses_relaying: AtomicBool::new(false),
             admitted_until: AtomicU64::new(NEVER.0),
             renew_at: AtomicU64::new(NEVER.0),
             connection: Box::new(connection),

@@ -11,7 +11,7 @@
 {{- $env = list $url (dict "name" "MESH_TOKEN_FILE" "value" "/run/knhk-mesh-token/token") }}
 {{- $mount = dict "name" (print "token-" $agent.name) "mountPath" "/run/knhk-mesh-token" "readOnly" true }}
 {{- end }}
-{{- $_ := set $agent "env" (concat $env ($agent.env | default list)) }}
+{{- $_ := set $agent "env" (concat $env ($agent.env | default list) | include "knhk-mesh.env" | fromYamlArray) }}
 {{- $mounts := prepend ($agent.volumeMounts | default list) $mount }}
 {{- if not (contains "\"mountPath\":\"/tmp\"" (toJson $mounts)) }}
 {{- $tmp := dict "name" "tmp" "mountPath" "/tmp" }}

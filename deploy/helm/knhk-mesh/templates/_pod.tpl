@@ -38,6 +38,27 @@ image: "{{ required "set image.repository to your build of deploy/Containerfile"
 imagePullPolicy: {{ $image.pullPolicy }}
 {{- end }}
 
+{{/* Takes a list of variables. Of those with one name it keeps the last, as Helm 4 demands. */}}
+{{- define "knhk-mesh.env" -}}
+{{- $names := dict }}
+{{- $kept := list }}
+{{- range reverse . }}
+{{- if not (hasKey $names .name) }}
+{{- $_ := set $names .name true }}
+{{- $kept = prepend $kept . }}
+{{- end }}
+{{- end }}
+{{- toYaml $kept }}
+{{- end }}
+
+{{- define "knhk-mesh.ownEnv" -}}
+- {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+- {name: KNHK_MESH_CONTROL_SOCKET, value: /run/knhk-mesh/control.sock}
+# Kubernetes copies this label from the machine if it has the feature PodTopologyLabelsAdmission.
+- name: KNHK_MESH_ZONE
+  valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+{{- end }}
+
 {{- define "knhk-mesh.node" -}}
 {{- $all := .root.Values }}
 {{- $own := get $all .kind }}
@@ -53,6 +74,9 @@ args:
   - --seeds={{ prepend $all.seeds $seed | join "," }}
   - --probes={{ ternary "[::]" "0.0.0.0" $all.ipv6 }}:9464
   - --log=json
+  {{- if $all.maintenance }}
+  - --idle
+  {{- end }}
   {{- if .hasTokens }}
   - --http-port={{ $all.agentPort | default 7700 }}
   {{- end }}
@@ -68,15 +92,8 @@ args:
   {{- else }}
   - --invitation-file=/etc/knhk-mesh/secret/invitation
   {{- end }}
-env:
-  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-  - {name: KNHK_MESH_CONTROL_SOCKET, value: /run/knhk-mesh/control.sock}
-  # Kubernetes copies this label from the machine if it has the feature PodTopologyLabelsAdmission.
-  - name: KNHK_MESH_ZONE
-    valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-  {{- with concat $all.extraEnv $own.extraEnv }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
+{{- $env := concat (include "knhk-mesh.ownEnv" . | fromYamlArray) $all.extraEnv $own.extraEnv }}
+env: {{- include "knhk-mesh.env" $env | nindent 2 }}
 {{- with concat $all.envFrom $own.envFrom }}
 envFrom: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -84,6 +101,7 @@ ports:
   - {name: mesh, containerPort: 9000, protocol: UDP}
   - {name: mesh-tcp, containerPort: 9000, protocol: TCP}
   - {name: metrics, containerPort: 9464, protocol: TCP}
+{{- if not $all.maintenance }}
 # A node may read a large disk, or wait for an inviter. Its agents start after that.
 startupProbe:
   httpGet: {path: /startupz, port: metrics}
@@ -100,6 +118,7 @@ readinessProbe:
   periodSeconds: 5
   timeoutSeconds: 5
   failureThreshold: 2
+{{- end }}
 resources: {{- toYaml $own.resources | nindent 2 }}
 securityContext: {{- toYaml $all.securityContext | nindent 2 }}
 volumeMounts:
@@ -123,8 +142,9 @@ volumeMounts:
 {{- $all := .root.Values }}
 {{- $own := get $all .kind }}
 {{- $name := .root.Release.Name }}
+{{- $agents := ternary list $own.agents (not (empty $all.maintenance)) }}
 {{- $limited := list }}
-{{- range $own.agents }}
+{{- range $agents }}
 {{- if hasKey . "token" }}
 {{- $limited = append $limited . }}
 {{- end }}
@@ -132,14 +152,10 @@ volumeMounts:
 {{- $isLasting := eq .kind "lasting" -}}
 metadata:
   labels: {{- include "knhk-mesh.selector" . | nindent 4 }}
-  annotations:
-    checksum/config: {{ include "knhk-mesh.config" . | sha256sum | quote }}
-    kubectl.kubernetes.io/default-container: node
-    prometheus.io/scrape: "true"
-    prometheus.io/port: "9464"
-    {{- with $own.podAnnotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9464" }}
+  {{- $_ := set $annotations "kubectl.kubernetes.io/default-container" "node" }}
+  {{- $_ := set $annotations "checksum/config" (include "knhk-mesh.config" . | sha256sum) }}
+  annotations: {{- mergeOverwrite $annotations ($own.podAnnotations | default dict) | toYaml | nindent 4 }}
 spec:
   serviceAccountName: {{ $name }}{{ ternary "" "-ephemeral" $isLasting }}
   automountServiceAccountToken: false
@@ -161,7 +177,7 @@ spec:
       whenUnsatisfiable: ScheduleAnyway
       labelSelector:
         matchLabels: {{- include "knhk-mesh.selector" . | nindent 10 }}
-  {{- if $own.agents }}
+  {{- if $agents }}
   initContainers:
     - restartPolicy: Always
       {{- include "knhk-mesh.node" (dict "root" .root "kind" .kind "hasTokens" $limited) | nindent 6 }}
@@ -169,7 +185,7 @@ spec:
     - {{- include "knhk-mesh.token" (dict "root" $.root "kind" $.kind "agent" .) | nindent 6 }}
     {{- end }}
   containers:
-    {{- range $own.agents }}
+    {{- range $agents }}
     - {{- include "knhk-mesh.agent" (dict "root" $.root "agent" .) | nindent 6 }}
     {{- end }}
   {{- else }}

@@ -1,20 +1,18 @@
 //! How a node becomes a member, and the files from which it reads the secrets for that.
 
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use knhk_mesh::MeshBuilder;
 use knhk_mesh::admission::{Invitation, NodeSecret, StandingInvitation};
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::identity::MeshId;
+use knhk_mesh::storage::text_file;
 
 use super::Run;
 use crate::control::former_member;
 use crate::failure::{Failure, Local, exit};
 use crate::node::up::invitation::{self, Given};
-
-/// More than the file of any secret has.
-const MAX_BYTES: u64 = 65_536;
 
 /// How a node becomes a member if its data folder holds no membership.
 #[derive(Clone, Debug)]
@@ -99,9 +97,8 @@ impl Entry {
 /// Reads the file of a secret. Its mode is not checked, because Kubernetes and systemd give such
 /// files to a group.
 pub(crate) fn read(file: &Path, help: &str) -> Result<String, Failure> {
-    let mut bytes = Vec::new();
-    match std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes)) {
-        Ok(_) => Ok(String::from_utf8_lossy(&bytes).into()),
+    match text_file::read_bytes(file, text_file::MAX_BYTES) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into()),
         Err(why) if why.kind() == ErrorKind::IsADirectory => {
             let why = "it is a folder, as in a pod whose Secret has no key of this name";
             Err(unusable(file, &why, help))

@@ -8,6 +8,7 @@
 
 mod changes;
 pub(crate) mod entry;
+mod joined;
 mod notify;
 mod options;
 mod problems;
@@ -79,6 +80,9 @@ pub(crate) struct Run {
     /// Warn if the node listens only on loopback; for the image's command
     #[arg(long, hide = true)]
     pub(crate) in_container: bool,
+    /// Start no node, and wait for a signal; for the chart's `maintenance`
+    #[arg(long, hide = true)]
+    pub(crate) idle: bool,
     #[command(flatten)]
     pub(crate) telemetry: TelemetryFlags,
     #[command(flatten)]
@@ -89,7 +93,10 @@ pub(crate) struct Run {
 pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
     let log = Log::new(run.log, json);
     let json = log.as_ref().map_or(json, |log| log.is_json());
-    let result = log.and_then(|_| {
+    let result = log.and_then(|log| {
+        if run.idle {
+            return block_on_node_runtime(idle(log));
+        }
         let line = invitation::from_environment()?;
         let mut run = run.clone();
         node_yaml::refuse_if_damaged(run.config.as_deref())?;
@@ -103,6 +110,13 @@ pub(crate) fn run(run: &Run, json: bool) -> ExitCode {
         })
     });
     result.unwrap_or_else(|failure| output::failed(&failure, json))
+}
+
+/// Keeps a container running that has no other program, so that commands can use its volume.
+async fn idle(log: Log) -> Result<ExitCode, Failure> {
+    let mut signals = StopSignals::listen()?;
+    log.warn("no node runs, because of --idle", &[]);
+    Ok(next_signal(&mut signals).await.exit_code())
 }
 
 /// How the node is admitted. If it needs a data folder for that and has none, `run` gets one.
@@ -425,10 +439,14 @@ impl<'a> Service<'a> {
             return self.log.warn("nothing was handed over, because this node was removed", &[]);
         }
         // A refusal may end, so it does not prove a removal.
-        let why = match problems.iter().any(|it| matches!(it, Problem::Refused(_))) {
-            true => format!("{why}. A member refuses it; {}", problems::IF_REFUSED),
-            false => why.into(),
-        };
+        let cause = problems.iter().find_map(|it| match it {
+            Problem::Refused(_) => Some(format!("A member refuses it; {}", problems::IF_REFUSED)),
+            Problem::InviterDenied => {
+                Some("Its inviter was denied; join with a new invitation".into())
+            }
+            _ => None,
+        });
+        let why = cause.map_or_else(|| why.into(), |cause| format!("{why}. {cause}"));
         self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
         former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why))
             .await;

@@ -8,8 +8,8 @@ use knhk_mesh::Problem;
 use crate::node::log::{Log, text};
 
 /// A refusal does not always carry the denial that causes it.
-pub(super) const IF_REFUSED: &str = "if `knhk-mesh denied` on a member lists this node or its \
-    inviter, it was removed: join with a new data folder and a new invitation";
+pub(super) const IF_REFUSED: &str = "if `knhk-mesh denied` on a member lists this node, it was \
+    removed: join with a new data folder and a new invitation";
 
 /// The name of a problem and its subject.
 type Key = (&'static str, String);

@@ -10,6 +10,7 @@ use knhk_mesh::transport::BindError;
 use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 
 use super::Entry;
+use super::joined::confirm;
 use crate::control::former_member::{archive_former_node, mark};
 use crate::failure::{Code, Failure, Local, exit};
 use crate::node::log::{Log, text};
@@ -94,12 +95,18 @@ pub(super) fn until_joined<'a>(
     log: Option<Log>,
 ) -> Result<impl Future<Output = Result<Mesh, Failure>> + 'a, Failure> {
     let mut candidates = addresses(config, entry, any_port)?;
+    let is_join = log.is_none() && entry.invited_to().is_some();
     let log = log.filter(|_| matches!(entry, Entry::Standing(_)));
     Ok(async move {
         loop {
             match (join(config, entry, candidates).await, log) {
                 (Err(why), Some(log)) if why.is(Code::Unreachable) => {
                     log.warn("waiting for an inviter", &[("why", text(&why))]);
+                }
+                (Ok(mesh), _) if is_join => {
+                    if confirm(&mesh, config.node.data_dir.as_deref()).await? {
+                        return Ok(mesh);
+                    }
                 }
                 (joined, _) => return joined,
             }
@@ -118,7 +125,7 @@ async fn join(
     let mut last = None;
     let folder = config.node.data_dir.as_deref();
     let archive_if_left =
-        || Ok::<_, Failure>(entry.invited_to().is_some() && archive_former_node(folder)?);
+        || entry.invited_to().map_or(Ok(false), |to| archive_former_node(folder, to));
     archive_if_left()?;
     for bind in addresses {
         let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));

@@ -100,6 +100,8 @@ impl Greeter {
             Err(InviteError::Frozen) => None,
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
+            // It keeps running, because the denial may be revoked.
+            Err(InviteError::Denied) if mesh.is_denied_by_admin().await == Ok(true) => None,
             Err(error @ InviteError::Denied) => {
                 let folder = self.folder.display();
                 let help = format!(

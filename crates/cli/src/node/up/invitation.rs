@@ -6,14 +6,13 @@ use std::io::{BufRead, IsTerminal, Read, Write};
 use knhk_mesh::Host;
 use knhk_mesh::admission::{InvitationLine, StandingInvitation};
 use knhk_mesh::config::is_name;
+use knhk_mesh::storage::text_file;
 
 use crate::failure::{Failure, Local, exit};
 use crate::node::log::Log;
 
 /// The variable with an invitation.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
-/// The maximum input, which may be a whole email that contains the invitation.
-const MAX_BYTES: u64 = 65_536;
 
 /// An invitation of either kind.
 pub(crate) enum Given {
@@ -71,11 +70,12 @@ pub(crate) fn from_environment() -> Result<Option<Given>, Failure> {
 
 fn from_input() -> Result<String, Failure> {
     let is_terminal = std::io::stdin().is_terminal();
-    let mut input = std::io::stdin().lock().take(MAX_BYTES);
+    let mut input = std::io::stdin().lock().take(text_file::MAX_BYTES + 1);
     let mut bytes = Vec::new();
-    let failed = |error| Failure::new(Local::Input, &error, "give the invitation as an argument");
+    let help = "give the invitation as an argument";
+    let failed = |error| Failure::new(Local::Input, &format!("standard input: {error}"), help);
     if !is_terminal {
-        input.read_to_end(&mut bytes).map_err(failed)?;
+        let bytes = text_file::read_from(input, text_file::MAX_BYTES).map_err(failed)?;
         return Ok(String::from_utf8_lossy(&bytes).into());
     }
     let _ = write!(std::io::stderr(), "Paste the invitation and press Enter: ");

@@ -50,6 +50,11 @@ pub(super) async fn running_node(
         progress.suspend(|| eprint(&format!("The running node keeps its rights: {rights}\n")));
     }
     let before = whole.status;
+    let is_out = |code: &str| ["refused", "removed", "retired", "frozen"].contains(&code);
+    if before.problems.iter().any(|problem| is_out(&problem.code)) {
+        let help = "run `knhk-mesh down`, and then this command again";
+        return Err(Failure::new(Code::Conflict, &"the mesh refuses the running node", help));
+    }
     if before.node == invitation.inviter.to_string() || here(&before) == before.others.len() {
         return Ok(false);
     }

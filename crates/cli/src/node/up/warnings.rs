@@ -8,8 +8,6 @@ use tokio::time::{Instant, sleep};
 
 /// How long `up` waits for the first handshake with a member. The node works meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long `join` waits for it on a machine that was a member before.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The warnings for the greeting. Problems that arise later go to the log.
@@ -20,7 +18,8 @@ pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
                        invitation, run `knhk-mesh leave`, and join again";
         warnings.push(warning.into());
     }
-    let is_alone = joins_again && stays_alone(mesh).await;
+    let is_alone = joins_again
+        && mesh.status().await.is_ok_and(|status| status.links == 0 && status.members > 1);
     let causes = clock_and_pass(mesh).await;
     if is_alone && causes.is_empty() {
         let warning = "no member has answered yet, also not at the addresses of the invitation. \
@@ -29,8 +28,10 @@ pub(super) async fn at_start(mesh: &Mesh, joins_again: bool) -> Vec<String> {
         warnings.push(warning.into());
     }
     let problems = mesh.recent_health().await.map(|health| health.problems).unwrap_or_default();
-    let behind = problems.iter().filter(|problem| matches!(problem, Problem::Behind { .. }));
-    warnings.extend(behind.map(ToString::to_string));
+    let is_told = |problem: &&Problem| {
+        matches!(problem, Problem::Behind { .. } | Problem::Removed | Problem::InviterDenied)
+    };
+    warnings.extend(problems.iter().filter(is_told).map(ToString::to_string));
     [warnings, causes].concat()
 }
 
@@ -72,17 +73,6 @@ fn unknown_names(mesh: &Mesh) -> Vec<String> {
         )
     };
     mesh.unknown_names().into_iter().map(warning).collect()
-}
-
-async fn stays_alone(mesh: &Mesh) -> bool {
-    let deadline = Instant::now() + REJOIN_TIMEOUT;
-    while mesh.status().await.is_ok_and(|status| status.links == 0 && status.members > 1) {
-        if Instant::now() >= deadline {
-            return true;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    false
 }
 
 async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {

@@ -310,6 +310,13 @@ impl Store {
         out
     }
 
+    /// Encodes one record. Unlike [`Store::export`], this never includes others of its frame.
+    pub(crate) fn export_alone(&self, author: &NodeId, slot: Slot) -> Option<Bytes> {
+        let ix = self.entry_at(author, slot)?;
+        let entry = self.entries.get(ix as usize)?;
+        Some(self.proof(entry.frame, &[(ix, entry)]))
+    }
+
     fn export_conviction(&self, marker: &Entry, out: &mut Exported) {
         for [a, b] in self.authors[marker.author as usize].proofs_at(self.position(marker)) {
             out.push(write_head(a, Some(b)));

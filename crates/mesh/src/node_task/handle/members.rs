@@ -135,10 +135,16 @@ impl NodeHandle {
     pub(crate) async fn announce_agents(
         &self,
         index: Option<Vec<u8>>,
+        names: impl FnOnce(&Node) -> Option<Vec<u8>> + Send + 'static,
         summary: Option<Summary>,
     ) -> Option<(Option<bool>, usize)> {
         self.run(move |task| {
-            let is_new = index.map_or(Some(false), |new| task.node.announce_agents(task.now, &new));
+            let mut is_new =
+                index.map_or(Some(false), |new| task.node.announce_agents(task.now, &new));
+            if let Some(names) = is_new.and_then(|_| names(task.node)) {
+                task.node.announce_agent_names(task.now, &names);
+                is_new = Some(true);
+            }
             if let Some(summary) = summary {
                 task.node.handle(task.now, Input::Numbers(summary), task.effects);
             }

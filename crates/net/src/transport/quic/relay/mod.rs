@@ -173,6 +173,9 @@ impl Relays {
     }
 
     fn receive(self: &Arc<Self>, hop: &Hop, account: &mut Account, datagram: Datagram<'_>) {
+        if !hop.may_relay() {
+            return;
+        }
         match datagram {
             Datagram::Forward(to, packet) => self.forward(hop, account, to, packet),
             Datagram::Deliver(from, packet) => self.deliver(hop, from, packet, false),
@@ -190,6 +193,10 @@ impl Relays {
 }
 
 impl Hop {
+    fn may_relay(&self) -> bool {
+        !self.link.as_ref().is_some_and(Link::refuses_relaying)
+    }
+
     fn is_dialled(&self) -> bool {
         self.link.as_ref().is_some_and(Link::dialled)
     }

@@ -119,7 +119,7 @@ impl Relays {
             return;
         }
         let kind = if from.link.is_some() { Datagram::Deliver } else { Datagram::OfGuest };
-        if next.is_some_and(|next| next.send(kind(from.node, packet))) {
+        if next.is_some_and(|next| next.may_relay() && next.send(kind(from.node, packet))) {
             self.counters.packets.fetch_add(1, Ordering::Relaxed);
             self.counters.bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
         } else {

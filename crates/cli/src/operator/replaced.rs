@@ -1,0 +1,83 @@
+//! `restore --replace`: moves the files of a stopped node aside, and back if the restore fails.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use knhk_mesh::key_file::KEY_FILE;
+
+use super::key;
+use crate::control::former_member::{AGENT_TOKENS_FILE, IDENTITY_FILES};
+use crate::control::socket;
+use crate::failure::{Code, Failure, Local};
+
+/// The files that were moved aside. Dropping it moves them back.
+pub(super) struct Replaced {
+    folder: PathBuf,
+    aside: PathBuf,
+    names: Vec<String>,
+}
+
+impl Replaced {
+    /// Moves the node in `folder` aside, except the file `backup`.  Its key stays, so that
+    /// the backup of another node is refused. Stored files stay too: their contents name them.
+    pub(super) fn begin(folder: &Path, backup: &Path) -> Result<Self, Failure> {
+        if is_in_use(folder) {
+            let message = format!("the node of {} is running", folder.display());
+            return Err(Failure::new(
+                Code::Conflict,
+                &message,
+                "stop it first; nothing was changed",
+            ));
+        }
+        let aside = folder.join(format!("replaced-{}", key::now().0));
+        let mut replaced = Replaced { folder: folder.into(), aside, names: Vec::new() };
+        let stays = [KEY_FILE, "membership", AGENT_TOKENS_FILE];
+        let starts = IDENTITY_FILES.into_iter().filter(|start| !stays.contains(start));
+        let starts: Vec<_> = starts.chain(["topics.", "restored"]).collect();
+        replaced.move_aside(&starts, backup).map_err(|why| {
+            let message = format!("cannot move the files in {} aside: {why}", folder.display());
+            Failure::new(Local::DataDir, &message, "restore into another folder: --data-dir DIR")
+        })?;
+        Ok(replaced)
+    }
+
+    fn move_aside(&mut self, starts: &[&str], backup: &Path) -> io::Result<()> {
+        let entries = match fs::read_dir(&self.folder) {
+            Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        for entry in entries {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_backup = entry.path().canonicalize().ok() == backup.canonicalize().ok();
+            if !is_backup && starts.iter().any(|start| name.starts_with(start)) {
+                fs::create_dir_all(&self.aside)?;
+                fs::rename(entry.path(), self.aside.join(&name))?;
+                self.names.push(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the files where they are now. Returns that folder, if there are any.
+    pub(super) fn keep(mut self) -> Option<PathBuf> {
+        (!std::mem::take(&mut self.names).is_empty()).then(|| self.aside.clone())
+    }
+}
+
+impl Drop for Replaced {
+    fn drop(&mut self) {
+        // What cannot be moved back stays in the folder aside.
+        for name in &self.names {
+            let _ = fs::rename(self.aside.join(name), self.folder.join(name));
+        }
+        let _ = fs::remove_dir(&self.aside);
+    }
+}
+
+/// A node locks its database, and may have its socket elsewhere.
+fn is_in_use(folder: &Path) -> bool {
+    let is_locked =
+        |file: fs::File| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
+    !socket::is_free(&socket::in_folder(folder))
+        || fs::File::open(folder.join("state.redb")).is_ok_and(is_locked)
+}
