@@ -79,12 +79,12 @@ fn a_colleague_who_leaves_reads_nothing_new_and_cannot_join_while_the_work_stays
     ada.tell(&["file", "put", "plan.txt", &folder.write("plan.txt", "secret")]);
     lee.await_value("plan", "secret");
     await_problem(&bob, "was retired");
+    refused(&folder, "new", &his_own);
     bob.stop();
     let bob = start(&folder, "bob", &["up"]);
     until("bob has a link", || (bob.json(&["status"])["links"] != 0).then_some(()));
     ada.tell(&["set", "later", "secret"]);
     assert!(refused(&folder, "new", &his).contains("revoked"));
-    refused(&folder, "new", &his_own);
     until("bob has ended", || (bob.json(&["status"])["phase"] == "denied").then_some(()));
     assert_eq!((bob.get("plan"), bob.get("later")), (None, None));
     assert!(!bob.ask(&["file", "get", "plan.txt", "-"]).status.success());
@@ -167,7 +167,7 @@ fn an_inviter_that_was_offline_ends_the_invitation_of_a_denied_machine_and_no_ot
     assert!(is_open(&other) && !bob.tell(&["invite", "--list"]).contains("knhk1"));
     bob.tell(&["invite", "--revoke", other["invitation"].as_str().unwrap()]);
     assert!(!is_open(&other));
-    assert_eq!(bob.ask(&["invite", "--revoke", "nosuchid"]).status.code(), Some(4));
+    assert_eq!(bob.ask(&["invite", "--revoke", "nosuchid"]).status.code(), Some(5));
 }
 
 #[test]

@@ -34,7 +34,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print an invitation, with which other machines join; or list and revoke invitations
+    /// Print an invitation for other machines, or list and revoke them
     ///
     /// They run `knhk-mesh join INVITATION`.
     ///

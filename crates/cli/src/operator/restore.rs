@@ -27,7 +27,7 @@ use crate::s3::{self, S3Flags};
 /// Options of `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup file, /dev/stdin, s3://BUCKET/PREFIX for the newest backup under it, or one object
+    /// The backup file, /dev/stdin, s3://BUCKET/PREFIX for its newest backup, or one object
     file: PathBuf,
     /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else from the configuration]
     #[arg(long, value_name = "DIR")]

@@ -408,7 +408,7 @@ const ROWS: &[Row] = &[
     row(
         "invite",
         "invite --data-dir DIR/up-1",
-        "invitation until_ms addresses advice",
+        "invitation until_ms addresses advice id",
         "invite --data-dir A",
         1,
         "open_mesh",

@@ -91,8 +91,8 @@ impl Node {
         self.hierarchy.report_soon(&node, now.mono);
         self.links.add(link);
         if let Some(denial) = self.revocable_denial() {
-            // A peer that has not heard of it must not serve this node. One that knows of a revocation
-            // ignores it.
+            // A peer that has not heard of it must not serve this node. One that knows of a
+// revocation ignores it.
             sink.send(&[peer], Lane::Control, &Message::Denial(denial.clone()));
         }
         self.assign_role(now, peer, sink);

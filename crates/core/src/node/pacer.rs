@@ -53,6 +53,8 @@ pub(super) struct RateLimit {
     pub(super) per_second: u32,
     /// Whether requests, answers and direct messages cost less (ADR 0101).
     pub(super) has_discounts: bool,
+/// Whether the peer was retired, and so gets no content at any rate.
+pub(super) is_retired: bool,
 }
 
 /// The queues of a link.
@@ -172,8 +174,7 @@ pub(super) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
-    /// The linked peers that were retired.
-    retired: Vec<PeerIx>,
+    
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
@@ -187,9 +188,9 @@ pub(super) struct Pacer {
 impl Pacer {
     pub(super) fn new(settings: &Settings) -> Self {
         Pacer {
-            usual: RateLimit { per_second: settings.rate_limit_per_peer, has_discounts: true },
+            usual: RateLimit { per_second: settings.rate_limit_per_peer, has_discounts: true, is_retired: false },
             limits: BTreeMap::new(),
-            retired: Vec::new(),
+            
             topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
@@ -219,18 +220,16 @@ impl Pacer {
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
         self.backlogs.remove(&peer);
-        self.retired.retain(|other| *other != peer);
+        
     }
 
     /// From now on, drops all that a retired `peer` must not get.
     pub(super) fn set_retired(&mut self, peer: PeerIx) {
-        if !self.retired.contains(&peer) {
-            self.retired.push(peer);
-        }
+        self.limits.entry(peer).or_insert(self.usual).is_retired = true;
     }
 
     fn cost(&self, peer: PeerIx, message: &Message) -> Duration {
-        let RateLimit { per_second, has_discounts } =
+        let RateLimit { per_second, has_discounts, .. } =
             *self.limits.get(&peer).unwrap_or(&self.usual);
         let cost = match message {
             Message::Call(call) => {
@@ -266,7 +265,7 @@ impl Pacer {
 
     /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
     pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
-        if self.retired.contains(&peer) && !is_for_retired(message) {
+        if self.limits.get(&peer).is_some_and(|limit| limit.is_retired) && !is_for_retired(message) {
             return false;
         }
         let cost = self.cost(peer, message);

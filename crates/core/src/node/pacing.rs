@@ -48,7 +48,7 @@ impl Node {
     fn rate_limit_of(&self, peer: PeerIx) -> Option<RateLimit> {
         let announced = self.announced_by(&self.registry.get(peer)?.id)?;
         let per_second = announced.rate_limit().unwrap_or(self.settings.rate_limit_per_peer);
-        Some(RateLimit { per_second, has_discounts: announced.protocol >= 3 })
+        Some(RateLimit { per_second, has_discounts: announced.protocol >= 3, is_retired: false })
     }
 
     /// Sends the frames that wait for tokens, because the node stops.

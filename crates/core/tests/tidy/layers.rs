@@ -68,7 +68,7 @@ const MESH: Crate = Crate {
         &["transport", "storage"],
         &["node_task"],
         &["members", "discovery"],
-        &["agents", "blobs", "leaders", "life", "multiplexer", "survey"],
+        &["agents", "blobs", "invitations", "leaders", "life", "multiplexer", "survey"],
         &["monitor", "task_storage"],
         &["dispatch"],
         &["start"],

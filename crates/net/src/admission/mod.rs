@@ -203,7 +203,7 @@ impl AdmissionError {
 #[non_exhaustive]
 pub enum InvitationRefused {
     /// It has expired, or the node that made it does not know it.
-    #[error("the invitation has expired or was revoked: ask for a new one")]
+    #[error("the invitation has ended or was revoked: ask for a new one")]
     Ended,
     /// As many nodes have used it as it allows.
     #[error("the invitation was used by as many nodes as it allows: ask for a new one")]

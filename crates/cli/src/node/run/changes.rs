@@ -141,8 +141,8 @@ impl Service<'_> {
             }
             Phase::Denied if self.is_retired == Some(true) => {}
             Phase::Denied => {
-                let help = "to come back, join with a new data folder and a new invitation. An admin's \
-                            denial also ends if the operator's key denies that admin";
+                let help = "to come back, join with a new data folder and a new invitation. An \
+                            admin's denial also ends if the operator's key denies that admin";
                 self.log.warn("the operator denied this node", &[("help", help.into())]);
             }
             Phase::Ready | Phase::Starting if before == Phase::Denied => {
