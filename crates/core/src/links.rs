@@ -23,15 +23,20 @@ pub struct Link {
     role: Role,
     /// Whether this node dialled the link or decided to keep it.
     chosen: bool,
-    /// Whether the reputation of the peer is below the threshold. Only some rounds go to such
-    /// peers.
-    distrusted: bool,
-    /// Whether the peer was retired. It may hand over its own records, and is sent none.
-    retired: bool,
+    standing: Standing,
     /// Whether the peer said that it has records of this node's region.
     has_region_records: bool,
     /// The state of each scope that the link carries, indexed by [`Scope`].
     scopes: [Option<LinkScope>; 2],
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Standing {
+    Trusted,
+    /// The reputation of the peer is below the threshold. Only some rounds go to such peers.
+    Distrusted,
+    /// The peer may hand over its own records, and is sent none.
+    Retired,
 }
 
 /// What a link is for, which depends on the leaders of the regions at its ends.
@@ -96,8 +101,7 @@ impl Link {
             used_until: Time::ZERO,
             role: Role::Ordinary,
             chosen,
-            distrusted: false,
-            retired: false,
+            standing: Standing::Trusted,
             has_region_records: false,
             scopes,
         }
@@ -130,23 +134,25 @@ impl Link {
     /// Whether the peer's reputation is below the threshold.
     #[must_use]
     pub const fn distrusted(&self) -> bool {
-        self.distrusted
+        matches!(self.standing, Standing::Distrusted)
     }
 
     /// Sets whether the reputation of the peer is below the threshold.
     pub const fn set_distrusted(&mut self, yes: bool) {
-        self.distrusted = yes;
+        if !self.is_retired() {
+            self.standing = if yes { Standing::Distrusted } else { Standing::Trusted };
+        }
     }
 
     /// Whether the peer was retired.
     #[must_use]
     pub const fn is_retired(&self) -> bool {
-        self.retired
+        matches!(self.standing, Standing::Retired)
     }
 
     /// Marks the link as one with a retired peer.
     pub(crate) const fn set_retired(&mut self) {
-        self.retired = true;
+        self.standing = Standing::Retired;
     }
 
     /// The link has come up, or has carried a request, an answer or a direct message.

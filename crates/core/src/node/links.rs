@@ -92,7 +92,7 @@ impl Node {
         self.links.add(link);
         if let Some(denial) = self.revocable_denial() {
             // A peer that has not heard of it must not serve this node. One that knows of a
-// revocation ignores it.
+            // revocation ignores it.
             sink.send(&[peer], Lane::Control, &Message::Denial(denial.clone()));
         }
         self.assign_role(now, peer, sink);

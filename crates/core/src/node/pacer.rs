@@ -53,8 +53,8 @@ pub(super) struct RateLimit {
     pub(super) per_second: u32,
     /// Whether requests, answers and direct messages cost less (ADR 0101).
     pub(super) has_discounts: bool,
-/// Whether the peer was retired, and so gets no content at any rate.
-pub(super) is_retired: bool,
+    /// Whether the peer was retired, and so gets no content at any rate.
+    pub(super) is_retired: bool,
 }
 
 /// The queues of a link.
@@ -174,7 +174,7 @@ pub(super) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
-    
+
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
@@ -188,9 +188,13 @@ pub(super) struct Pacer {
 impl Pacer {
     pub(super) fn new(settings: &Settings) -> Self {
         Pacer {
-            usual: RateLimit { per_second: settings.rate_limit_per_peer, has_discounts: true, is_retired: false },
+            usual: RateLimit {
+                per_second: settings.rate_limit_per_peer,
+                has_discounts: true,
+                is_retired: false,
+            },
             limits: BTreeMap::new(),
-            
+
             topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
@@ -220,7 +224,6 @@ impl Pacer {
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
         self.backlogs.remove(&peer);
-        
     }
 
     /// From now on, drops all that a retired `peer` must not get.
@@ -265,7 +268,8 @@ impl Pacer {
 
     /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
     pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
-        if self.limits.get(&peer).is_some_and(|limit| limit.is_retired) && !is_for_retired(message) {
+        if self.limits.get(&peer).is_some_and(|limit| limit.is_retired) && !is_for_retired(message)
+        {
             return false;
         }
         let cost = self.cost(peer, message);

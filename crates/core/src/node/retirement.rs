@@ -52,7 +52,7 @@ pub(super) struct Retirements {
     /// When this node, which was retired, ends its links.
     ends: Option<Time>,
     /// The peer to which this node, which was retired, sends its records, and their next page.
-    handover: Option<(PeerIx, Option<Page>)>,
+    handover: Option<Box<(PeerIx, Option<Page>)>>,
 }
 
 struct List {
@@ -261,7 +261,8 @@ impl Node {
             |link: &&Link| self.registry.get(link.peer).is_some_and(|it| it.is_member());
         let is_near = |link: &Link| link.in_scope(Scope::Region).is_some();
         let first = || self.links.iter().filter(is_member).max_by_key(|link| is_near(link));
-        let running = self.retirements.handover.filter(|(peer, _)| self.has_link(*peer));
+        let running =
+            self.retirements.handover.as_deref().copied().filter(|(peer, _)| self.has_link(*peer));
         let next = running.or_else(|| Some((first()?.peer, Some(FIRST_PAGE))));
         let Some((peer, Some((scope, slot)))) = next else { return false };
         if sink.is_congested(peer) {
@@ -274,7 +275,8 @@ impl Node {
         }
         let has_region = scope == Scope::Mesh && self.links.get(peer).is_some_and(is_near);
         let region = has_region.then_some((Scope::Region, Slot(0)));
-        self.retirements.handover = Some((peer, rest.map(|slot| (scope, slot)).or(region)));
+        self.retirements.handover =
+            Some(Box::new((peer, rest.map(|slot| (scope, slot)).or(region))));
         true
     }
 
