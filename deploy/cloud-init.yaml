@@ -12,11 +12,11 @@ write_files:
       topology: single_region_mesh
       agent_count: 100-1000
       bootstrap:
-        # This name has the addresses of all lasting nodes.
+        # This name has the addresses of all permanent nodes.
         seeds: ["mesh.internal.example.org:9000"]
       invitation_file: /etc/knhk-mesh/invitation
       # Point the health check of the group at /livez. With /readyz, it would replace every machine
-      # while the lasting nodes have no majority.
+      # while the permanent nodes have no majority.
       probes: 0.0.0.0:9465
   - path: /etc/systemd/system/knhk-mesh.service.d/fleet.conf
     content: |

@@ -182,7 +182,7 @@ def test_all_that_others_write_is_text(ada, bob, page, axe):
     check_looks(page, axe, "branch")
 
     go(page, "/agents")
-    expect(page.locator("#agents td[data-title='Unread mail']")).to_have_text("1")
+    expect(page.locator("#agents td[data-title='Unread messages']")).to_have_text("1")
     shows(page, "#agents .cut_off", "cannot be woken")
     go(page, "/queues/q/live")
     for offset, data, shown in (0, MARKUP, MARKUP), (len(MARKUP), escapes, "red ␛]8;;x␇ <U+202e>"):

@@ -250,7 +250,7 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     let found = ask("agents --state idle --region region-2 --limit 3");
     assert_eq!((&found["total"], &found["asked"]), (&object!(25), &object!(1)));
     assert_eq!(found["agents"][0]["address"], "agent-100@node-019");
-    assert!(!tells(&folder, "status --node 20").contains("asleep"), "most have no link with it");
+    assert!(!tells(&folder, "status --node 20").contains("offline"), "most have no link with it");
     await_sum(3, 600.0, object!([]));
     ask("report received 8 --as agent-100 --node 19");
     await_sum(2, 307.0, object!([]));

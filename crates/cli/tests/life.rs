@@ -53,7 +53,7 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     assert_eq!(ada.ask(&["retire", "bob"]).status.code(), Some(6), "it is here");
     old.stop();
     until("one line names who is absent", || {
-        ada.tell(&["status"]).lines().any(|line| line.starts_with("asleep: bob")).then_some(())
+        ada.tell(&["status"]).lines().any(|line| line.starts_with("offline: bob")).then_some(())
     });
     let (bob, greeting) = joined(&folder, "new", "bob", &ada);
     let label = greeting["absent_namesakes"][0].as_str().unwrap();

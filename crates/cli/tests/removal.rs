@@ -112,6 +112,8 @@ fn a_retired_inviter_that_has_not_heard_of_it_admits_nobody_to_the_mesh() {
     let eve = Node::start(&folder.path("eve"), &secret);
     await_problem(&eve, "refused it");
     assert_eq!(ada.json(&["status"])["members"], 1);
+    eve.stop();
+    start(&folder, "eve", &["join", &invitation(&ada, &[])]).await_value("plan", "secret");
 }
 
 #[test]
@@ -225,15 +227,30 @@ fn those_whom_a_stolen_admin_denied_or_invited_come_back_with_their_data() {
 }
 
 #[test]
-fn join_makes_a_machine_that_has_not_heard_of_its_retirement_a_new_member() {
+fn join_hands_over_the_last_work_of_a_retired_machine_and_makes_it_a_new_member() {
     let folder = Folder::new();
     let ada = start(&folder, "ada", &["up", "--always-on"]);
     let bob = start(&folder, "bob", &["join", &invitation(&ada, &[])]);
     let id = bob.json(&["status"])["node"].clone();
     await_here(&ada, 1);
+    let address = ada.address.clone();
+    ada.stop();
+    bob.tell(&["set", "last", "word"]);
+    bob.tell(&["file", "put", "report", &folder.write("report", "of bob")]);
+    bob.tell(&["send", "ada", "goodbye"]);
+    let own_address = bob.address.clone();
     bob.stop();
+    let ada = Node::member(&folder.path("ada"), &["up", "--bind", &address], &mut command()).0;
     ada.tell(&["retire", "bob"]);
-    let bob = start(&folder, "bob", &["join", &invitation(&ada, &[])]);
+    let revoked = invitation(&ada, &[]);
+    ada.tell(&["invite", "--revoke", "all"]);
+    refused(&folder, "bob", &revoked);
+    assert!(folder.path("bob/membership").exists(), "or `up` would found another mesh");
+    assert_eq!(ada.get("last").as_deref(), Some("word"));
+    assert_eq!(ada.tell(&["file", "get", "report", "-"]), "of bob");
+    assert!(ada.tell(&["inbox"]).contains("goodbye"));
+    let again = ["join", &invitation(&ada, &[]), "--bind", &own_address];
+    let bob = Node::member(&folder.path("bob"), &again, &mut command()).0;
     assert_ne!(bob.json(&["status"])["node"], id);
     bob.tell(&["set", "k", "v"]);
     ada.await_value("k", "v");
@@ -274,7 +291,7 @@ fn a_key_that_fs_group_has_opened_is_closed_again_and_any_other_open_key_is_refu
     let folder = Folder::new();
     start(&folder, "ada", &["up"]).stop();
     let set_mode = |name, mode| {
-        fs::set_permissions(folder.path(name), PermissionsExt::from_mode(mode)).unwrap()
+        fs::set_permissions(folder.path(name), PermissionsExt::from_mode(mode)).unwrap();
     };
     set_mode("ada/node.key", 0o660);
     assert!(

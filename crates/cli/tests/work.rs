@@ -333,7 +333,7 @@ fn a_node_without_room_for_a_result_costs_no_attempt() {
     site.add("a", &[]);
     let words = ["head", "-c", "3000000", "/dev/urandom"];
     let output = site.command("--until-empty", &words).finish();
-    assert!(text(&output.stderr).contains("no room for the result of a"), "{output:?}");
+    assert!(text(&output.stderr).contains("no capacity for the result of a"), "{output:?}");
     assert!(!output.status.success());
     assert_eq!(site.state("a"), json!(["waiting", 0]));
 }

@@ -195,8 +195,8 @@ pub enum WriteError {
     NoReceiver,
     /// Too many direct messages wait for the receiver.
     #[error(
-        "{waiting} bytes wait for this receiver already, and there is no room for more: retry when \
-         it has come back and has read its messages"
+        "{waiting} bytes wait for this receiver already, and there is no capacity for more: retry \
+         when it has come back and has read its messages"
     )]
     OutboxFull {
         /// The number of bytes that wait for the receiver.

@@ -276,7 +276,7 @@ impl Links {
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = PeerIx> {
         self.all
             .iter()
-            .filter(move |link| link.role == role && !link.distrusted)
+            .filter(move |link| link.role == role && !link.distrusted())
             .map(|link| link.peer)
     }
 

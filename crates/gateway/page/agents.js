@@ -24,7 +24,7 @@ import { useBothScopes, useWorkers } from "./work.js";
 
 const MAX_ROWS = 100;
 const MAX_HELD = 5;
-// Each machine is asked for the unread mail of its agents.
+// Each machine is asked for the unread messages of its agents.
 const MAX_ASKED = 16;
 const STATES = ["waiting", "working", "starting", "idle", "asleep"];
 // The note of a session begins with this while no hook waits for its mail.
@@ -73,7 +73,7 @@ function agentTable(agents) {
     );
     const ifEmpty = "No agents to list. `knhk-mesh setup claude` or `setup codex` connects one.";
     return table(
-        ["Agent", "State", "Holds", "Unread mail", "Note or skills"],
+        ["Agent", "State", "Holds", "Unread messages", "Note or skills"],
         sorted.map(row),
         ifEmpty,
     );

@@ -9,7 +9,11 @@ export const number = new Intl.NumberFormat("en").format;
 export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
 export const sum = (counts) => Object.values(counts).reduce((a, b) => a + b, 0);
 export const clip = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
-export const words = (name) => (name === "differs" ? "catching up" : name.replaceAll("_", " "));
+const WORDS = new Map([
+    ["differs", "catching up"],
+    ["silent", "offline"],
+]);
+export const words = (name) => WORDS.get(name) ?? name.replaceAll("_", " ");
 export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 export const address = (agent, node) => (agent ? `${agent}@${node}` : node);
 export const clock = (ms) => new Date(ms).toTimeString().slice(0, 8);

@@ -59,7 +59,8 @@ function useMachines() {
     return { data: [own, ...all].map((machine) => ({ ...machine, copies: copiesOf(machine) })) };
 }
 
-const stateOf = ({ frozen, state }) => badge(frozen ? "frozen" : state);
+const stateOf = ({ frozen, state }) =>
+    frozen ? badge("frozen") : badge(state, state === "asleep" ? "offline" : state);
 
 function lastContact({ state, asleep_s }) {
     if (state === "here") return "now";

@@ -51,7 +51,7 @@ function keepListening() {
     listen(topics.reading.signal).then(again, again);
 }
 
-// Reading an inbox removes nothing from it. An agent token cannot see the node's mail.
+// Reading an inbox removes nothing from it. An agent token cannot see the node's messages.
 export function messagesView() {
     keepListening();
     const node = useStatus().data?.name ?? "";

@@ -86,7 +86,7 @@ function stateTabs(queue, chosen) {
 }
 
 function taskTable(queue, { tasks, next }, { state, text, cause, after }) {
-    // The leaders have the rejected results among the done tasks.
+    // The voters have the rejected results among the done tasks.
     const isFirstOfFailed = state === "failed" && !text && !cause && !after;
     const rejected = isFirstOfFailed ? [...queue.rejected.values()].slice(0, PAGE_SIZE) : [];
     const row = (task) => [

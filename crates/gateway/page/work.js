@@ -32,7 +32,7 @@ export function useWorkers() {
     return hasVersion3 ? useBothScopes("workers", { every: 3000 }).data : undefined;
 }
 
-// The leaders count a result as done without checking its signature. So the page reads the done
+// The voters count a result as done without checking its signature. So the page reads the done
 // tasks through the node, which checks them, one step at a time and one queue after the other.
 const audits = new Map();
 

@@ -83,7 +83,7 @@ async fn one_backup_brings_back_all_results_and_done_tasks_and_no_fence_twice() 
     assert_eq!(backup::inspect(&site.path("monday")).unwrap(), Some(contents));
     bob.close().await;
     ada.close().await;
-    // The mesh goes on after the backup, and its leaders are recovered four times.
+    // The mesh goes on after the backup, and its voters are recovered four times.
     let mut last = 0;
     for round in 0..4 {
         std::fs::remove_file(site.path("ada/leaders.redb")).unwrap();

@@ -79,7 +79,7 @@ async fn leaders_make_writes_fast_and_cheap_and_nobody_depends_on_them() {
     // Without a detector, the links chosen while the mesh formed may leave a region in two parts
     // that meet only through other regions. The first rotation of the links joins them.
     sleep(Duration::from_secs(35)).await;
-    measure("without leaders", &nodes).await;
+    measure("without voters", &nodes).await;
     nodes[0].init_leaders(None).await.unwrap();
     sleep(Duration::from_secs(12)).await;
     let groups = nodes[0].leaders();

@@ -4,7 +4,7 @@
 //! | file | source | if the target folder has it |
 //! |---|---|---|
 //! | `others.log` | the records in memory | both are kept |
-//! | `restored` | the leaders | it is replaced |
+//! | `restored` | the voters | it is replaced |
 //! | `peers`, and on request keys and credentials | the data folder | it is kept |
 
 use std::collections::BTreeMap;

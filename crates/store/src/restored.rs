@@ -1,5 +1,5 @@
 //! The file `restored`, which a restore leaves in the data folder. It holds the claims and the
-//! tasks of the backup until the leaders have them again. It is streamed, and never held whole.
+//! tasks of the backup until the voters have them again. It is streamed, and never held whole.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

@@ -128,7 +128,7 @@ impl WalFile {
         self.load(generation, false).map(|(_, entries)| entries)
     }
 
-    /// Opens the log, and returns the entries of `generation`. It has no room for more until
+    /// Opens the log, and returns the entries of `generation`. It has no capacity for more until
     /// [`Wal::restart`], because valid entries may follow a torn one.
     pub fn recover(&self, generation: Generation) -> Result<(Wal, Vec<Bytes>), StoreError> {
         self.load(generation, true)

@@ -12,13 +12,13 @@ imagePullSecrets: []
 # The configuration file of all nodes (docs/reference/configuration.md). Any section can be added here.
 config:
   topology: single_region_mesh
-  # It also sets how many links a node accepts. Each ephemeral node needs one with each lasting node.
+  # It also sets how many links a node accepts. Each ephemeral node needs one with each permanent node.
   agent_count: 100-1000
   gossip: {fanout: 10}
 
 # The region of this release, if `config` has several.
 region: ""
-# HOST:PORT of lasting nodes in other clusters. Those of this release are always seeds.
+# HOST:PORT of permanent nodes in other clusters. Those of this release are always seeds.
 seeds: []
 clusterDomain: cluster.local
 # Set this if the pods have IPv6 addresses, so that the probes listen there too.
@@ -77,7 +77,7 @@ ephemeral:
     requests: {cpu: 100m, memory: 128Mi}
   # Containers beside each node, which run as the same user. Each gets one of these:
   # - The socket of the node, in KNHK_MESH_CONTROL_SOCKET. It gives ALL rights of the node: the
-  #   container can act as any agent, read their mail, make tokens and stop the node. Only the
+  #   container can act as any agent, read their messages, make tokens and stop the node. Only the
   #   invitation limits it. The command `knhk-mesh` and its MCP server need the socket.
   # - With `token`, no socket, but an agent token with the container's name and only the rights of
   #   `roles` and `allow`. It is in the file $MESH_TOKEN_FILE, for HTTP, Python and TypeScript at
@@ -105,7 +105,7 @@ ephemeral:
   tolerations: []
   podAnnotations: {}
 
-# The ServiceAccount RELEASE of the lasting pods. Their agents share it.
+# The ServiceAccount RELEASE of the permanent pods. Their agents share it.
 serviceAccount:
   # For example, the role with which backups are written.
   annotations: {}

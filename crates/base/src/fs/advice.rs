@@ -64,7 +64,7 @@ pub fn for_damage(path: &Path) -> String {
             of the backup are then lost, and fences can repeat"
             .into(),
         "operator.key" => "put a copy of it back. Or move it away: the node then runs without it, \
-            and cannot remove nodes, make inviters or recover the leaders"
+            and cannot remove nodes, make inviters or recover the voters"
             .into(),
         "node.key" => "put a copy of it back. Without one this node is lost: move its whole data \
             folder away, and join again with an invitation"

@@ -156,8 +156,8 @@ pub fn fresh_id() -> Result<[u8; 16], KeyFileError> {
 pub fn load(path: &Path) -> Result<Keypair, KeyFileError> {
     let failed = |source| KeyFileError::Io { path: path.into(), source };
     let file = File::open(path).map_err(failed)?;
-    check_mode(path, &file)?;
-    let mut text = text_file::read_from(file, text_file::MAX_BYTES).map_err(failed)?;
+    let mut text = text_file::read_from(&file, text_file::MAX_BYTES).map_err(failed)?;
+    check_mode(path, &file).inspect_err(|_| wipe(&mut text))?;
     let keypair = parse(&text);
     let keypair = keypair.filter(|keypair| matches_comment(&text, &keypair.node_id()));
     let format = text_file::format_in(&text);

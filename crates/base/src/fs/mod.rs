@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 #[non_exhaustive]
 pub enum StoreError {
     /// The folder or file could not be created or opened.
-    #[error("cannot open {path}: {reason}; check that the folder exists, is writable and has room")]
+    #[error(
+        "cannot open {path}: {reason}; check that the folder exists, is writable and has space"
+    )]
     Unusable {
         /// The file or folder.
         path: PathBuf,

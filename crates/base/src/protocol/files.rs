@@ -114,7 +114,7 @@ pub enum Declined {
     #[error("has no data folder")]
     NoFolder,
     /// Its file quota is used up, or the share of it that the file's author has.
-    #[error("has no room in its quota for files, or in the author's share of it")]
+    #[error("has no space in its quota for files, or in the author's share of it")]
     Quota,
     /// Its disk is full or has failed.
     #[error("has a disk that is full or fails")]

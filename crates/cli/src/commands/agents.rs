@@ -255,8 +255,8 @@ fn list(Found { total, agents, unanswered, .. }: Found) -> String {
     let listed = agents.len() as u64;
     if agents.iter().any(|agent| agent.note.starts_with(CANNOT_BE_WOKEN)) && stdout::is_terminal() {
         eprint(
-            "(an agent that cannot be woken sees its mail only at its next tool call; `knhk-mesh \
-             setup` adds the hooks that wake Claude Code and Codex at their prompt)\n",
+            "(an agent that cannot be woken sees its messages only at its next tool call; \
+             `knhk-mesh setup` adds the hooks that wake Claude Code and Codex at their prompt)\n",
         );
     }
     let rows = agents.into_iter().map(|agent| {

@@ -25,7 +25,7 @@ use crate::s3::{self, S3Flags};
 pub(crate) enum Command {
     /// Copy what a running node holds into a new file or a bucket
     ///
-    /// The file has the records of all members, the node's mail, the claims and the files. With
+    /// The file has the records of all members, the node's messages, the claims and the files. With
     /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. If the mesh has
     /// files, the command takes as long as it needs, unless --timeout is given.
     ///

@@ -29,12 +29,12 @@ const NODES: &str = "nodes";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Found a mesh, and write the secrets of its lasting nodes
+    /// Found a mesh, and write the secrets of its permanent nodes
     ///
     /// Writes DIR/operator.key, which no node needs, and DIR/nodes/NAME for each node, which starts
-    /// with `knhk-mesh run --secret-file FILE`. The leaders begin when all these nodes run.
+    /// with `knhk-mesh run --secret-file FILE`. The voters begin when all these nodes run.
     Found(Found),
-    /// Write the secrets of further lasting nodes
+    /// Write the secrets of further permanent nodes
     Add(Nodes),
     /// Print a standing invitation, which any inviter redeems
     ///
@@ -60,7 +60,7 @@ pub(crate) struct Nodes {
 pub(crate) struct Found {
     #[command(flatten)]
     nodes: Nodes,
-    /// How soon the nodes have to start. Later, nodes with empty disks start no leaders
+    /// How soon the nodes have to start. Later, nodes with empty disks start no voters
     #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration, default_value = "7d")]
     within: Duration,
 }
@@ -79,7 +79,7 @@ pub(crate) struct Invite {
     /// The only region in which the machines become members [default: any]
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
-    /// Never let the machines become leaders, which are trusted with claims
+    /// Never let the machines become voters, which are trusted with claims
     #[arg(long)]
     no_lead: bool,
     /// For short-lived machines: they never count for a quorum, and are gone when they stop
@@ -130,7 +130,7 @@ fn found(Found { nodes: Nodes { dir, names }, within }: &Found, json: bool) -> R
     key_file::save(&path, &operator).map_err(|why| keygen::unusable(&why))?;
     // The other commands read the genesis from it, as they do in the data folder of a founder.
     let membership = Membership::found(&operator, Genesis::default(), operator.node_id());
-    membership.write(dir).map_err(|why| Failure::new(Local::File, &why, "make room there"))?;
+    membership.write(dir).map_err(|why| Failure::new(Local::File, &why, "free space there"))?;
     write_secrets(dir, &secrets, json)?;
     if !json {
         let path = path.display();

@@ -48,13 +48,13 @@ pub(crate) struct Invite {
     /// Let the machines invite others, too
     #[arg(long, conflicts_with_all = ["allow", "roles"])]
     inviter: bool,
-    /// Let the machines do all that needs the operator's key: invite, deny, recover the leaders
+    /// Let the machines do all that needs the operator's key: invite, deny, recover the voters
     #[arg(long, conflicts_with_all = ["region", "no_lead", "ephemeral", "allow", "roles"])]
     admin: bool,
     /// Dial the new machine at its public name or address, because it cannot reach a member
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     via: Vec<Host>,
-    /// Never let the machines become leaders, which are trusted with claims
+    /// Never let the machines become voters, which are trusted with claims
     #[arg(long, conflicts_with = "inviter")]
     no_lead: bool,
     /// For short-lived machines: they never count for a quorum, and are gone when they stop
@@ -147,7 +147,10 @@ fn terms(one: &InvitationInfo) -> String {
 }
 
 fn no_answer_from(inviters: &[String]) -> String {
-    format!("These inviters are offline, or run a release before 0.1.3: {}.", inviters.join(", "))
+    format!(
+        "No answer from these inviters, which are offline or older than 0.1.3: {}.",
+        inviters.join(", ")
+    )
 }
 
 fn named(one: &InvitationInfo) -> String {
@@ -205,7 +208,7 @@ pub(super) fn ways_back(used: &Invitations, is_denied: bool) -> String {
     if !used.not_reached.is_empty() {
         let inviters = no_answer_from(&used.not_reached);
         text += &format!(
-            "{inviters} It may have an invitation of theirs. When they run 0.1.3:\n  knhk-mesh \
+            "{inviters} If one of them has invited it, run this when that answers:\n  knhk-mesh \
              invite --revoke all\n"
         );
     }

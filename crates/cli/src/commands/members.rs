@@ -197,7 +197,7 @@ fn left(left: &Left) -> String {
     }
     if left.mail_forwarded > 0 {
         let messages = counted(left.mail_forwarded, "message");
-        lines.push(format!("Another member keeps {messages} for receivers that are absent."));
+        lines.push(format!("Another member keeps {messages} for receivers that are offline."));
     }
     if left.mail_unread > 0 {
         lines.push(format!("Nobody has read {} to it.", counted(left.mail_unread, "message")));

@@ -10,7 +10,7 @@ use super::{print_json, show};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
-use crate::output::formatting::rights_in_words;
+use crate::output::formatting::{member_state, rights_in_words};
 use crate::output::stdout;
 use crate::output::terminal::escaped;
 
@@ -121,7 +121,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
         let cells: [&str; 11] = [
             &peer.name,
-            if *frozen { "frozen" } else { &peer.state },
+            if *frozen { "frozen" } else { member_state(&peer.state) },
             by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
             &peer.region,
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),

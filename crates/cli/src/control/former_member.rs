@@ -2,7 +2,7 @@
 //! its former node are kept in a folder inside that one.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knhk_mesh::admission::Membership;
 use knhk_mesh::identity::{MeshId, Signer as _};
@@ -14,6 +14,7 @@ use crate::process::spawn_blocking;
 
 /// Marker file: the node of this folder is no longer a member.
 const LEFT_MARKER: &str = "left";
+const LEFT_TEXT: &str = "This node has left its mesh, or was retired.\n";
 /// File with the reason why an ephemeral node stopped without handing over its data.
 const HANDOVER_FAILURE: &str = "not-handed-over";
 pub(crate) const START_AGAIN: &str =
@@ -36,7 +37,7 @@ pub(crate) const IDENTITY_FILES: [&str; 8] = [
 ///
 /// Errors are ignored: without the marker, `join` says that it needs another folder.
 pub(crate) async fn mark(folder: Option<&Path>, is_gone: bool) {
-    let text = is_gone.then_some("This node has left its mesh, or was retired.\n");
+    let text = is_gone.then_some(LEFT_TEXT);
     write_or_remove(folder, LEFT_MARKER, text).await;
 }
 
@@ -72,15 +73,18 @@ pub(crate) fn is_marked(folder: &Path) -> bool {
 }
 
 /// Moves the files of a node that is gone out of the way, before the machine joins `mesh`. Returns
-/// whether there was one. The caller holds the lock of the folder.
-pub(crate) fn archive_former_node(folder: Option<&Path>, mesh: MeshId) -> Result<bool, Failure> {
-    let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(false) };
+/// where they are, if there was one. The caller holds the lock of the folder.
+pub(crate) fn archive_former_node(
+    folder: Option<&Path>,
+    mesh: MeshId,
+) -> Result<Option<PathBuf>, Failure> {
+    let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(None) };
     // The key moves last, so a move that was interrupted goes on into the same folder.
     let moved = match key_file::load(&folder.join(KEY_FILE)) {
         Ok(key) => {
             move_files(folder, &folder.join(format!("former-{}", key.node_id().short())), mesh)
         }
-        Err(_) => Ok(false),
+        Err(_) => Ok(None),
     };
     moved.and_then(|moved| std::fs::remove_file(folder.join(LEFT_MARKER)).map(|()| moved)).map_err(
         |why| {
@@ -90,7 +94,7 @@ pub(crate) fn archive_former_node(folder: Option<&Path>, mesh: MeshId) -> Result
     )
 }
 
-fn move_files(folder: &Path, to: &Path, mesh: MeshId) -> io::Result<bool> {
+fn move_files(folder: &Path, to: &Path, mesh: MeshId) -> io::Result<Option<PathBuf>> {
     std::fs::create_dir_all(to)?;
     let names = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
@@ -104,5 +108,19 @@ fn move_files(folder: &Path, to: &Path, mesh: MeshId) -> io::Result<bool> {
             std::fs::rename(folder.join(name), to.join(name))?;
         }
     }
-    Ok(true)
+    Ok(Some(to.into()))
+}
+
+/// Takes back [`archive_former_node`], unless the machine has become a member since. Otherwise `up`
+/// would found a new mesh in the folder.
+pub(crate) fn put_back(folder: &Path, archive: &Path) -> io::Result<()> {
+    if folder.join("membership").exists() {
+        return Ok(());
+    }
+    std::fs::write(folder.join(LEFT_MARKER), LEFT_TEXT)?;
+    for entry in std::fs::read_dir(archive)? {
+        let name = entry?.file_name();
+        std::fs::rename(archive.join(&name), folder.join(name))?;
+    }
+    std::fs::remove_dir(archive)
 }

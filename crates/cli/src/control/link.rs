@@ -148,7 +148,7 @@ impl Link {
         parse(self.send(Encoded::new(operation), Retries::WithinTimeout).await)
     }
 
-    /// Like [`Link::call`], but retries until the node and the leaders answer, and shows on `bar`
+    /// Like [`Link::call`], but retries until the node and the voters answer, and shows on `bar`
     /// why they do not. The operation has to be idempotent.
     pub(crate) async fn call_until_answered<O: Unary>(
         &self,

@@ -30,7 +30,7 @@ const MAX_BYTES_PER_REQUEST: usize = 40_000;
 /// Tells the leader which attempts belong to this process.
 static WORKER_ID: LazyLock<u64> = LazyLock::new(|| (random_nonce() >> 11).max(1));
 
-/// Adds tasks in order, and calls `on_added` for each request that the leaders have committed.
+/// Adds tasks in order, and calls `on_added` for each request that the voters have committed.
 pub(crate) async fn add(
     link: &Link,
     queue: &str,

@@ -96,7 +96,7 @@ async fn claim(Call { session, id, owner, .. }: Call, Claim { name }: Claim) -> 
         let message = format!("an agent can have {MAX_CLAIMS} claims");
         return Err(Failure::new(Code::QuotaExceeded, &message, "release one first"));
     }
-    // With the same nonce, the leaders grant a claim again to the one who has it.
+    // With the same nonce, the voters grant a claim again to the one who has it.
     let is_kept = |held: &&Entry| held.is_of(&name, &owner) && held.ending.is_none();
     let nonce = claims.entries.lock().iter().find(is_kept).map(|held| held.claimant.nonce);
     let is_new = nonce.is_none();
@@ -190,7 +190,7 @@ impl Claims {
         Claims { nonce: random_nonce().into(), entries: Mutex::default() }
     }
 
-    /// Each subagent has other nonces, so the leaders treat it as another holder.
+    /// Each subagent has other nonces, so the voters treat it as another holder.
     fn next_nonce(&self, owner: &Owner) -> u64 {
         let nonce = self.nonce.load(Ordering::Relaxed);
         BuildHasherDefault::<DefaultHasher>::default().hash_one((nonce, owner))

@@ -1,7 +1,7 @@
 //! `--keep-holdings`: the processes of one agent share what it holds through a file (ADR 0105).
 //!
 //! Several may run at once, so each merges its changes into the file before and after a call. The
-//! file has only the nonces and fences. Whether a lease still holds, the leaders decide.
+//! file has only the nonces and fences. Whether a lease still holds, the voters decide.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -103,7 +103,7 @@ impl Kept {
         self.merged.lock().clone_from(&own);
         for holding in Vec::from_iter(all.difference(&own).filter(|_| adopts).cloned()) {
             timeout_at(end, adopt(session, holding.clone())).await.unwrap_or_else(|_| {
-                let message = "the leaders have not confirmed what you hold";
+                let message = "the voters have not confirmed what you hold";
                 let help = "repeat the call; `whoami` shows the problems of the node";
                 Err(Failure::new(Local::Timeout, &message, help))
             })?;
@@ -132,7 +132,7 @@ impl Kept {
 
     fn failure(&self, error: &io::Error) -> Failure {
         let message = format!("{}: {error}", self.file.display());
-        Failure::new(Local::DataDir, &message, "check that the folder is writable and has room")
+        Failure::new(Local::DataDir, &message, "check that the folder is writable and has space")
     }
 }
 

@@ -250,8 +250,8 @@ impl Session {
         self.link.call(AttachAgent::new(&self.name, attach)).await
     }
 
-    /// Adds notices of unread mail and lost leases to a result, because a model sees nothing but
-    /// tool results.
+    /// Adds notices of unread messages and lost leases to a result, because a model sees nothing
+    /// but tool results.
     pub(super) async fn add_notices(&self, owner: &Owner, answer: &mut Json) {
         if self.access.is_read_only() {
             return;

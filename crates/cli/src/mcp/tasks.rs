@@ -311,7 +311,7 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
     } else if !taken.empty && !session.tasks.held(|other| other == owner).is_empty() {
         answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
     } else if !taken.empty {
-        answer["help"] = "The other tasks are held or not ready yet. Call again.".into();
+        answer["help"] = "The other tasks are running or not ready yet. Call again.".into();
     }
     answer
 }

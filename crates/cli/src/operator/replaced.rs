@@ -9,6 +9,7 @@ use super::key;
 use crate::control::former_member::{AGENT_TOKENS_FILE, IDENTITY_FILES};
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
+use crate::output::eprint;
 
 /// The files that were moved aside. Dropping it moves them back.
 pub(super) struct Replaced {
@@ -19,7 +20,7 @@ pub(super) struct Replaced {
 
 impl Replaced {
     /// Moves the node in `folder` aside, except the file `backup`.  Its key stays, so that
-    /// the backup of another node is refused. Stored files stay too: their contents name them.
+    /// the backup of another node is refused. So do its invitations and stored files.
     pub(super) fn begin(folder: &Path, backup: &Path) -> Result<Self, Failure> {
         if is_in_use(folder) {
             let message = format!("the node of {} is running", folder.display());
@@ -31,7 +32,7 @@ impl Replaced {
         }
         let aside = folder.join(format!("replaced-{}", key::now().0));
         let mut replaced = Replaced { folder: folder.into(), aside, names: Vec::new() };
-        let stays = [KEY_FILE, "membership", AGENT_TOKENS_FILE];
+        let stays = [KEY_FILE, "membership", "invitations", AGENT_TOKENS_FILE];
         let starts = IDENTITY_FILES.into_iter().filter(|start| !stays.contains(start));
         let starts: Vec<_> = starts.chain(["topics.", "restored"]).collect();
         replaced.move_aside(&starts, backup).map_err(|why| {
@@ -60,7 +61,25 @@ impl Replaced {
 
     /// Leaves the files where they are now. Returns that folder, if there are any.
     pub(super) fn keep(mut self) -> Option<PathBuf> {
-        (!std::mem::take(&mut self.names).is_empty()).then(|| self.aside.clone())
+        std::mem::take(&mut self.names).first()?;
+        // The node will delete the stored files that the backup does not name.
+        if let Err(why) = link_all(&self.folder.join("files"), &self.aside.join("files")) {
+            eprint(&format!("warning: files that are newer than the backup are not kept: {why}\n"));
+        }
+        Some(self.aside.clone())
+    }
+}
+
+/// Makes hard links of all that is in the folder `from`, if that exists.
+fn link_all(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_dir() {
+        fs::create_dir_all(to)?;
+        let mut names = fs::read_dir(from)?.map(|entry| entry.map(|entry| entry.file_name()));
+        names.try_for_each(|name| name.and_then(|it| link_all(&from.join(&it), &to.join(&it))))
+    } else if from.exists() {
+        fs::hard_link(from, to)
+    } else {
+        Ok(())
     }
 }
 

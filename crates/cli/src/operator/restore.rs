@@ -192,7 +192,7 @@ fn from_file(
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
         Some(count) => format!(
-            "The backup has the queues and {count} claims. If the leaders are recovered from it, \
+            "The backup has the queues and {count} claims. If the voters are recovered from it, \
              both are as they were then: tasks that were added later are lost, and those that \
              were done later can run again."
         ),
@@ -209,7 +209,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
              and claim again:"
         }
         false => {
-            "Only if most of the leaders were lost too, run this once: on an admin, on the node \
+            "Only if most of the voters were lost too, run this once: on an admin, on the node \
              that has operator.key, or on any with --key and a copy of it:"
         }
     };

@@ -90,3 +90,13 @@ pub(crate) fn rights_in_words(rights: &[String]) -> String {
         super::terminal::escaped(&rights.join(", "))
     }
 }
+
+/// The state of a task for people. Its name in JSON differs for one state.
+pub(crate) fn task_state(name: &str) -> &str {
+    if name == "held" { "running" } else { name }
+}
+
+/// The same for the state of a member.
+pub(crate) fn member_state(name: &str) -> &str {
+    if name == "asleep" { "offline" } else { name }
+}

@@ -161,7 +161,7 @@ impl DecryptError {
             }
             DecryptError::Io(error) => {
                 let message = format!("cannot copy {object} into the data folder: {error}");
-                Failure::new(Local::DataDir, &message, "make room for twice its size on that disk")
+                Failure::new(Local::DataDir, &message, "free space for twice its size on that disk")
             }
         }
     }

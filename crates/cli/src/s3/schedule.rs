@@ -159,7 +159,7 @@ impl Scheduler {
         };
         let _ = timeout(READY_TIMEOUT, ready).await;
         let failed = |why: &dyn std::fmt::Display| {
-            Failure::new(Local::Backup, why, "the data folder needs room for a copy of the backup")
+            Failure::new(Local::Backup, why, "the data folder needs space for a copy of the backup")
         };
         let health = self.mesh.health().await.map_err(|why| failed(&why))?;
         let staged = blocking(move || Staged::new(&folder, "schedule")).await?;

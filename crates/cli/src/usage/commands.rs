@@ -34,7 +34,13 @@ const GROUPS: [(&str, &str); 9] = [
     ("Get help", "help completions man"),
 ];
 
-/// A peer-to-peer mesh for swarms of agents.
+/// What `-h` lists, on a screen of 24 lines.
+const EVERYDAY: (&str, &str) = (
+    "Everyday commands (--help lists all)",
+    "up join down invite status page task work setup send inbox get set",
+);
+
+/// A peer-to-peer mesh for AI agents.
 #[derive(Debug, Parser)]
 #[command(name = "knhk-mesh", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -244,22 +250,24 @@ impl Cli {
 }
 
 /// The definition of the command line. clap lists all commands under one heading, so the groups
-/// are written into the template of the help.
+/// take the place of the text before the help.
 pub(super) fn definition() -> clap::Command {
     let root = Cli::command();
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
-    let mut help = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for (job, names) in GROUPS {
-        let _ = writeln!(help, "\n{header}{job}:{header:#}");
+    let (header, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
+    let group = |(job, names): (&str, &str)| {
+        let mut text = format!("{header}{job}:{header:#}");
         for name in names.split(' ') {
             // clap adds `help` only when it parses.
             let about = root.find_subcommand(name).and_then(clap::Command::get_about);
             let about = about.map_or("Explain a command: `help claim`".into(), ToString::to_string);
-            let _ = writeln!(help, "  {literal}{name:<11}{literal:#}  {about}");
+            let _ = write!(text, "\n  {literal}{name:<11}{literal:#}  {about}");
         }
-    }
-    let _ = write!(help, "\n{header}Options:{header:#}\n{{options}}");
-    root.help_template(help)
+        text
+    };
+    let (short, long) = (group(EVERYDAY), GROUPS.map(group).join("\n\n"));
+    let start = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
+    let template = format!("{start}{header}Options:{header:#}\n{{options}}");
+    root.before_help(short).before_long_help(long).help_template(template)
 }
 
 #[cfg(test)]
@@ -283,9 +291,16 @@ mod tests {
     }
 
     #[test]
+    fn the_short_help_fits_on_one_screen() {
+        let help = definition().term_width(80).render_help().to_string();
+        assert!(help.lines().count() <= 24 && help.contains("\n  task "), "{help}");
+    }
+
+    #[test]
     fn the_list_of_commands_fits_into_80_columns() {
-        // clap wraps the options to the width of the terminal, and leaves the groups as they are.
         let mut root = definition().term_width(80);
+        let groups = root.get_before_long_help().unwrap().to_string();
+        assert!(groups.lines().all(|line| line.chars().count() <= 80), "shorten a line: {groups}");
         for help in [root.render_help(), root.render_long_help()] {
             for line in help.to_string().lines() {
                 assert!(line.chars().count() <= 80, "shorten this: {line}");

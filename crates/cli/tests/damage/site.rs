@@ -39,7 +39,7 @@ impl Site {
         let (bob, second) = member("bob", &["join", &used, "--region", "us"]);
         bob.tell(&["set", "theirs", "of bob"]);
         ada.await_value("theirs", "of bob");
-        until("the leaders of the region", || {
+        until("the voters of the region", || {
             ada.tell(&["leaders"]).contains("region eu").then_some(())
         });
         let peer = format!("{} {}\n", second["node"].as_str().unwrap(), bob.address);
@@ -144,7 +144,7 @@ impl Site {
         self.ask(&["claim", task, "--scope", scope, "--", "true"]).status.code().unwrap()
     }
 
-    /// The exit code of a claim that the leaders have answered.
+    /// The exit code of a claim that the voters have answered.
     pub(super) fn decided(&self, task: &str, scope: &str) -> i32 {
         until("a leader", || Some(self.claim(task, scope)).filter(|code| *code != NO_LEADER))
     }

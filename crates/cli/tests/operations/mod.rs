@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use crate::common::repository;
 use crate::docs::{Detached, blocks, read, shell};
 
+/// Two rows of the table in RECOVERY.md: a lost disk, and the loss of most of a region.
+const LOSSES: &str = include_str!("losses.sh");
 /// The first line of a block that no test can run begins like this.
 const UNTESTED: &str = "# Needs ";
 
@@ -87,7 +89,10 @@ fn follow_the_guide(only_curl: bool) {
         for block in blocks(&guide, section).iter().filter(|block| !block.starts_with(UNTESTED)) {
             follow(folder, block);
         }
-        if ["Three regions on one host", "Recover"].contains(&section) {
+        if section == "Rotate keys" {
+            LOSSES.split("\n\n").for_each(|block| follow(folder, block));
+        }
+        if ["Three regions on one host", "Rotate keys"].contains(&section) {
             await_output(folder, "knhk-mesh status --data-dir n1", |status| {
                 status.matches(" here ").count() == 8 && status.ends_with("no problems\n")
             });

@@ -9,7 +9,7 @@ use crate::frame::Slot;
 use crate::identity::{Incarnation, PeerIx};
 use crate::links::Link;
 use crate::membership::Member;
-use crate::messages::{Close, Lane, Message, Sink};
+use crate::messages::{Close, Sink};
 use crate::peer_registry::PeerInfo;
 use crate::telemetry::Event;
 
@@ -90,11 +90,6 @@ impl Node {
         self.hierarchy.link_up(&node, &mut link, now.mono);
         self.hierarchy.report_soon(&node, now.mono);
         self.links.add(link);
-        if let Some(denial) = self.revocable_denial() {
-            // A peer that has not heard of it must not serve this node. One that knows of a
-            // revocation ignores it.
-            sink.send(&[peer], Lane::Control, &Message::Denial(denial.clone()));
-        }
         self.assign_role(now, peer, sink);
         let (membership, mut context) = self.membership_context(now, sink);
         membership.link_up(&mut context, peer);

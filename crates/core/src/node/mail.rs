@@ -256,7 +256,9 @@ impl Node {
 
     /// Handles a batch of direct messages. The sender repeats it if there is no answer.
     pub(super) fn on_mail(&mut self, now: Now, via: PeerIx, batch: &[Mail], sink: &mut dyn Sink) {
-        let sender = self.registry.get(via).filter(|peer| peer.is_member()).map(|peer| peer.id);
+        let is_retired = self.has_retired_link(via);
+        let sender =
+            self.registry.get(via).filter(|it| it.is_member() || is_retired).map(|it| it.id);
         if let Some(sender) = sender
             && self.phase == Phase::Ready
         {

@@ -11,17 +11,23 @@ use crate::telemetry::Event;
 
 #[derive(Default)]
 pub(super) struct OwnExclusion {
-    /// An admin's denial of this node, and the phase that it has interrupted.
-    denial: Option<Box<(Denial, Phase)>>,
+    denial: Option<Box<Interruption>>,
     /// Whether an inviter on whom this node's pass depends was denied.
     is_pass_void: bool,
+}
+
+/// An admin's denial of this node, and what the node was doing.
+struct Interruption {
+    denial: Denial,
+    phase: Phase,
+    recovers_silently: bool,
 }
 
 impl Node {
     /// The denial of this node by an admin, which the operator's key can revoke.
     #[must_use]
     pub fn revocable_denial(&self) -> Option<&Denial> {
-        self.exclusion.denial.as_deref().map(|(denial, _)| denial)
+        self.exclusion.denial.as_deref().map(|it| &it.denial)
     }
 
     pub(super) fn is_revocably_denied(&self, node: &NodeId) -> bool {
@@ -54,12 +60,21 @@ impl Node {
         is_out.then_some(WriteError::Denied).or_else(frozen)
     }
 
+    /// Whether the node is recovering its records, or was when an admin denied it.
+    pub(super) fn lacks_own_records(&self) -> bool {
+        self.exclusion.denial.as_ref().map_or(self.phase, |it| it.phase) == Phase::Recovering
+    }
+
     /// Stops taking part, because an admin has denied this node.
     pub(super) fn await_revocation(&mut self, denial: &Denial, sink: &mut dyn Sink) {
-        let earlier = self.exclusion.denial.take().map(|earlier| earlier.1);
-        self.exclusion.denial = Some(Box::new((denial.clone(), earlier.unwrap_or(self.phase))));
-        if earlier.is_none() {
-            sink.emit(Event::Denied(denial.node));
+        if let Some(earlier) = &mut self.exclusion.denial {
+            earlier.denial = denial.clone();
+        } else {
+            let (denial, recovers_silently) = (denial.clone(), self.recovers_silently());
+            let node = denial.node;
+            self.exclusion.denial =
+                Some(Box::new(Interruption { denial, phase: self.phase, recovers_silently }));
+            sink.emit(Event::Denied(node));
         }
         self.stop_taking_part(sink);
     }
@@ -69,14 +84,17 @@ impl Node {
         self.check_own_pass();
         let ends =
             |own: &Denial| denial.revokes(own) || (denial.is_final() && denial.node == own.node);
-        let Some(ended) = self.exclusion.denial.take_if(|own| ends(&own.0)) else { return };
+        let Some(ended) = self.exclusion.denial.take_if(|own| ends(&own.denial)) else { return };
         if self.is_denied(&self.id()) {
             return;
         }
-        self.phase = ended.1;
+        self.phase = ended.phase;
         if self.phase == Phase::Recovering {
             // A recovery asks each peer when its link comes up.
             self.recovery = Some(Box::default());
+            if ended.recovers_silently {
+                self.answer_only_when_recovered();
+            }
             let links: Vec<_> = self.linked().collect();
             links.into_iter().for_each(|peer| self.end_link(peer, Close::Silent, sink));
         } else if self.phase.takes_part() {

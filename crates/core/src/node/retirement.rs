@@ -121,7 +121,10 @@ impl Node {
         let is_known = |node: &NodeId| {
             store.record(node, Slot::MEMBER).is_some() || store.denial_of(node).is_some()
         };
-        pass.invitees().any(|(node, inviter)| self.is_former_member(&inviter) && !is_known(&node))
+        !is_known(&pass.terms().node)
+            && pass
+                .invitees()
+                .any(|(node, inviter)| self.is_former_member(&inviter) && !is_known(&node))
     }
 
     pub(super) fn has_retired_link(&self, peer: PeerIx) -> bool {
@@ -139,6 +142,7 @@ impl Node {
     ) {
         let peer = link.peer;
         link.set_retired();
+        link.set_in_region(self.member(node).is_some_and(|it| it.region == self.settings.region));
         self.links.add(link);
         let store = self.store(Scope::Mesh);
         let lists = self.retirements.by_author.iter().filter(|(_, list)| list.nodes.contains(node));
@@ -148,6 +152,9 @@ impl Node {
             for message in self.proof_of(author).into_iter().chain([record]) {
                 sink.send(&[peer], Lane::Bulk, &Message::exported(message));
             }
+        }
+        if let Some(freeze) = store.freeze_of(node) {
+            sink.send(&[peer], Lane::Bulk, &Message::Denial(freeze.clone()));
         }
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.send_root(&mut context, peer);
@@ -257,14 +264,15 @@ impl Node {
     /// Sends the next page of this node's records to a member, one of its region if possible.
     /// Sessions would not find them among all that has changed since. Returns false at the end.
     fn send_own_records(&mut self, sink: &mut dyn Sink) -> bool {
-        let is_member =
-            |link: &&Link| self.registry.get(link.peer).is_some_and(|it| it.is_member());
         let is_near = |link: &Link| link.in_scope(Scope::Region).is_some();
-        let first = || self.links.iter().filter(is_member).max_by_key(|link| is_near(link));
-        let running =
-            self.retirements.handover.as_deref().copied().filter(|(peer, _)| self.has_link(*peer));
-        let next = running.or_else(|| Some((first()?.peer, Some(FIRST_PAGE))));
-        let Some((peer, Some((scope, slot)))) = next else { return false };
+        let best = self.links.iter().filter(|link| !link.is_retired()).max_by_key(|it| is_near(it));
+        let Some(best) = best else { return false };
+        let is_as_good = |link: &Link| is_near(link) || !is_near(best);
+        let running = self.retirements.handover.as_deref().copied();
+        let running = running.filter(|(peer, _)| self.links.get(*peer).is_some_and(is_as_good));
+        let (peer, Some((scope, slot))) = running.unwrap_or((best.peer, Some(FIRST_PAGE))) else {
+            return false;
+        };
         if sink.is_congested(peer) {
             return true;
         }
@@ -278,6 +286,12 @@ impl Node {
         self.retirements.handover =
             Some(Box::new((peer, rest.map(|slot| (scope, slot)).or(region))));
         true
+    }
+
+    /// Keeps the links of this node, if it is retired, for another [`RETIRED_LINGER`].
+    #[doc(hidden)]
+    pub const fn prolong_handover(&mut self) {
+        self.retirements.ends = None;
     }
 
     /// If this node is retired, hands over its records, and then closes its links.

@@ -371,7 +371,7 @@ impl Node {
     ) -> Persist {
         sink.storing(&writes);
         let id = self.writer.store(writes);
-        let incarnation = (self.phase != Phase::Recovering).then_some(self.writer_incarnation());
+        let incarnation = (!self.lacks_own_records()).then_some(self.writer_incarnation());
         Persist { id, incarnation, records }
     }
 

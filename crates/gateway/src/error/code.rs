@@ -73,11 +73,11 @@ codes! {
         Lost = "lost",
         /// A number would be too large.
         Overflow = "overflow",
-        /// There is no room for more.
+        /// There is no capacity for more.
         QuotaExceeded = "quota_exceeded",
-        /// The node does not reach a majority of the leaders. The request may still take effect.
+        /// The node does not reach a majority of the voters. The request may still take effect.
         NoMajority = "no_majority",
-        /// The node knows no leaders.
+        /// The node knows no voters.
         NoLeaders = "no_leaders",
         /// The node is cut off from the quorum, and refuses writes.
         Partitioned = "partitioned",

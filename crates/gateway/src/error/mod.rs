@@ -203,7 +203,10 @@ impl From<WriteError> for Error {
                 refused(Code::Busy, "nothing was sent: try again later")
             }
             WriteError::Left => refused(Code::Left, "start the node again"),
-            WriteError::Convicted | WriteError::Denied => refused(
+            WriteError::Denied => {
+                refused(Code::Denied, "`knhk-mesh status` says why, and how the machine comes back")
+            }
+            WriteError::Convicted => refused(
                 Code::Denied,
                 "stop the node, move its data folder away, and join with a new invitation: \
                  `knhk-mesh join`",

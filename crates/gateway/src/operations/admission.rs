@@ -34,7 +34,7 @@ pub struct Grant {
     pub region: Option<String>,
     /// Whether the nodes may invite others.
     pub inviter: bool,
-    /// Whether the nodes may not become leaders.
+    /// Whether the nodes may not become voters.
     pub no_lead: bool,
 }
 
@@ -157,7 +157,7 @@ pub struct Excluded {
 }
 
 impl WholeGrant {
-    /// Returns a grant for lasting nodes, or for `ephemeral` ones.
+    /// Returns a grant for permanent nodes, or for `ephemeral` ones.
     #[must_use]
     pub fn new(grant: Grant, ephemeral: bool) -> Self {
         WholeGrant { grant, ephemeral, admin: false, via: Vec::new(), allow: None, roles: None }

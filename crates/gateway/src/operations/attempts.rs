@@ -33,7 +33,7 @@ pub struct Taking {
     /// How long to wait if no task is ready. On loopback, `Prefer: wait` has to allow it too.
     #[serde(default)]
     pub wait_ms: u64,
-    /// Whether the wait ends when no task waits or is held.
+    /// Whether the wait ends when no task waits or is running.
     #[serde(default)]
     pub until_empty: bool,
     /// A random number for the life of the worker's process. With it, a task whose worker died
@@ -73,7 +73,7 @@ pub struct Rejected {
 pub struct Taken {
     /// The task that it holds now; null if none is ready.
     pub task: Option<Task>,
-    /// Whether no task waits or is held. With `until_empty`, those that depend on a reply do not
+    /// Whether no task waits or is running. With `until_empty`, those that depend on a reply do not
     /// count.
     pub empty: bool,
     /// With `also`: the queue of the task, the pause or the rejection.

@@ -47,9 +47,9 @@ pub struct MadeChanges {
     pub node: String,
     /// The oldest first, after the claims that have no time.
     pub changes: Vec<MadeChange>,
-    /// Whether older ones are left out, because of `limit` or because the leaders dropped them.
+    /// Whether older ones are left out, because of `limit` or because the voters dropped them.
     pub truncated: bool,
-    /// Why tasks and claims are missing, if the leaders could not be asked.
+    /// Why tasks and claims are missing, if the voters could not be asked.
     pub leaders_error: Option<String>,
 }
 

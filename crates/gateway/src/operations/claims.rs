@@ -77,7 +77,7 @@ pub struct Claim {
     pub left_ms: u64,
 }
 
-/// The leaders of the mesh or of a region.
+/// The voters of the mesh or of a region.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Group {
     /// The region; null for the mesh.
@@ -94,7 +94,7 @@ pub struct Group {
     pub silent: Vec<String>,
 }
 
-/// Starts a group of leaders at this node.
+/// Starts a group of voters at this node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Found")]
@@ -335,7 +335,7 @@ async fn list_claims(wanted: ListClaims, call: Call) -> Result<Vec<Claim>, Error
 }
 
 operation! {
-    /// Lists the groups of leaders.
+    /// Lists the groups of voters.
     ListLeaders {
         route: get("/v1/leaders"),
         answer: Vec<Group>,
@@ -366,7 +366,7 @@ async fn list_leaders(_: ListLeaders, call: Call) -> Result<Vec<Group>, Error> {
 impl JsonBody for Founding {}
 
 operation! {
-    /// Starts a group of leaders at this node.
+    /// Starts a group of voters at this node.
     StartLeaders {
         route: post("/v1/leaders").in_scope(),
         body: { how: Founding },

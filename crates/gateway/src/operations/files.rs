@@ -111,7 +111,7 @@ pub(super) fn failed(error: FileError) -> Error {
         ),
         FileError::DiskFull(_) => (
             Code::DiskFull,
-            "nothing was stored: make room on that disk, or delete files with `knhk-mesh file del`",
+            "nothing was stored: free space there, or delete files with `knhk-mesh file del`",
         ),
         FileError::Disk { .. } => {
             (Code::DiskFailed, "nothing was stored: check the disk of the node")
@@ -160,7 +160,7 @@ async fn list_files(wanted: ListFiles, call: Call) -> Result<Vec<File>, Error> {
 }
 
 operation! {
-    /// Stores the body as a file, and waits until a second lasting member has a copy.
+    /// Stores the body as a file, and waits until a second permanent member has a copy.
     PutFile {
         route: put("/v1/files/{*name}").in_scope().by_agent().transfers(),
         path: { name: Vec<u8> = name_schema() },

@@ -16,7 +16,7 @@ pub struct Health {
     pub ready: bool,
     /// Whether writes are acknowledged, as far as there is room for them.
     pub can_write: bool,
-    /// `work`, `fail`, or `off` in a mesh without leaders.
+    /// `work`, `fail`, or `off` in a mesh without voters.
     pub claims: String,
     /// The members for which direct messages wait.
     pub undelivered: Vec<Undelivered>,

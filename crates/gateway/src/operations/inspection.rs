@@ -35,7 +35,7 @@ operation! {
             /// A part of the id, the error, or an inline body or result. The case of ASCII letters
             /// is ignored.
             text: Option<String> = json!({ "maxLength": MAX_SEARCH }),
-            /// Only the tasks that the leaders have in this state.
+            /// Only the tasks that the voters have in this state.
             state: Option<String> = state_schema(),
             /// Only the tasks whose error has this cause, from `/v1/failures`.
             cause: Option<String> = json!({ "maxLength": MAX_SEARCH }),
@@ -99,7 +99,7 @@ async fn list_failures(wanted: ListFailures, call: Call) -> Result<Vec<FailureGr
     Ok(groups.into_iter().map(describe).collect())
 }
 
-/// The attempts of a queue in the last hour, as the leaders report them. Nothing here is signed.
+/// The attempts of a queue in the last hour, as the voters report them. Nothing here is signed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Activity {

@@ -92,6 +92,10 @@ async fn all_open(node: &Mesh) -> Result<InvitationList, Error> {
         let help = "run the command on a machine that can invite";
         return Err(Error::with_code(Code::Denied, message, help));
     }
+    if !node.recent_health().await?.is_member {
+        let message = "this node is no member, so it cannot ask the inviters";
+        return Err(Error::with_code(Code::Denied, message, "`knhk-mesh status` says why"));
+    }
     Ok(node.invitations(None).await?)
 }
 
@@ -118,7 +122,7 @@ operation! {
         route: delete("/v1/invitations/{name}"),
         path: { name: String },
         answer: Invitations,
-        errors: [Ambiguous, Conflict, NotStored],
+        errors: [Ambiguous, Conflict, NotStored, Unreachable],
         needs: Needs::Socket,
         handler: revoke_invitations,
     }
@@ -131,18 +135,36 @@ async fn revoke_invitations(
     let (node, name) = (&call.node, name.trim().to_ascii_lowercase());
     let mut list = all_open(node).await?;
     if name == "all" {
+        if !node.inviters().await?.contains(&node.node_id()) {
+            let help = "run the command on an admin, or on the machine that made the invitations";
+            return Err(Error::with_code(Code::Denied, "this node makes no invitations", help));
+        }
         return describe(node, node.revoke_invitations().await?).await;
     }
     list.invitations
         .retain(|(_, open)| name.len() >= MIN_ID && NodeId(open.id).to_string().starts_with(&name));
-    let Some((inviter, open)) = list.invitations.first() else {
+    let Some((_, open)) = list.invitations.first().cloned() else {
         return Err(not_found(&describe(node, list).await?.not_reached));
     };
     if list.invitations.iter().any(|(_, other)| other.id != open.id) {
         let message = "the ids of several invitations begin like this";
         return Err(Error::with_code(Code::Ambiguous, message, "give more of the id"));
     }
-    let ended = node.revoke_invitation(*inviter, open).await.map_err(|error| match error {
+    // An inviter that lies may list the id of another's invitation, so each that lists it is asked.
+    let is_standing = list.invitations.iter().all(|(_, open)| open.is_standing);
+    list.invitations.retain(|(_, open)| open.is_standing == is_standing);
+    list.invitations.truncate(if is_standing { 1 } else { usize::MAX });
+    let mut all = InvitationList::default();
+    for (inviter, open) in &list.invitations {
+        let ended = node.revoke_invitation(*inviter, open).await.map_err(not_revoked)?;
+        all.invitations.extend(ended.invitations);
+        all.not_reached.extend(ended.not_reached);
+    }
+    describe(node, all).await
+}
+
+fn not_revoked(error: RevokeError) -> Error {
+    match error {
         RevokeError::Admission(error) => super::admission::failed(&error),
         RevokeError::Stopped(stopped) => stopped.into(),
         _ => {
@@ -150,14 +172,19 @@ async fn revoke_invitations(
                         `knhk-mesh fleet revoke FILE` revokes a fleet's at any member";
             Error::with_code(Code::Denied, error, help)
         }
-    })?;
-    describe(node, ended).await
+    }
 }
 
 fn not_found(not_reached: &[String]) -> Error {
-    let mut message = "no open invitation has this id".to_owned();
-    if !not_reached.is_empty() {
-        message += &format!(", but these inviters have not answered: {}", not_reached.join(", "));
+    if not_reached.is_empty() {
+        let message = "no open invitation has this id";
+        return Error::with_code(
+            Code::NotFound,
+            message,
+            "`knhk-mesh invite --list` shows the ids",
+        );
     }
-    Error::with_code(Code::NotFound, message, "`knhk-mesh invite --list` shows the ids")
+    let message =
+        format!("it may be an invitation of {}, which has not answered", not_reached.join(" or "));
+    Error::with_code(Code::Unreachable, message, "start or upgrade that, and revoke it again")
 }

@@ -41,7 +41,7 @@ pub struct Left {
     pub node: String,
     /// The number of its records, deletions included.
     pub records: usize,
-    /// How many of them no lasting member has confirmed.
+    /// How many of them no permanent member has confirmed.
     pub records_unconfirmed: usize,
     /// The number of messages for absent members that another member will forward.
     pub mail_forwarded: usize,
@@ -282,8 +282,8 @@ pub(super) async fn not_found(node: &Mesh, error: FindError) -> Error {
 pub fn advice_about_namesakes(absent: &[String]) -> String {
     let lines = absent.iter().take(10).map(|name| format!("\n    knhk-mesh retire {name}"));
     let who = match absent {
-        [one] => format!("{one} is absent. If it is"),
-        _ => format!("{} of them are absent. If they are", absent.len()),
+        [one] => format!("{one} is offline. If it is"),
+        _ => format!("{} of them are offline. If they are", absent.len()),
     };
     format!(
         "{who} gone for good, this frees the name and keeps the data; run it on a machine that can \

@@ -93,7 +93,7 @@ async fn answer(Answer { id, content }: Answer, call: Call) -> Result<(), Error>
         let (code, help) = match error {
             ReplyError::Unknown(_) => (
                 Code::NotFound,
-                "answer in the name of the agent that was asked (`--as`); if the letter is no \
+                "answer in the name of the agent that was asked (`--as`); if the message is no \
                  question, or the node has restarted since, send a message instead",
             ),
             ReplyError::Answered => (Code::Conflict, send),

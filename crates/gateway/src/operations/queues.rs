@@ -44,7 +44,7 @@ pub struct Queue {
     /// cleared. Only the request for one queue has this, and only if there are any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgotten: u64,
-    /// The epoch of the leaders. If it changes and the queue has fewer tasks, a recovery has lost
+    /// The epoch of the voters. If it changes and the queue has fewer tasks, a recovery has lost
     /// them. Only the request for one queue has this, and only after a recovery.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u16,
@@ -333,7 +333,7 @@ operation! {
     }
 }
 
-/// For a node that may only add, the leaders clear its own tasks, whichever agent added them.
+/// For a node that may only add, the voters clear its own tasks, whichever agent added them.
 fn may_clear(ClearQueue { name }: &ClearQueue, may: &Authority) -> Result<(), Error> {
     let clears_own = may.token().is_none() && may.require(Verb::Add, name).is_ok();
     if clears_own { Ok(()) } else { may.require(Verb::Manage, name) }

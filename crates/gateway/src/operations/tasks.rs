@@ -22,7 +22,7 @@ use crate::types::{Data, NAME};
 
 /// The pattern for the id of a task.
 pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
-/// The errors of each request that asks the leaders about tasks.
+/// The errors of each request that asks the voters about tasks.
 pub(super) const LEADER_ERRORS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
 /// The additional errors of a request with a body or a result, which may be stored as a file.
 pub(super) const PAYLOAD_ERRORS: &[Code] = &[Code::NoStore, Code::DiskFull];
@@ -406,7 +406,7 @@ pub enum TaskVerb {
     Release,
     /// Gives a failed or cancelled task all its attempts again.
     Retry,
-    /// Cancels a task that waits or is held.
+    /// Cancels a task that waits or is running.
     Cancel,
     /// Ends the attempt so that it does not count, and lets the task wait for `delay_ms`.
     RetryLater,
@@ -495,7 +495,7 @@ fn may_act(wanted: &ActOnTask, may: &Authority) -> Result<(), Error> {
     may.require(Verb::Add, queue).or_else(|_| may.require(Verb::Manage, queue))
 }
 
-/// Without the right to manage the queue, a token has to be the author of the task. The leaders
+/// Without the right to manage the queue, a token has to be the author of the task. The voters
 /// check the same for the node.
 pub(super) async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
     let Some(token) = call.may.token().filter(|it| !it.rights.allows(Verb::Manage, queue)) else {
@@ -535,7 +535,7 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
         check_author(&call, queue, id).await?;
     } else if call.may.token().is_some() && call.node.versions().await?.mesh < 3 {
-        // Only from version 3 on do the leaders tell the agents of a node apart.
+        // Only from version 3 on do the voters tell the agents of a node apart.
         check_holder(&call, (queue, id), fence).await?;
     }
     let action = match action {

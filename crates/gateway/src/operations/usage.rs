@@ -1,4 +1,4 @@
-//! `/v1/usage`: the quotas and the unread mail of any member.
+//! `/v1/usage`: the quotas and the unread messages of any member.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub struct Usage {
 }
 
 operation! {
-    /// Asks the node with this name or id, which may be this one, for its quotas and unread mail.
+    /// Asks the node with this name or id, also this one, for its quotas and unread messages.
     GetUsage {
         route: get("/v1/usage/{name}"),
         path: { name: String },

@@ -21,7 +21,7 @@ pub(super) fn time_to_wait(call: &Call, wait_ms: Option<u64>) -> Duration {
 }
 
 operation! {
-    /// Waits until no task of a queue waits or is held, and returns its counts.
+    /// Waits until no task of a queue waits or is running, and returns its counts.
     WaitForQueue {
         route: get("/v1/waits/queues/{name}").in_scope().waits(),
         path: { name: String = json!({ "pattern": NAME }) },

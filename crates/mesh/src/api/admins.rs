@@ -15,7 +15,7 @@ const MAX_VOID: Incarnation = Incarnation(u64::MAX / 2);
 /// # Admins
 ///
 /// An admin needs no key to appoint inviters and admins, to deny nodes, or to
-/// [recover the leaders](Mesh::recover_leaders). The operator's denial of an admin revokes the
+/// [recover the voters](Mesh::recover_leaders). The operator's denial of an admin revokes the
 /// passes, retirements and denials that it signed.
 impl Mesh {
     /// Makes an invitation for admins. It admits one, unless `grant` has a number of uses. A member

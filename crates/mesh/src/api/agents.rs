@@ -22,7 +22,7 @@ pub enum AggregateError {
     #[error("leaders compute the totals, and this node knows none")]
     NoLeaders,
     /// Most coordinators are gone, or this node is cut off from them.
-    #[error("too few of the leaders that compute the totals have answered")]
+    #[error("too few of the voters that compute the totals have answered")]
     NoMajority,
     /// The node stopped.
     #[error(transparent)]
@@ -141,7 +141,7 @@ impl Mesh {
     /// follow a report within three seconds. The coordinators are asked, and their median counts.
     ///
     /// # Errors
-    /// Fails if the mesh has no leaders, or if no majority of the coordinators answers.
+    /// Fails if the mesh has no voters, or if no majority of the coordinators answers.
     pub async fn aggregate(&self) -> Result<Aggregate, AggregateError> {
         let coordinators = self.query(|view| view.node.coordinators().to_vec()).await?;
         let voters = coordinators.len();

@@ -40,7 +40,7 @@ pub struct NodeChange {
     pub count: Option<u64>,
     /// The agent; empty for the node itself.
     pub agent: String,
-    /// When it happened. The leaders keep no time for a claim that is held or done.
+    /// When it happened. The voters keep no time for a claim that is held or done.
     pub at: Option<WallMs>,
 }
 
@@ -50,9 +50,9 @@ pub struct NodeChange {
 pub struct NodeChanges {
     /// The oldest first, after the claims that have no time.
     pub changes: Vec<NodeChange>,
-    /// Whether older ones are left out, because of the limit or because the leaders dropped them.
+    /// Whether older ones are left out, because of the limit or because the voters dropped them.
     pub is_truncated: bool,
-    /// Why tasks and claims are missing, if the leaders could not be asked.
+    /// Why tasks and claims are missing, if the voters could not be asked.
     pub leaders_error: Option<ClaimError>,
 }
 
@@ -104,7 +104,7 @@ impl NodeChange {
 /// # Who did it
 impl Mesh {
     /// What `node` did from the time `since` on, in the mesh and in this node's region: its last
-    /// write to each value and file, and what the leaders know of its tasks and claims. Returns the
+    /// write to each value and file, and what the voters know of its tasks and claims. Returns the
     /// newest `limit` changes, and at most [`MAX_CHANGES`].
     ///
     /// A denial deletes the writes and the tasks of a node, so ask while it is only frozen.
@@ -139,7 +139,7 @@ impl Mesh {
         })
     }
 
-    /// Appends pages from the leaders of `scope`, until they have more than `limit` changes.
+    /// Appends pages from the voters of `scope`, until they have more than `limit` changes.
     async fn read_work(
         &self,
         scope: Scope,

@@ -122,7 +122,7 @@ pub struct StoredFile {
 /// lasting members hold the bytes, and the others fetch them when they are read.
 impl Mesh {
     /// Stores all bytes of `source` under `name`, for good or for `ttl`. Returns when a second
-    /// lasting member has a copy, or with a [shortfall](StoredFile::shortfall) if none takes one.
+    /// permanent member has a copy, or with a [shortfall](StoredFile::shortfall) if none takes one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -217,7 +217,7 @@ impl Mesh {
     }
 
     /// The files whose names begin with `prefix`, sorted. Under a prefix that begins with `tasks/`,
-    /// these include the long bodies and results of tasks, as far as the leaders answer.
+    /// these include the long bodies and results of tasks, as far as the voters answer.
     ///
     /// # Errors
     /// Fails only if the node has stopped.

@@ -28,7 +28,7 @@ pub struct Overview {
 /// # Health
 impl Mesh {
     /// Whether this node can write, claim and deliver mail, how full its quotas are, and when its
-    /// credentials end. This asks the leaders, and waits for them for a second at most.
+    /// credentials end. This asks the voters, and waits for them for a second at most.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -49,7 +49,7 @@ impl Mesh {
     }
 
     /// Does the same as [`Mesh::health`] for a caller that looks every second. It never waits for
-    /// the leaders. While claims work, it asks them every five seconds. In a large mesh it asks
+    /// the voters. While claims work, it asks them every five seconds. In a large mesh it asks
     /// less often, and only over links that exist.
     ///
     /// # Errors

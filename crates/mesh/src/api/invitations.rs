@@ -15,6 +15,9 @@ use crate::protocol::{Typed, typed};
 /// How long an inviter may take to answer, which may include a handshake and a sync.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The same before a denial, which must not wait long.
+const DENIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The invitations of the inviters that have answered.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
@@ -48,7 +51,8 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn invitations(&self, used_by: Option<NodeId>) -> Result<InvitationList, Stopped> {
         let request = || typed::invitations(used_by.map(|node| node.0));
-        self.ask_inviters(move |inviter| Some(inviter) != used_by, request).await
+        let timeout = if used_by.is_some() { DENIAL_TIMEOUT } else { TIMEOUT };
+        self.ask_inviters(move |inviter| Some(inviter) != used_by, request, timeout).await
     }
 
     /// Revokes an invitation of [`Mesh::invitations`]. Those who have joined with it stay. Returns
@@ -69,7 +73,7 @@ impl Mesh {
         if !invitation.is_standing {
             let request =
                 || typed::end_invitations(Some(id.0), authority.clone().unwrap_or_default());
-            return Ok(self.ask_inviters(move |other| other == inviter, request).await?);
+            return Ok(self.ask_inviters(move |other| other == inviter, request, TIMEOUT).await?);
         }
         // An inviter that lies could list the id of a member, to have it denied.
         if self.query(move |view| view.node.presence(&id).is_some()).await? {
@@ -95,7 +99,8 @@ impl Mesh {
         let authority = self.authority_over_invitations();
         let only = authority.is_none().then(|| self.node_id());
         let request = || typed::end_invitations(None, authority.clone().unwrap_or_default());
-        self.ask_inviters(move |inviter| only.is_none_or(|own| own == inviter), request).await
+        self.ask_inviters(move |inviter| only.is_none_or(|own| own == inviter), request, TIMEOUT)
+            .await
     }
 
     /// The operator's signature for this node, or an empty one for an admin.
@@ -109,6 +114,7 @@ impl Mesh {
         &self,
         is_wanted: impl Fn(NodeId) -> bool + Send + 'static,
         request: impl Fn() -> Typed<Vec<OpenInvitation>>,
+        timeout: Duration,
     ) -> Result<InvitationList, Stopped> {
         let inviters = self.query(move |view| {
             let mut all = member_states(view);
@@ -116,7 +122,7 @@ impl Mesh {
             all
         });
         let ask = async |(inviter, is_here): (NodeId, bool)| match is_here {
-            true => (inviter, self.handle().ask(inviter.0, request(), TIMEOUT).await.ok()),
+            true => (inviter, self.handle().ask(inviter.0, request(), timeout).await.ok()),
             false => (inviter, None),
         };
         let inviters: Vec<_> =

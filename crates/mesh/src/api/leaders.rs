@@ -1,4 +1,4 @@
-//! The groups of leaders: listing them, checking them, and starting new ones.
+//! The groups of voters: listing them, checking them, and starting new ones.
 
 use std::sync::Arc;
 

@@ -129,7 +129,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails before it changes anything if the file is not valid or comes from a node that is
-    /// frozen or denied. After an error of the leaders, call it again.
+    /// frozen or denied. After an error of the voters, call it again.
     pub fn merge_unmerged<'a>(
         &'a self,
         path: &'a Path,

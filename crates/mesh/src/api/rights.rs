@@ -17,7 +17,7 @@ use crate::members::members;
 /// node refuses whatever else it tries, and so do all others. Reading needs no right.
 impl Mesh {
     /// Makes an invitation for members with only these rights. They never vote or invite, and hold
-    /// no copy of the leaders' log.
+    /// no copy of the voters' log.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

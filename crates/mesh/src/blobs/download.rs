@@ -207,6 +207,7 @@ impl Source {
             let announcements = catalogue::holders(view, &content);
             let mut all = peers_for(view, &content);
             all.retain(|peer| announcements.contains(&peer.id) || Some(peer.id) == hint);
+            all.extend(hint.and_then(|hint| Peer::if_retired(view, hint)));
             all
         });
         let mut found = found.await.ok_or(Stopped)?;

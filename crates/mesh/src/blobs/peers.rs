@@ -35,6 +35,21 @@ pub(super) struct Peer {
     pub(super) can_prove: bool,
 }
 
+impl Peer {
+    /// A retired node as the source of a file that it hands over.
+    pub(super) fn if_retired(view: &NodeView<'_>, id: NodeId) -> Option<Peer> {
+        (view.node.is_retired(&id) && view.has_link(&id)).then(|| Peer {
+            id,
+            name: id.short(),
+            is_here: true,
+            is_lasting: false,
+            takes_copies: false,
+            is_always_on: false,
+            can_prove: false,
+        })
+    }
+}
+
 /// Why a peer did not send a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum FetchError {

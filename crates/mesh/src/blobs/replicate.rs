@@ -156,7 +156,7 @@ impl Blobs {
         matches!(named.await, Some(Some(named)) if named.content == content)
     }
 
-    /// Gets one other lasting member to hold each file that is here, before this node leaves.
+    /// Gets one other permanent member to hold each file that is here, before this node leaves.
     /// Returns the number of those for which that failed.
     pub(crate) async fn hand_over(&self) -> Result<usize, Stopped> {
         let Some(store) = self.store.as_ref().filter(|store| !store.items().0.is_empty()) else {

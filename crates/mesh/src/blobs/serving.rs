@@ -48,7 +48,10 @@ impl Blobs {
     async fn answer(self: &Arc<Self>, asked: &Asked, readers: &Semaphore) -> Option<Reply> {
         let peer = asked.peer();
         let content = asked.content;
-        if !self.allows(peer, content.scope).await? {
+        // A retired node may hand over its last files. These requests get no bytes of a file.
+        let is_handover = !content.of_task && matches!(asked.ask, Ask::Keep(_) | Ask::Prove(..));
+        let is_retired = || self.handle.read_now(move |view| view.node.is_retired(&peer));
+        if !(self.allows(peer, content.scope).await? || (is_handover && is_retired().await?)) {
             return None;
         }
         let index = match &asked.ask {
@@ -87,7 +90,13 @@ impl Blobs {
         if self.state.lock().allowed.get(&(peer, scope)).is_some_and(|until| now < *until) {
             return Some(true);
         }
-        let is_allowed = self.handle.read_now(move |view| is_in(view, &peer, scope)).await?;
+        let checked = self.handle.read_now(move |view| {
+            (is_in(view, &peer, scope), view.node.is_retired(&view.node.id()))
+        });
+        let (is_allowed, is_handing_over) = checked.await?;
+        if is_handing_over {
+            self.handle.prolong_handover().await?;
+        }
         let allowed = &mut self.state.lock().allowed;
         allowed.retain(|_, until| now < *until);
         allowed.extend(is_allowed.then_some(((peer, scope), now + ACCESS_CACHE_TTL)));

@@ -1,5 +1,5 @@
 //! The long bodies, results and logs of tasks on this node's disk (ADR 0085). No catalogue names
-//! them. `task_storage` asks the leaders which ones are in use, and this module protects those that
+//! them. `task_storage` asks the voters which ones are in use, and this module protects those that
 //! no task refers to yet, and keeps a second copy of the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -24,7 +24,7 @@ const UPLOAD_GRACE: Duration = Duration::from_secs(3_600);
 /// How long a content found at startup is protected, because it may be such an upload.
 const STARTUP_GRACE: Duration = Duration::from_secs(600);
 /// How long a copy that another node asked for is protected. That node asks again if its request to
-/// the leaders comes later than `CONFIRMATION_TTL`.
+/// the voters comes later than `CONFIRMATION_TTL`.
 const COPY_GRACE: Duration = Duration::from_secs(30);
 const CONFIRMATION_TTL: Duration = Duration::from_secs(10);
 /// The shortest wait for further copies once one is confirmed.
@@ -51,9 +51,9 @@ struct Tracked {
     copy_until: Option<Instant>,
     /// Another member that has a copy, and when that was confirmed.
     other: Option<(NodeId, Instant)>,
-    /// Whether a task refers to it, as the leaders last said; `None` before they were asked.
+    /// Whether a task refers to it, as the voters last said; `None` before they were asked.
     is_in_use: Option<bool>,
-    /// The leaders' digest of all contents in use at that time. Their answer holds while it is
+    /// The voters' digest of all contents in use at that time. Their answer holds while it is
     /// unchanged.
     digest: u64,
     /// Protects a content of unknown origin until then. Cleared once it is known to be in use.
@@ -67,7 +67,7 @@ impl Tracked {
     }
 }
 
-/// The contents of one scope that the leaders are asked about.
+/// The contents of one scope that the voters are asked about.
 pub(crate) struct Candidates {
     pub(crate) contents: Vec<Content>,
     /// Those that may be removed if no task refers to them.
@@ -76,7 +76,7 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
-    /// Keeps the contents that `is_needed` names, although the leaders have answered that they are
+    /// Keeps the contents that `is_needed` names, although the voters have answered that they are
     /// not in use.
     pub(crate) fn protect_unused(
         &mut self,
@@ -103,7 +103,7 @@ impl Blobs {
         self.task_content_added.notify_one();
     }
 
-    /// Ends the protection of one upload, after the leaders have accepted or refused its request.
+    /// Ends the protection of one upload, after the voters have accepted or refused its request.
     pub(crate) fn end_upload(&self, content: &Content) {
         if let Some(tracked) = self.state.lock().tasks.contents.get_mut(content) {
             let left = tracked.uploads.map(|(count, until)| (count - 1, until));
@@ -225,7 +225,7 @@ impl Blobs {
         Candidates { contents, unprotected, epoch }
     }
 
-    /// Takes the answer and the digest of the leaders for each candidate, and removes the unused.
+    /// Takes the answer and the digest of the voters for each candidate, and removes the unused.
     pub(crate) async fn remove_unused(&self, candidates: Candidates, answers: Vec<(bool, u64)>) {
         let Some(store) = self.store.clone() else { return };
         let Candidates { contents, unprotected, epoch } = candidates;

@@ -28,9 +28,9 @@ const ALLOWLIST: &str = "mesh.allowlist";
 const TOKEN_FILE: &str = "node.token_file";
 const BY_INVITATION: &str = "still in force, and replaced by invitations: `mesh.admission: pass`, \
                              `knhk-mesh invite` and `knhk-mesh join` (docs/UPGRADING-5034089.md)";
-const FIXED_CAPACITY: &str = "replaced by a fixed room for each node: 16,384 values of up to 1 KiB \
-                          and 256 of up to 64,000 bytes. It is read to recognise the data, tokens \
-                          and certificates of release 5034089";
+const FIXED_CAPACITY: &str = "replaced by a fixed quota for each node: 16,384 values of up to 1 \
+                              KiB and 256 of up to 64,000 bytes. It is read to recognise the \
+                              data, tokens and certificates of release 5034089";
 /// The removed keys, and what replaces them.
 const REMOVED: [(&str, &str); 6] = [
     (ALLOWLIST, BY_INVITATION),
@@ -38,7 +38,7 @@ const REMOVED: [(&str, &str); 6] = [
     (
         "mesh.committee",
         "replaced by the operator's key (`mesh.admission_key`), which alone signs `knhk-mesh \
-         deny`, and by the leaders, which decide `knhk-mesh claim`. Its denials stay in force",
+         deny`, and by the voters, which decide `knhk-mesh claim`. Its denials stay in force",
     ),
     ("mesh.max_slots", FIXED_CAPACITY),
     ("mesh.max_payload", FIXED_CAPACITY),

@@ -159,6 +159,21 @@ impl Key {
         words(&self.schema)
     }
 
+    /// The usual spelling of `text`, if it is one of the key's words in any letter case, or a
+    /// number or boolean that the key takes. For a list, `text` is one item.
+    pub(super) fn spelling(&self, text: &str) -> Option<String> {
+        let schema =
+            if self.schema["items"].is_object() { &self.schema["items"] } else { &self.schema };
+        let words = match schema["type"].as_str().or_else(|| schema["type"][0].as_str()) {
+            Some("boolean") => vec!["true".into(), "false".into()],
+            Some("integer" | "number") => {
+                return serde_json::from_str::<f64>(text).is_ok().then(|| text.trim().into());
+            }
+            _ => words(schema),
+        };
+        words.into_iter().find(|word| word != "null" && word.eq_ignore_ascii_case(text))
+    }
+
     /// Whether `value`, whose type is right, is within the limits.
     pub(super) fn allows(&self, value: &Value) -> bool {
         let size = match value {

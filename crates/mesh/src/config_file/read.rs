@@ -41,7 +41,7 @@ impl Reader {
             Ok(places) => places,
             Err(error) => return self.syntax(&error),
         };
-        let (rest, times) = extract_durations(text, &places);
+        let (rest, times) = normalise(text, &places);
         self.values(text, rest, &places);
         for (path, time) in times {
             if let Some(config) = self.config.with(path, time.into()) {
@@ -140,11 +140,12 @@ impl Reader {
     /// boolean, a comma-separated list, or a duration.
     #[inline]
     fn set(&mut self, key: &Key, text: &str, origin: Origin) {
+        let usual = |text: &str| key.spelling(text).unwrap_or_else(|| text.into());
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         let readings = [
-            Some(Value::from(text)),
-            serde_json::from_str(text).ok().filter(|value: &Value| !value.is_null()),
-            Some(items.collect()),
+            Some(Value::from(usual(text))),
+            serde_json::from_str(&usual(text)).ok().filter(|value: &Value| !value.is_null()),
+            Some(items.map(usual).collect()),
             key.time(text).map(Value::from),
         ];
         let allowed = readings.into_iter().flatten().filter(|value| key.allows(value));
@@ -172,20 +173,21 @@ impl NodeConfig {
     }
 }
 
-/// Replaces each duration such as `1.5s` by a padded 0, so that all locations stay valid. Also
-/// returns each key with its real value.
-fn extract_durations<'a>(
-    text: &str,
-    places: &'a [(String, Location)],
-) -> (String, Vec<(&'a str, u64)>) {
+/// Gives fixed words their usual letter case, takes numbers out of quotes, and replaces each
+/// duration such as `1.5s` by 0. Padding keeps all locations valid. Also returns each key of a
+/// duration with its real value.
+fn normalise<'a>(text: &str, places: &'a [(String, Location)]) -> (String, Vec<(&'a str, u64)>) {
     let mut rest = text.to_owned();
     let mut times = Vec::new();
     for (path, place) in places {
         let Some(key) = keys::find(path) else { continue };
         let at = bytes(text, place);
         let written = &text[at.clone()];
-        if written.is_ascii()
-            && let Some(time) = key.time(written.trim_matches(['"', '\'']))
+        let bare = written.trim_matches(['"', '\'']);
+        if let Some(usual) = key.spelling(bare) {
+            rest.replace_range(at, &format!("{usual:<0$}", written.len()));
+        } else if written.is_ascii()
+            && let Some(time) = key.time(bare)
         {
             rest.replace_range(at, &format!("{:<1$}", 0, written.len()));
             times.push((path.as_str(), time));

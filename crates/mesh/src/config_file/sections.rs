@@ -174,7 +174,7 @@ pub struct Gossip {
     /// Rounds inside a region.
     #[schemars(extend("x-only-in" = REGIONAL))]
     pub intra_region: IntraRegion,
-    /// Rounds among the leaders of different regions.
+    /// Rounds among the voters of different regions.
     #[schemars(extend("x-only-in" = REGIONAL))]
     pub inter_region: InterRegion,
     /// How many peers an edge node contacts in each round.

@@ -55,7 +55,7 @@ pub enum Claims {
     Work,
     /// They are not, and a problem says why.
     Fail,
-    /// The mesh has no leaders. That is a problem only after somebody has asked for a claim.
+    /// The mesh has no voters. That is a problem only after somebody has asked for a claim.
     Off,
 }
 

@@ -17,7 +17,7 @@ pub struct Obstacle {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ObstacleKind {
-    /// This node knows no group of leaders.
+    /// This node knows no group of voters.
     NoLeaders,
     /// Too many voters do not answer.
     VotersAbsent,

@@ -50,7 +50,7 @@ pub enum Problem {
     /// Too few members answer.
     #[error(
         "too few members answer: {reachable} with this node, instead of at least {required}. {}. \
-         Start the members that are asleep, or check the network of this node; `knhk-mesh retire` \
+         Start the members that are offline, or check the network of this node; `knhk-mesh retire` \
          removes those that are gone for good",
         if *read_only {
             "Until then, this node refuses writes"
@@ -68,8 +68,8 @@ pub enum Problem {
     },
     /// No leader with a majority of the voters answers this node.
     #[error(
-        "tasks and claims are stopped, because this node reaches no majority of the leaders. \
-         Check its network, and start those that are asleep; `knhk-mesh leaders` names them. If \
+        "tasks and claims are stopped, because this node reaches no majority of the voters. \
+         Check its network, and start those that are offline; `knhk-mesh leaders` names them. If \
          they are gone for good, see docs/RECOVERY.md"
     )]
     NoMajority,
@@ -87,8 +87,8 @@ pub enum Problem {
     },
     /// The disk failed.
     #[error(
-        "the disk of this node failed ({0}), so it refuses writes. Make room on the disk or repair \
-         it; the node then goes on by itself"
+        "the disk of this node failed ({0}), so it refuses writes. Free space on the disk or \
+         repair it; the node then goes on by itself"
     )]
     Disk(StoreFault),
     /// No seed answers, and the node knows no other member.
@@ -143,7 +143,7 @@ pub enum Problem {
     WritesRefused(WriteError),
     /// Somebody asked for a claim, and the mesh has never had leaders.
     #[error(
-        "claims fail, because this mesh has no leaders. Run `knhk-mesh leaders init` once, on one \
+        "claims fail, because this mesh has no voters. Run `knhk-mesh leaders init` once, on one \
          node"
     )]
     NoLeaders,
@@ -158,7 +158,7 @@ pub enum Problem {
     Voters(Obstacle),
     /// Direct messages do not arrive at a member that is here.
     #[error(
-        "mail for {to} has not been delivered for {}, although {to} is here. {}",
+        "messages for {to} have not been delivered for {}, although {to} is here. {}",
         in_words(*since),
         if *is_linked {
             format!("It does not store the messages: follow what `knhk-mesh status` says on {to}")
@@ -177,7 +177,7 @@ pub enum Problem {
     },
     /// A member, or an agent there, takes no more direct messages of this node.
     #[error(
-        "mail for {to} waits, because its inbox is full. {how}",
+        "messages for {to} wait, because its inbox is full. {how}",
         to = .0,
         how = how_to_read(.0)
     )]
@@ -290,7 +290,7 @@ pub enum Problem {
     /// The node was restored from a backup, and no leader has answered since.
     #[error(
         "this node was restored from a backup, and {}. Start the other members. If most of the \
-         leaders were lost too, run `knhk-mesh leaders recover --yes{}` once, on the node that has \
+         voters were lost too, run `knhk-mesh leaders recover --yes{}` once, on the node that has \
          operator.key",
         if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
         if *is_of_region { " --scope region" } else { "" }
@@ -299,7 +299,7 @@ pub enum Problem {
     Restored {
         /// Whether it also waits for a peer to return its newer records.
         writes_wait: bool,
-        /// Whether only the leaders of its region are missing.
+        /// Whether only the voters of its region are missing.
         is_of_region: bool,
     },
     /// Members differ in the setting `small_room`.
@@ -400,7 +400,7 @@ fn how_to_read(address: &str) -> String {
     match address.split_once('@') {
         Some((agent, node)) => {
             format!(
-                "Read it on {node}: `knhk-mesh inbox --as {agent}`. Other agents get their mail"
+                "Read it on {node}: `knhk-mesh inbox --as {agent}`. Other agents get their messages"
             )
         }
         None => format!("Read the messages there: `knhk-mesh status` on {address} names the agent"),

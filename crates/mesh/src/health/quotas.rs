@@ -169,15 +169,15 @@ impl Quota {
                  {what}), and the oldest results are forgotten early when it is full. {remedy}"
             ),
             _ => format!(
-                "this node uses {percent} % of its room for {what}{scope} ({used} of {limit}), and \
-                 takes no more when it is full. {remedy}"
+                "this node uses {percent} % of its quota for {what}{scope} ({used} of {limit}), \
+                 and takes no more when it is full. {remedy}"
             ),
         }
     }
 
     fn subject_and_remedy(&self) -> (String, String) {
         let whose = &self.whose;
-        let delete = "Delete keys that it wrote and nobody needs; the room of a key that others \
+        let delete = "Delete keys that it wrote and nobody needs; the slot of a key that others \
                       wrote too returns within two hours";
         let more_links = "With TCP, raise the limit of open files (`ulimit -n`); in a program, \
                           raise `Config::max_links`";
@@ -191,12 +191,12 @@ impl Quota {
             QuotaKind::LargeValues(_) => ("values of more than 1 KiB", delete),
             QuotaKind::Outbox => {
                 let remedy = format!("Start {whose}, and read its inbox");
-                return (format!("bytes of mail that waits for {whose}"), remedy);
+                return (format!("bytes of messages that wait for {whose}"), remedy);
             }
             QuotaKind::Inbox => {
                 let flag = if whose.is_empty() { String::new() } else { format!(" --as {whose}") };
                 let remedy = format!("Read it: `knhk-mesh inbox{flag}`");
-                return ("bytes of unread mail from one sender".into(), remedy);
+                return ("bytes of unread messages from one sender".into(), remedy);
             }
             QuotaKind::Claims(_) => (
                 "claims",

@@ -1,4 +1,4 @@
-//! What all parts of the leaders share: the own node, the settings and the announced groups.
+//! What all parts of the voters share: the own node, the settings and the announced groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};

@@ -39,7 +39,7 @@ const MAX_ASKED: usize = 3;
 pub struct Handover {
     /// The number of its records, deletions included.
     pub records: usize,
-    /// How many of them no lasting member has confirmed.
+    /// How many of them no permanent member has confirmed.
     pub records_unconfirmed: usize,
     /// The number of direct messages for absent members that another member will forward.
     pub mail_forwarded: usize,
@@ -48,17 +48,17 @@ pub struct Handover {
     /// The number of direct messages to this node that nobody has read. They return to their
     /// senders.
     pub mail_unread: usize,
-    /// The number of files at this node of which no lasting member has confirmed a copy.
+    /// The number of files at this node of which no permanent member has confirmed a copy.
     pub files_unconfirmed: usize,
     /// Whether there are other lasting members, and this node cannot tell any of them.
     pub is_unheard: bool,
     /// Whether other members stay, and none of them can invite or renew passes.
     pub was_last_inviter: bool,
-    /// The groups of leaders in which it still votes.
+    /// The groups of voters in which it still votes.
     pub kept_seats: Vec<KeptSeat>,
     /// The lasting members that are here hold fewer records than this node.
     is_ahead: bool,
-    /// No other lasting member is left, so nobody needs its vote.
+    /// No other permanent member is left, so nobody needs its vote.
     is_last: bool,
 }
 
@@ -72,12 +72,13 @@ impl Handover {
         }
         if let count @ 1.. = self.records_unconfirmed {
             let records = if count == 1 { "1 record".into() } else { format!("{count} records") };
-            losses.push(format!("no lasting member has confirmed that it holds its {records}"));
+            losses.push(format!("no permanent member has confirmed that it holds its {records}"));
         } else if self.is_ahead {
-            losses.push("no lasting member has confirmed that it has caught up with it".into());
+            losses.push("no permanent member has confirmed that it has caught up with it".into());
         }
         if let count @ 1.. = self.files_unconfirmed {
-            losses.push(format!("no lasting member has confirmed a copy of {count} of its files"));
+            losses
+                .push(format!("no permanent member has confirmed a copy of {count} of its files"));
         }
         losses.extend(self.mail_undelivered.iter().map(|(name, count)| match count {
             1 => format!("1 message for {name} was not delivered"),
@@ -296,7 +297,7 @@ async fn holdings_of(handle: NodeHandle, peer: NodeId) -> Option<Holdings> {
     handle.ask(peer.0, typed::holdings(), REQUEST_TIMEOUT).await.ok()
 }
 
-/// What this node holds in each scope and no lasting member has confirmed yet.
+/// What this node holds in each scope and no permanent member has confirmed yet.
 struct Unconfirmed {
     /// The number of its own records.
     records: [usize; 2],

@@ -37,7 +37,7 @@ pub(super) fn explain(
     if matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {
         replace_symptoms(view, status, leaders, names, problems);
     }
-    // The leaders of a refused node are not lost, and must not be recovered. This comes last,
+    // The voters of a refused node are not lost, and must not be recovered. This comes last,
     // because the refusal may itself be a symptom.
     if problems.iter().any(|it| matches!(it, Problem::Refused(_))) {
         problems.retain(|problem| !lacks_leader(problem));

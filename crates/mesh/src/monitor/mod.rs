@@ -137,7 +137,7 @@ impl Monitor {
         self.blobs.store.iter().for_each(|store| self.disk.measure(store, fresh));
     }
 
-    /// Probes the leaders and the disk, and waits a short time for their answers.
+    /// Probes the voters and the disk, and waits a short time for their answers.
     pub(crate) async fn probe(&self) {
         self.measure_disk(FRESH);
         let has_failed = claims::have_just_failed(&self.leaders);
@@ -160,7 +160,7 @@ impl Monitor {
         }
     }
 
-    /// The health, according to the last answers of the leaders.
+    /// The health, according to the last answers of the voters.
     pub(crate) async fn health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
         let monitor = Arc::clone(self);
         handle.read_with_usage(move |view, status, slots| monitor.assess(view, status, slots)).await
@@ -179,7 +179,7 @@ impl Monitor {
         Some(Usage { quotas: quotas.collect(), unread: unread.collect() })
     }
 
-    /// Like [`Monitor::health`], and probes the leaders in the background if that is due.
+    /// Like [`Monitor::health`], and probes the voters in the background if that is due.
     pub(crate) async fn recent_health(self: &Arc<Self>, handle: &NodeHandle) -> Option<Health> {
         self.measure_disk(MEASURE_DISK_EVERY);
         let monitor = Arc::clone(self);

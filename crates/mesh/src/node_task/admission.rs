@@ -81,7 +81,10 @@ impl NodeTask {
 
     /// Handles a change of `Trust`: a new proof of admission, or a denial of this node from a peer.
     pub(super) fn admission_updated(&mut self) {
-        if let Some(denial) = self.trust.take_own_denial() {
+        // What a former admin signs reaches no member, so it must not stop this one either.
+        let counts =
+            |it: &Denial| it.signer().is_none_or(|admin| !self.node.is_former_member(&admin));
+        if let Some(denial) = self.trust.take_own_denial().filter(counts) {
             self.input(Input::Deny(&denial));
         }
         self.input(Input::Proof(self.trust.own_proof()));

@@ -206,7 +206,7 @@ impl Shell<'_> {
         self.services.agents()
     }
 
-    /// The groups of leaders, as in [`Mesh::leaders`].
+    /// The groups of voters, as in [`Mesh::leaders`].
     #[must_use]
     pub fn groups(&self) -> Vec<Group> {
         self.services.groups()

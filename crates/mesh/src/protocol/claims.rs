@@ -60,7 +60,7 @@ pub(crate) struct Position {
     pub(crate) changed: u64,
 }
 
-/// A claim as the leaders know it.
+/// A claim as the voters know it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClaimInfo {
     /// Its name.
@@ -98,13 +98,13 @@ pub enum ClaimError {
     #[error("the claim has expired, and somebody else may have it now")]
     Lost,
     /// No leader with a majority answered in time. The request may still take effect.
-    #[error("this node does not reach a majority of the leaders")]
+    #[error("this node does not reach a majority of the voters")]
     Unavailable,
-    /// This node knows no leaders: see [`Mesh::init_leaders`].
-    #[error("this node knows no leaders; in a mesh without a founder, one node has to start them")]
+    /// This node knows no voters: see [`Mesh::init_leaders`].
+    #[error("this node knows no voters; in a mesh without a founder, one node has to start them")]
     NoLeaders,
     /// This node holds too many claims, or too many of them are done.
-    #[error("the leaders have no room for more claims of this node")]
+    #[error("the voters have no capacity for more claims of this node")]
     Full,
     /// A name or the time is out of range.
     #[error("{0}")]
@@ -124,14 +124,14 @@ pub enum ClaimError {
     /// See [`Mesh::revoke_claim`].
     #[error("only an admin or the operator's key revokes a claim, and only of an excluded node")]
     NotRevocable,
-    /// A task of a region was not added, because the leaders would store it in another one.
+    /// A task of a region was not added, because the voters would store it in another one.
     #[error("no member of this region that may lead is here, and its tasks may not leave it")]
     NoRegionLeaders,
 }
 
 impl ClaimError {
     /// Whether no leader has decided, so that the same request may succeed after an election or
-    /// once this node has heard of the leaders.
+    /// once this node has heard of the voters.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(self, ClaimError::Unavailable | ClaimError::NoLeaders)

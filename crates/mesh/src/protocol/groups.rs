@@ -99,7 +99,7 @@ pub(crate) enum StopOutcome {
     NoSuccessor,
 }
 
-/// The leaders of the mesh or of a region.
+/// The voters of the mesh or of a region.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Group {
     /// The region; `None` for the mesh.

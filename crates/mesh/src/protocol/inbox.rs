@@ -70,7 +70,7 @@ pub enum Unanswerable {
     #[error("the link with its node was lost before it answered")]
     LinkLost,
     /// The agent's node is off or out of reach.
-    #[error("its node is absent")]
+    #[error("its node is offline")]
     NodeAbsent,
     /// The agent's node is not a member any more.
     #[error("its node has left the mesh")]

@@ -55,7 +55,7 @@ pub enum StreamError {
     #[error("too many calls are open at its node, or at this one")]
     Full,
     /// The other node is off or out of reach, or is no member any more.
-    #[error("its node is absent")]
+    #[error("its node is offline")]
     NodeAbsent,
     /// The other node does not read protocol version 3.
     #[error("its node runs a release of knhk-mesh that cannot expose a server")]

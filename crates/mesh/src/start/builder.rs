@@ -258,7 +258,7 @@ impl MeshBuilder {
         self
     }
 
-    /// Sets the timeouts of the leaders, and their number in the node's region.
+    /// Sets the timeouts of the voters, and their number in the node's region.
     pub fn leaders(mut self, settings: LeaderSettings) -> Self {
         self.leaders = settings;
         self

@@ -251,8 +251,22 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             let inviters = others.take(NAMED_INVITERS).collect();
             let knows_rights = node.announced_by_members().all(|(_, told)| told.protocol >= 3);
             let version = node.mesh_version();
-            let is_signer_gone = node.is_former_member(&signer);
-            (has_seen, Outlook { is_informed, version, knows_rights, inviters, is_signer_gone })
+            // The invitations of an admin that went before the upgrade were not recorded.
+            let is_current = node.announced_by(&signer).is_none_or(|told| told.protocol >= 4);
+            let is_signer_gone = is_current && node.is_former_member(&signer);
+            let pass = view.trust().pass_of_peer(&signer);
+            let is_pass_refused = pass.is_some_and(|pass| node.is_invited_by_former_member(&pass));
+            (
+                has_seen,
+                Outlook {
+                    is_informed,
+                    version,
+                    knows_rights,
+                    inviters,
+                    is_signer_gone,
+                    is_pass_refused,
+                },
+            )
         });
         let (has_seen, outlook) = query.await?;
         had_seen = has_seen;

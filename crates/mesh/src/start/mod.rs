@@ -338,7 +338,7 @@ fn bind(
     Ok((transport, events))
 }
 
-/// Starts the task that answers requests and follows the leaders. Returns the parts from which it
+/// Starts the task that answers requests and follows the voters. Returns the parts from which it
 /// answers.
 fn serve_requests(
     handle: &NodeHandle,

@@ -89,7 +89,7 @@ pub(crate) async fn fetch_missing(blobs: Arc<Blobs>, context: Arc<Context>, scop
     }
 }
 
-/// Deletes the unused blobs now. If the leaders do not answer, all are kept.
+/// Deletes the unused blobs now. If the voters do not answer, all are kept.
 pub(crate) fn collect_all<'a>(blobs: &'a Blobs, leaders: &'a Leaders) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         for scope in Scope::ALL {

@@ -88,3 +88,21 @@ fn yaml_is_read_as_yaml() {
         assert_eq!(right(nothing).rounds().0, 3);
     }
 }
+
+#[test]
+fn words_may_have_any_letter_case_and_numbers_may_be_quoted() {
+    let values = |text: &str, variables: &[(&str, &str)]| {
+        let variables =
+            variables.iter().map(|(name, text)| (format!("KNHK_MESH_{name}"), (*text).into()));
+        let config = knhk_mesh::config_file::parse("a.yaml", text, &[], variables).unwrap();
+        Vec::from_iter(config.rows().into_iter().map(|row| (row.path, row.value)))
+    };
+    let usual = "topology: multi_region_leaders\nregions: [{name: US, leader_count: 3}]\n\
+                 gossip: {fanout: 5}\npartition: {mode: read_only}\nreach: {tcp: false}\n";
+    let other = "topology: MULTI_Region_leaders\nregions: [{name: US, leader_count: '3'}]\n\
+                 gossip: {fanout: \"5\"}\npartition: {mode: 'Read_Only'}\n\
+                 reach: {tcp: \"FALSE\"}\n";
+    assert_eq!(values(other, &[]), values(usual, &[]));
+    let of_variables = |mode, tcp| values("", &[("PARTITION__MODE", mode), ("REACH__TCP", tcp)]);
+    assert_eq!(of_variables("READ_ONLY", "False"), of_variables("read_only", "false"));
+}

@@ -222,7 +222,7 @@ async fn a_file_is_copied_when_a_member_comes_and_again_when_it_leaves_or_is_ret
 async fn a_node_does_not_leave_with_the_only_copy_of_a_file() {
     let site = Site::new();
     let [_ada, bob] = mesh([site.node("ada").file_quota(0), site.node("bob")]).await;
-    let full = "ada has no room in its quota for files, or in the author's share of it";
+    let full = "ada has no space in its quota for files, or in the author's share of it";
     assert_eq!(put(&bob, "f", b"x").await.unwrap(), full);
     let Err(LeaveError::WouldLose(handover)) = bob.depart(false).await else { panic!("it left") };
     assert_eq!(handover.files_unconfirmed, 1);

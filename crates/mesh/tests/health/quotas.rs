@@ -41,7 +41,9 @@ async fn large_values_warn_at_four_fifths_and_keys_that_any_node_deletes_make_ro
         set(n).await.unwrap();
     }
     assert!(matches!(set(256).await, Err(WriteError::QuotaExceeded { .. })));
-    assert!(shows(&ada, "quota").await.contains("100 % of its room for values of more than 1 KiB"));
+    assert!(
+        shows(&ada, "quota").await.contains("100 % of its quota for values of more than 1 KiB")
+    );
     agree(&[ada.clone(), bob.clone()]).await;
     for n in 0..60 {
         [&ada, &bob][n % 2].delete(format!("key-{n}")).await.unwrap();
@@ -90,7 +92,7 @@ async fn mail_that_nobody_reads_shows_at_both_ends_until_it_is_read() {
     assert!(matches!(refusal, SendError::Write(WriteError::OutboxFull { .. })));
     assert!(quota(&ada, QuotaKind::Outbox).await.share() > 0.99);
     assert!(shows(&ada, "quota").await.contains("mail that waits for bob"));
-    assert!(shows(&ada, "inbox_full").await.contains("mail for eve@bob"));
+    assert!(shows(&ada, "inbox_full").await.contains("messages for eve@bob"));
     assert!(quota(&bob, QuotaKind::Inbox).await.share() > 0.98);
     assert!(shows(&bob, "quota").await.contains("`knhk-mesh inbox --as eve`"));
     ada.send("coder@bob", "urgent").await.unwrap();

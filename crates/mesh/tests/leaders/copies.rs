@@ -32,7 +32,7 @@ pub(super) async fn with_three_copies(cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// What the leaders have acknowledged.
+/// What the voters have acknowledged.
 #[derive(Default)]
 struct Acknowledged {
     added: BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! Leases, elections and snapshots on slow lines, and tasks while the leaders are absent.
+//! Leases, elections and snapshots on slow lines, and tasks while the voters are absent.
 
 use std::time::Duration;
 

@@ -26,7 +26,8 @@ impl Trust {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
         let outlook = self.ask_outlook(self.own).await;
         let is_retired = outlook.as_ref().is_ok_and(|outlook| outlook.is_signer_gone);
-        if is_retired || self.is_excluded(&self.own) {
+        let invitation = NodeId(invitations::id(secret));
+        if is_retired || self.is_excluded(&self.own) || self.check_node(&invitation).is_err() {
             return Err(InvitationRefused::Ended);
         }
         let granted = self.state.lock().invitations.redeem(secret, node, self.now())?;
@@ -40,7 +41,6 @@ impl Trust {
             return Err(InvitationRefused::Busy);
         }
         let given = self.admit(node, granted, None)?;
-        let invitation = NodeId(invitations::id(secret));
         tracing::info!(target: "knhk_mesh", %node, %invitation, "admitted a node");
         Ok(given)
     }
@@ -95,9 +95,16 @@ impl Trust {
     }
 
     /// Gives `node` a new pass for the valid one that it showed.
-    pub(crate) fn renew(&self, node: NodeId, pass: &Pass) -> Result<Membership, InvitationRefused> {
+    pub(crate) async fn renew(
+        &self,
+        node: NodeId,
+        pass: &Pass,
+    ) -> Result<Membership, InvitationRefused> {
         let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
         valid.map_err(|_| InvitationRefused::Excluded)?;
+        if self.ask_outlook(node).await.is_ok_and(|outlook| outlook.is_pass_refused) {
+            return Err(InvitationRefused::Excluded);
+        }
         let Terms { region, inviter, .. } = pass.terms().clone();
         let may_lead = pass.may_lead();
         let ephemeral = pass.is_ephemeral();

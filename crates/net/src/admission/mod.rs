@@ -249,7 +249,7 @@ pub enum InvitationRefused {
         shows: crate::clock::WallMs,
     },
     /// The standing invitation was revoked.
-    #[error("the invitation was revoked: ask for a new one")]
+    #[error("the invitation was revoked, or the admin that signed it is gone: ask for a new one")]
     Revoked,
     /// No inviter has redeemed the standing invitation, for these causes. One may do so later.
     #[error("no inviter has admitted this node: {0}. Check the seeds, and that an inviter runs")]

@@ -188,8 +188,10 @@ pub struct Outlook {
     pub knows_rights: bool,
     /// One address each of some other inviters.
     pub inviters: Vec<SocketAddr>,
-    /// Whether the node that signs, or has signed the invitation, has left or was retired.
+    /// Whether the node that is asked about has left or was retired.
     pub is_signer_gone: bool,
+    /// Whether members refuse the pass that this node has shown, because its inviter is gone.
+    pub is_pass_refused: bool,
 }
 
 /// Admits any number of nodes, at any inviter, until it ends or is revoked. It holds no address, so

@@ -302,10 +302,10 @@ pub enum DialError {
     #[error("{}", other_version(*.0))]
     OtherVersion(u8),
     /// All links of this node are in use.
-    #[error("no room for another link here")]
+    #[error("no capacity for another link here")]
     NoRoom,
     /// All links of the target are in use.
-    #[error("no room for another link there")]
+    #[error("no capacity for another link there")]
     Full,
     /// The target refuses handshakes at the moment.
     #[error("the target is busy")]

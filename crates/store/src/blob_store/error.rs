@@ -35,7 +35,7 @@ pub enum FileError {
         quota: u64,
     },
     /// The node holds as many files as it can.
-    #[error("this node holds {0} files, and has no room for more")]
+    #[error("this node holds {0} files, and has no capacity for more")]
     TooMany(usize),
     /// The file would fill the disk of the node.
     #[error("the disk of {0} is too full for the file")]

@@ -45,7 +45,7 @@ args:
   - {{ .agent.name | quote }}
   - --control-socket=/run/knhk-mesh/control.sock
   - --out=/run/knhk-mesh-token/token
-  # A lasting node still has the token of its previous pod.
+  # A permanent node still has the token of its previous pod.
   - --replace
   {{- range $token.roles }}
   - {{ print "--role=" . | quote }}

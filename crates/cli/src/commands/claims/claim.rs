@@ -23,7 +23,7 @@ use crate::output::{eprint, stdout};
 use crate::process::StopSignals;
 use crate::supervisor::{self, foreground};
 
-/// The errors that mean that too few leaders answer.
+/// The errors that mean that too few voters answer.
 const NO_QUORUM: &[Code] = &[Code::Partitioned, Code::NoMajority, Code::NoLeaders];
 
 #[derive(Debug, Args)]

@@ -20,7 +20,7 @@ use crate::flags::InScope;
 use crate::output::eprint;
 use crate::process::block_on;
 
-const RISKS: &str = "recovering replaces the leaders by this node, and risks that work is done \
+const RISKS: &str = "recovering replaces the voters by this node, and risks that work is done \
     twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \
     only others have is missing until they return, so wake them first.\n  - If the old majority \
     still runs somewhere, it grants claims until it meets this node. If this node reaches no other \
@@ -37,7 +37,7 @@ pub(crate) enum Command {
     /// succeeds, the claim is done, and nobody gets it for 30 days. Otherwise it is free at once.
     ///
     /// The exit code is that of the command, or 9 (held by somebody else), 10 (done), 11 (lost) or
-    /// 7 (too few leaders answer).
+    /// 7 (too few voters answer).
     Claim(claim::Claim),
     /// Keep others from the files or folders that a command changes
     ///
@@ -48,7 +48,7 @@ pub(crate) enum Command {
     /// somebody who does not ask from writing a file.
     ///
     /// The exit code is that of the command, or 9 (reserved by somebody else), 11 (lost) or 7 (too
-    /// few leaders answer).
+    /// few voters answer).
     Reserve(claim::Reserve),
     /// Free a claim that is done, or that a frozen or denied node holds
     ///
@@ -82,7 +82,7 @@ pub(crate) struct Reopen {
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help("The group to recover")))]
 pub(crate) struct Leaders {
-    /// Start a group of leaders at this node, or merge a file into the group
+    /// Start a group of voters at this node, or merge a file into the group
     #[arg(value_enum)]
     action: Option<Action>,
     /// For `merge`: an unmerged.jsonl, or the data folder that has it
@@ -171,7 +171,7 @@ async fn leaders(
 
 fn groups(groups: &[Group]) -> String {
     if groups.is_empty() {
-        return "no leaders are known; `knhk-mesh leaders init` starts the first one\n".into();
+        return "no voters are known; `knhk-mesh leaders init` starts the first one\n".into();
     }
     groups.iter().map(group).collect()
 }
@@ -183,7 +183,7 @@ fn group(group: &Group) -> String {
     for voter in voters {
         let role = match &group.leader {
             Some(leader) if leader == voter => "leader",
-            _ if group.silent.contains(voter) => "voter, silent",
+            _ if group.silent.contains(voter) => "voter, offline",
             _ => "voter",
         };
         text += &format!("  {voter:<15} {role}\n");
@@ -196,7 +196,7 @@ fn group(group: &Group) -> String {
             voters.len() / 2 + 1
         );
     } else if let [only] = &voters[..] {
-        text += &format!("  Claims of {scope} stop while {only} is off or asleep.\n");
+        text += &format!("  Claims of {scope} stop while {only} is offline.\n");
     }
     text
 }

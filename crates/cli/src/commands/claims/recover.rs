@@ -61,7 +61,7 @@ fn kept(recovery: &Recovery) -> String {
     let first = match &recovery.source[..] {
         "copy" => format!("kept {tasks} and {claims}, from the copy on {from}\n"),
         "backup" => format!("kept {tasks} and {claims}, from the backup\n"),
-        "other_recovery" => format!("{from} has recovered the leaders at the same time\n"),
+        "other_recovery" => format!("{from} has recovered the voters at the same time\n"),
         _ => "kept NO tasks and claims, because no member within reach has a copy\n".into(),
     };
     if unreached.is_empty() {

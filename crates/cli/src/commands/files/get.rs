@@ -90,7 +90,7 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     let message = format!("cannot write {}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            Failure::new(Code::DiskFull, &message, "make room on that disk, or choose another one")
+            Failure::new(Code::DiskFull, &message, "free space on that disk, or choose another one")
         }
         io::ErrorKind::NotFound => {
             Failure::new(Code::Output, &message, "its folder does not exist: create that first")

@@ -26,7 +26,7 @@ use crate::output::{bar, eprint};
 pub(crate) enum Command {
     /// Store a file in the mesh
     ///
-    /// Returns when a second lasting member has a copy, or says that there is only one. A file of
+    /// Returns when a second permanent member has a copy, or says that there is only one. A file of
     /// the same name is replaced. Without --timeout, it takes as long as it needs.
     Put(Put),
     /// Fetch a file from any node that holds it

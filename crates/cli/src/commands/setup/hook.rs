@@ -1,5 +1,5 @@
-//! `hook` handles the events of a coding agent: it waits for mail, checks edits, and tells `mcp`
-//! which conversation calls or ends (ADR 0104).
+//! `hook` handles the events of a coding agent: it waits for messages, checks edits, and tells
+//! `mcp` which conversation calls or ends (ADR 0104).
 //!
 //! Claude Code runs the waiting hooks in the background, and wakes the agent if one ends with code
 //! 2. Codex waits for its hooks, so there [`codex`] does the waiting in a second process.

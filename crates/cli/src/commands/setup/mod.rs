@@ -1,5 +1,5 @@
-//! `setup` and `hook`: a coding agent gets the tools of the mesh, hears of new mail while it waits
-//! at its prompt, and cannot edit what others have reserved (ADR 0078, 0104).
+//! `setup` and `hook`: a coding agent gets the tools of the mesh, hears of new messages while it
+//! waits at its prompt, and cannot edit what others have reserved (ADR 0078, 0104).
 
 mod codex;
 mod edit;
@@ -36,17 +36,17 @@ type Trigger = (&'static str, Option<&'static str>, u64);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Connect Claude Code or Codex, so that it also hears of new mail
+    /// Connect Claude Code or Codex, so that it also hears of new messages
     ///
     /// Adds the MCP server `mesh` and hooks to the settings of this user, for all projects. It
     /// prints what it changes, and keeps all other settings. An agent that waits at its prompt is
     /// then told how many messages it has, and never what they say. Its tools for editing refuse a
     /// path that another agent has reserved.
     Setup(Setup),
-    /// Tell a coding agent of new mail; `setup` makes it run this
+    /// Tell a coding agent of new messages; `setup` makes it run this
     ///
     /// It reads the event from standard input. Before an edit, it checks the reservations. Around
-    /// a turn, it waits for mail to the agent of the `mcp` that the same client has started.
+    /// a turn, it waits for messages to the agent of the `mcp` that the same client has started.
     Hook(hook::Hook),
 }
 
@@ -214,8 +214,8 @@ impl Setup {
         };
         let name = client.program();
         let question = format!(
-            "An agent that mail wakes stops at each question for permission. With the tools of \
-             the mesh,\nit can send messages and files of its project to other members.\nLet \
+            "An agent that a message wakes stops at each question for permission. With the tools \
+             of the mesh,\nit can send messages and files of its project to other members.\nLet \
              {name} use these tools without asking?"
         );
         if undo || approve || is_approved {

@@ -172,8 +172,8 @@ pub(super) fn waking(edit: &mut Edit, is_wanted: bool, has_own_home: bool) -> Re
         None => set_marked(edit, (ROOT, UNLOAD_DELAY), Some(&json!(0)))?,
         Some(delay) if *delay == 0 => {}
         Some(delay) => edit.notes.push(format!(
-            "{UNLOAD_DELAY} stays {delay}: for so many seconds, mail can start turns in a window \
-             that you have closed, unless you set it to 0"
+            "{UNLOAD_DELAY} stays {delay}: for so many seconds, messages can start turns in a \
+             window that you have closed, unless you set it to 0"
         )),
     }
     match get(&all, OWN).and_then(|server| server.get("env_vars")) {

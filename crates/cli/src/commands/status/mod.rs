@@ -17,7 +17,7 @@ use super::{print_json, show, without_controls};
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 use crate::flags::{ConnectionFlags, InScope};
-use crate::output::formatting::{rights_in_words, short};
+use crate::output::formatting::{member_state, rights_in_words, short};
 use crate::output::stdout;
 
 /// How many absent members `status` names.
@@ -125,7 +125,7 @@ fn status(whole: &WholeStatus) -> String {
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
         let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
-        let (name, state) = (&other.name, &other.state);
+        let (name, state) = (&other.name, member_state(&other.state));
         let row = format!("  {name:<15} {state}  {address:<address_width$}  {release}  {path}");
         let _ = writeln!(out, "{}", row.trim_end());
     }
@@ -138,8 +138,8 @@ fn status(whole: &WholeStatus) -> String {
     }
     out.push_str(&versions_in_words(name, versions));
     if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
-        let why = "because it is the only leader";
-        let _ = writeln!(out, "tasks and claims stop while {only} is off or asleep, {why}");
+        let why = "because it is the only voter";
+        let _ = writeln!(out, "tasks and claims stop while {only} is offline, {why}");
     }
     for copies in copies.iter().filter(|_| !others.is_empty()) {
         out.push_str(&copies_in_words(copies, status));
@@ -185,7 +185,7 @@ fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
     format!("{name} runs {release}, and the mesh speaks protocol version {mesh_version}\n{upgrade}")
 }
 
-/// The line of `status` about the members that are absent; empty if there are none.
+/// The line of `status` about the members that are offline; empty if there are none.
 fn absent(status: &Status) -> String {
     let mut absent: Vec<_> = status.others.iter().filter(|one| one.state == "asleep").collect();
     absent.sort_by_key(|one| one.asleep_s.unwrap_or(u64::MAX));
@@ -196,8 +196,8 @@ fn absent(status: &Status) -> String {
     let named = named.collect::<Vec<_>>().join(", ");
     match absent.len().checked_sub(MAX_NAMED) {
         _ if absent.is_empty() => String::new(),
-        Some(more @ 1..) => format!("asleep: {named} and {more} more, see `knhk-mesh peers`\n"),
-        _ => format!("asleep: {named}\n"),
+        Some(more @ 1..) => format!("offline: {named} and {more} more, see `knhk-mesh peers`\n"),
+        _ => format!("offline: {named}\n"),
     }
 }
 
@@ -216,13 +216,14 @@ fn check(status: &Status) -> Result<(), Failure> {
 fn details(health: &Health) -> String {
     let writes = if health.can_write { "work" } else { "fail" };
     let claims = match &health.claims[..] {
-        "off" => "are off, because the mesh has no leaders",
+        "off" => "are off, because the mesh has no voters",
         other => other,
     };
     let mut out = format!("\nwrites {writes}, and claims {claims}\n");
     for waiting in &health.undelivered {
         let state = if waiting.here { "here" } else { "absent" };
-        let _ = writeln!(out, "mail for {} ({state}): {} waiting", waiting.to, waiting.messages);
+        let _ =
+            writeln!(out, "messages for {} ({state}): {} waiting", waiting.to, waiting.messages);
     }
     for credential in &health.credentials {
         let left = in_words(Duration::from_secs(credential.left_s));
@@ -268,7 +269,7 @@ mod tests {
         });
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
                      bob             here  -              0.1.0  relayed by vm\n\
-                     asleep: cat for 10 min\n\
+                     offline: cat for 10 min\n\
                      ada runs 0.2.0, and the mesh speaks protocol version 1\n\
                      upgrade bob\n\
                      tasks and claims are stored on ada, bob (behind: cat)\n\

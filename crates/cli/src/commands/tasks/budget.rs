@@ -57,7 +57,7 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
     show(&link, SetBudget::new(change), json, in_words).await
 }
 
-/// Warns if the leaders are about to forget finished tasks early.
+/// Warns if the voters are about to forget finished tasks early.
 pub(super) async fn warn_if_short(link: &Link, json: bool) {
     if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, link.call(GetStatus::new())).await {
         status.budget_warnings().iter().for_each(|text| warn(&format!("warning: {text}"), json));

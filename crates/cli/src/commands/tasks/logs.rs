@@ -18,7 +18,7 @@ use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
-use crate::output::formatting::{bytes, counted};
+use crate::output::formatting::{bytes, counted, task_state};
 use crate::output::stdout;
 use crate::output::terminal::{escaped_json, escaped_lines};
 
@@ -165,7 +165,10 @@ impl Reader {
                 task = waiting::task(&self.link, &bar, &self.path, Some(printed)).await?;
             } else {
                 if task.state != "done" && !self.json {
-                    warn(&format!("(the state of {} is {})", task.id, task.state), false);
+                    warn(
+                        &format!("(the state of {} is {})", task.id, task_state(&task.state)),
+                        false,
+                    );
                 }
                 return Ok(());
             }
@@ -190,7 +193,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
         let mut streams = <[Stream; 2]>::default();
         let log = reader.link.call_retrying(reader.request(chosen.unwrap_or(0), &streams)).await?;
         if log.fence == 0 && !json {
-            warn(&format!("({id} is {}, and has had no attempt)", task.state), false);
+            warn(&format!("({id} is {}, and has had no attempt)", task_state(&task.state)), false);
         }
         return reader.print(&log, &mut streams);
     }

@@ -111,7 +111,7 @@ pub(crate) enum Task {
     ///
     /// Tasks that failed because of them wait again too. With --all, it takes the failed ones.
     Retry(Chosen),
-    /// Cancel tasks that wait or are held
+    /// Cancel tasks that wait or are running
     ///
     /// Tasks that depend on them fail. A worker notices it within a third of its lease.
     Cancel(Chosen),
@@ -219,7 +219,7 @@ fn warn(text: &str, json: bool) {
 }
 
 /// Checks that all `ids` exist before anything changes. For a retry, leaves out tasks that wait or
-/// are held.
+/// are running.
 async fn applicable_ids(
     link: &Link,
     queue: &str,

@@ -12,7 +12,7 @@ use super::table::{payload, shortened};
 use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
-use crate::output::formatting::standalone_value;
+use crate::output::formatting::{standalone_value, task_state};
 use crate::output::stdout;
 use crate::output::terminal::{continued, escaped, escaped_json};
 use crate::process::spawn;
@@ -121,7 +121,7 @@ impl Outcome {
             End::Failed => format!("failed: {}", abridged(error)),
             End::Cancelled => "was cancelled".into(),
             End::Unreadable => format!("is done, but {error}"),
-            End::Unfinished | End::Forgotten => format!("is {}", task.state),
+            End::Unfinished | End::Forgotten => format!("is {}", task_state(&task.state)),
         };
         let body = payload(task.body.as_ref(), task.body_file.as_deref());
         Outcome { end, output: Vec::new(), remark: remark(&task.id, body, &what) }
@@ -159,7 +159,7 @@ impl Tally {
         let unfinished = format!("`knhk-mesh task wait {queue}` waits");
         let unreadable = "start the node that has the long results, and try again";
         let forgotten = "finished tasks are forgotten by `task clear`, after 7 days, and when they \
-                         exceed their room";
+                         exceed their quota";
         let kinds = [
             (End::Cancelled, "cancelled", "`knhk-mesh task retry` takes the id of a cancelled one"),
             (End::Unfinished, "unfinished", &unfinished),

@@ -18,7 +18,7 @@ use crate::control::link::Link;
 use crate::control::payloads;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
-use crate::output::formatting::{counted, standalone_value};
+use crate::output::formatting::{counted, standalone_value, task_state};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
@@ -32,9 +32,9 @@ const PREVIEW_BYTES: usize = 200;
 pub(crate) struct List {
     /// The name of the queue [default: list the queues]
     queue: Option<String>,
-    /// Only the tasks in this state
+    /// Only the tasks in this state; `held` is the name of `running` in JSON
     #[arg(long, requires = "queue")]
-    #[arg(value_parser = ["waiting", "held", "done", "failed", "cancelled"])]
+    #[arg(value_parser = ["waiting", "running", "held", "done", "failed", "cancelled"])]
     state: Option<String>,
     #[command(flatten)]
     at: InScope,
@@ -108,6 +108,7 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         })
         .await;
     };
+    let state = state.map(|state| state.replace("running", "held"));
     let mut tasks = all(&link, &queue, state.as_deref()).await?;
     if !json {
         tasks.iter_mut().for_each(|task| view::for_list(&queue, task));
@@ -140,7 +141,7 @@ pub(super) fn has_no_tasks(queue: &Queue) -> bool {
 fn in_words(queue: &Queue) -> String {
     let Queue { done, held, waiting, failed, cancelled, forgotten, .. } = queue;
     let others =
-        [(held, "held"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
+        [(held, "running"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
     let others =
         others.into_iter().chain([(forgotten, "forgotten")]).filter(|(count, _)| **count > 0);
     let counts = others
@@ -161,7 +162,7 @@ pub(super) fn progress_bar(length: u64) -> ProgressBar {
 fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
     let known = total(now) + now.forgotten.saturating_sub(before.forgotten);
     let (expected, what) = if now.epoch != before.epoch {
-        (total(before), "lost with the former leaders")
+        (total(before), "lost with the former voters")
     } else if now.waiting + now.held == 0 {
         (before.waiting + before.held, "cleared or lost, perhaps without a result")
     } else {
@@ -244,7 +245,7 @@ async fn some_tasks(
         let path = format!("{name}/{id}");
         let mut task = link.call_until_answered(bar, GetTask::new(&path)).await?;
         loop {
-            bar.set_message(escaped(&format!("{id} is {}", task.state)));
+            bar.set_message(escaped(&format!("{id} is {}", task_state(&task.state))));
             match task.state.as_str() {
                 "done" => break *done += 1,
                 "failed" => break *failed += 1,
@@ -271,7 +272,8 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
             }
             _ => (Code::Failed, format!("`knhk-mesh task retry {queue} {id}` tries it again")),
         };
-        let message = format!("{id} has no result, because its state is {}{why}", task.state);
+        let message =
+            format!("{id} has no result, because its state is {}{why}", task_state(&task.state));
         return Err(Failure::new(code, &message.trim_end(), &help));
     }
     let mut git = View::of(&mut task);

@@ -54,7 +54,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("waiting", Some(left), _) => format!("waiting, for at least {}", length(left)),
         ("waiting", ..) if task.question.is_some() => "waiting for input".into(),
         ("waiting", ..) if task.waits_for.is_some() => "waiting for the throttle".into(),
-        ("held", _, Some(holder)) => format!("held by {holder}"),
+        ("held", _, Some(holder)) => format!("running at {holder}"),
         (state, ..) => state.into(),
     };
     let added = task.added_ms.map(|ms| format!("{}, {} ago", time(ms), age(ms)));

@@ -3,7 +3,7 @@
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
-use crate::output::formatting::line_of;
+use crate::output::formatting::{line_of, task_state};
 use crate::output::table::{GAP, aligned};
 use crate::output::terminal::escaped;
 
@@ -54,7 +54,7 @@ pub(super) fn worker(task: &Task) -> String {
 fn state(task: &Task) -> String {
     match task.waits_for.as_deref() {
         Some(what @ ("input" | "throttle")) => format!("waiting for {what}"),
-        _ => task.state.clone(),
+        _ => task_state(&task.state).into(),
     }
 }
 

@@ -40,7 +40,7 @@ impl Swarm {
     /// Starts all nodes with their agents, and then connects them.
     pub(crate) async fn start(plan: &Arc<Plan>, rng: &mut Rng) -> Result<Self, Failure> {
         let shape = &plan.shape;
-        // The leaders of a hierarchy are elected while few nodes have to hear of it.
+        // The voters of a hierarchy are elected while few nodes have to hear of it.
         let first = if shape.leaders() > 0 { shape.leaders() } else { shape.nodes() };
         let mut nodes = start_nodes(plan, 0..first, rng.next_u64()).await?;
         let edges = start_nodes(plan, first..shape.nodes(), rng.next_u64());

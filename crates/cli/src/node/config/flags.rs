@@ -56,7 +56,7 @@ pub(crate) struct NodeFlags {
     http_token_file: Option<String>,
     /// File with an invitation, with which this node joins unless it is a member
     #[arg(long, value_name = "FILE")]
-    invitation_file: Option<String>,
+    pub(crate) invitation_file: Option<String>,
     /// File of `fleet found` or `fleet add` with the key and the pass of this node
     #[arg(long, value_name = "FILE")]
     secret_file: Option<String>,

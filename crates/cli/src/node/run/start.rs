@@ -1,7 +1,7 @@
 //! Starts a node from its configuration.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Membership};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
@@ -11,7 +11,7 @@ use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 
 use super::Entry;
 use super::joined::confirm;
-use crate::control::former_member::{archive_former_node, mark};
+use crate::control::former_member::{archive_former_node, mark, put_back};
 use crate::failure::{Code, Failure, Local, exit};
 use crate::node::log::{Log, text};
 use crate::process;
@@ -20,6 +20,8 @@ use crate::process;
 const FIRST_PORT: u16 = 9_000;
 /// The pause before a service tries its standing invitation again.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
+/// How long a stopped node may keep its socket, while its QUIC connections drain.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
     Failure::new(Local::NotRunnable, &why.message, &why.help)
@@ -98,15 +100,18 @@ pub(super) fn until_joined<'a>(
     let is_join = log.is_none() && entry.invited_to().is_some();
     let log = log.filter(|_| matches!(entry, Entry::Standing(_)));
     Ok(async move {
+        let mut drained_at = Instant::now();
         loop {
             match (join(config, entry, candidates).await, log) {
                 (Err(why), Some(log)) if why.is(Code::Unreachable) => {
                     log.warn("waiting for an inviter", &[("why", text(&why))]);
                 }
+                (Err(why), _) if why.is(Local::Bind) && Instant::now() < drained_at => {}
                 (Ok(mesh), _) if is_join => {
                     if confirm(&mesh, config.node.data_dir.as_deref()).await? {
                         return Ok(mesh);
                     }
+                    drained_at = Instant::now() + DRAIN_TIMEOUT;
                 }
                 (joined, _) => return joined,
             }
@@ -125,14 +130,15 @@ async fn join(
     let mut last = None;
     let folder = config.node.data_dir.as_deref();
     let archive_if_left =
-        || entry.invited_to().map_or(Ok(false), |to| archive_former_node(folder, to));
-    archive_if_left()?;
+        || entry.invited_to().map_or(Ok(None), |to| archive_former_node(folder, to));
+    let mut archive = archive_if_left()?;
     for bind in addresses {
         let node = || Ok::<_, Failure>(entry.apply_to(node(config)?.bind(bind), config));
         let mut joined = node()?.join().await;
         if matches!(joined, Err(JoinError::Admission(AdmissionError::Left))) {
             mark(folder, true).await;
-            if archive_if_left()? {
+            archive = archive_if_left()?;
+            if archive.is_some() {
                 joined = node()?.join().await;
             }
         }
@@ -140,6 +146,10 @@ async fn join(
             Ok(mesh) => return Ok(mesh),
             Err(error) if is_taken(&error) => last = Some(error),
             Err(error) => {
+                if let Some((folder, archive)) = folder.zip(archive) {
+                    // If that fails, the files are still in the archive.
+                    let _ = put_back(folder, &archive);
+                }
                 let failure = not_invited(&error, entry, &config.reach.via);
                 return Err(failure.unwrap_or_else(|| not_joined(&error)));
             }

@@ -48,7 +48,7 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
     ServiceMark::write(Some(&mark), &folder).map_err(|error| {
         let message =
             format!("cannot write {}: {error}", folder.join(service_mark::FILE).display());
-        Failure::new(Local::DataDir, &message, "make room on the disk")
+        Failure::new(Local::DataDir, &message, "free space on the disk")
     })
 }
 

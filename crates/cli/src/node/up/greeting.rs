@@ -7,6 +7,7 @@ use indicatif::ProgressBar;
 use knhk_mesh::Mesh;
 use knhk_mesh::admission::{Grant, Invitation, InvitationLine, InviteError};
 use knhk_mesh::config_file::NodeConfig;
+use knhk_mesh::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
@@ -65,6 +66,8 @@ pub(crate) struct Greeter {
     pub(super) json: bool,
     /// Whether the node became a member just now.
     pub(super) is_new: bool,
+    /// The node that the data folder held before this start.
+    pub(super) former: Option<NodeId>,
     /// Whether it was started with an invitation.
     pub(super) is_invited: bool,
     /// The invitation that it used, if others may use it as well.
@@ -89,7 +92,7 @@ impl Greeter {
         let kept = self.options.save(config, mesh.local_addr().port());
         kept.and_then(|()| ServiceMark::note_up(&self.folder)).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
-            Failure::new(Local::DataDir, &message, "make room on the disk, and start again")
+            Failure::new(Local::DataDir, &message, "free space on the disk, and start again")
         })?;
         let mut invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
@@ -114,7 +117,15 @@ impl Greeter {
                 return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
-        let warnings = super::warnings::at_start(mesh, self.is_invited && !self.is_new).await;
+        let former = self.former.filter(|former| !self.is_new && *former != mesh.node_id());
+        let joins_again = self.is_invited && !self.is_new && former.is_none();
+        let mut warnings = super::warnings::at_start(mesh, joins_again).await;
+        warnings.extend(former.map(|former| {
+            format!(
+                "it is a new member, because its former node is gone. The files of that are in {}",
+                self.folder.join(format!("former-{}", former.short())).display()
+            )
+        }));
         // The warnings have waited for the first link, so an invitation can now name a relay.
         if !self.is_new && mesh.links().await.is_ok_and(|all| all.iter().any(leaves_machine)) {
             invitation = mesh.invite(Grant::default()).await.ok().or(invitation);
@@ -187,7 +198,7 @@ impl Greeting {
             text.push_str(&format!("Its rights: {}\n", rights_in_words(rights)));
         }
         if self.admin {
-            text.push_str("It is an admin: it can invite, remove nodes and recover the leaders.\n");
+            text.push_str("It is an admin: it can invite, remove nodes and recover the voters.\n");
         }
         if !self.absent_namesakes.is_empty() {
             let advice = knhk_mesh_gateway::life::advice_about_namesakes(&self.absent_namesakes);

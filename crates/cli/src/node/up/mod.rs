@@ -72,6 +72,11 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
     // The shell splits an invitation that was broken into lines.
     let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
     let mut up = join.up.clone();
+    let of_file =
+        |file: &String| run::entry::read(Path::new(file), "name the file of an invitation");
+    let is_given = argument.is_some();
+    let of_file = up.run.node.invitation_file.as_ref().filter(|_| !is_given).map(of_file);
+    let argument = argument.or(of_file.transpose()?);
     let entry = match invitation::read(argument.as_deref(), json)? {
         Given::Line(line) => {
             let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
@@ -81,7 +86,7 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
         }
         Given::Standing(invitation) => Entry::Standing(invitation),
     };
-    if argument.is_some()
+    if is_given
         && !up.detach
         && let Ok(mut command) = up.command(&entry, json)
     {
@@ -158,8 +163,17 @@ fn start_in(
         return Ok(ExitCode::SUCCESS);
     }
     let is_invited = !matches!(entry, Entry::Found);
-    let greeter =
-        Greeter { json, is_new, is_invited, joined_with, folder: folder.into(), options, progress };
+    let former = Membership::read(folder).ok().flatten().map(|kept| kept.pass.terms().node);
+    let greeter = Greeter {
+        json,
+        former,
+        is_new,
+        is_invited,
+        joined_with,
+        folder: folder.into(),
+        options,
+        progress,
+    };
     if up.detach {
         // The other process reads the files itself.
         let entry = if is_up { &Entry::Found } else { entry };

@@ -38,7 +38,7 @@ pub struct TakeOptions {
     pub ttl: Duration,
     /// How long to wait if no task is ready (default: without a limit).
     pub wait: Duration,
-    /// Whether the wait ends when no task waits or is held.
+    /// Whether the wait ends when no task waits or is running.
     pub until_empty: bool,
 }
 
@@ -92,11 +92,11 @@ impl Queue {
         }
     }
 
-    /// Does the same, but gives `None` when no task waits or is held, or only those that depend on
-    /// a [reply](Queue::reply).
+    /// Does the same, but gives `None` when no task waits or is running, or only those that depend
+    /// on a [reply](Queue::reply).
     ///
     /// # Errors
-    /// Fails like [`Queue::take`], and with [`TaskError::Vanished`] if a recovery of the leaders
+    /// Fails like [`Queue::take`], and with [`TaskError::Vanished`] if a recovery of the voters
     /// has lost tasks since this worker began.
     pub async fn take_until_empty(&self) -> Result<Option<Attempt>, TaskError> {
         self.attempt(true).await
@@ -139,7 +139,7 @@ impl Queue {
     }
 
     /// Takes a task for `ttl`, for a worker in another process that [renews](Queue::act) it itself.
-    /// Waits up to `wait` for one, and with `until_empty` only while tasks wait or are held.
+    /// Waits up to `wait` for one, and with `until_empty` only while tasks wait or are running.
     ///
     /// The worker chooses a random `nonce` for each attempt. As long as it has a task under that
     /// nonce, it gets the same one again. Cancel safe.
@@ -474,7 +474,7 @@ impl Attempt {
         }
     }
 
-    /// Ends the attempt with a result. If the leaders do not answer, this tries again until they
+    /// Ends the attempt with a result. If the voters do not answer, this tries again until they
     /// do: the limit of the attempt does not run out while they are absent.
     ///
     /// # Errors

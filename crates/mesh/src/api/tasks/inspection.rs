@@ -27,7 +27,7 @@ pub struct Matches {
     pub next: Option<u64>,
 }
 
-/// The attempts of a queue in the last hour, as the leaders report them. Nothing here is signed.
+/// The attempts of a queue in the last hour, as the voters report them. Nothing here is signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Activity {
@@ -73,7 +73,7 @@ impl Queue {
     }
 
     /// The 25 largest groups of failed tasks, the largest first. Of a queue with more than 20,000
-    /// failures, those that were added last count, and fewer if the leaders need an upgrade.
+    /// failures, those that were added last count, and fewer if the voters need an upgrade.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.

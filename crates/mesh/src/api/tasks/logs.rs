@@ -219,7 +219,7 @@ impl Queue {
     }
 
     /// Stores the output of an attempt with its task. Standard output is left out if it is the
-    /// `result`. Fails only if the leaders do not answer, so that the caller tries again.
+    /// `result`. Fails only if the voters do not answer, so that the caller tries again.
     pub(super) async fn store_log(
         &self,
         id: &str,

@@ -142,7 +142,7 @@ impl Queue {
     }
 
     /// A handle whose workers take only tasks that one of `authors` has signed, and no unsigned
-    /// ones. For them, the queue is empty when none of these waits or is held.
+    /// ones. For them, the queue is empty when none of these waits or is running.
     ///
     /// # Errors
     /// Fails unless there are 1 to [`MAX_AUTHORS`] authors.

@@ -198,7 +198,7 @@ impl Queue {
             Box::pin(ensured).await.map_err(FileError::from)?;
         }
         let result = request.await;
-        // After an error of the leaders, the request may still take effect, or be repeated.
+        // After an error of the voters, the request may still take effect, or be repeated.
         if !matches!(result, Err(TaskError::Leaders(_))) {
             uploads.iter().for_each(|content| blobs.end_upload(content));
         }

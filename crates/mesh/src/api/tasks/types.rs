@@ -119,7 +119,7 @@ pub struct Added {
     pub differs: bool,
 }
 
-/// A task as the leaders know it, and as far as this node accepts it: see [`TaskInfo::rejected`].
+/// A task as the voters know it, and as far as this node accepts it: see [`TaskInfo::rejected`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TaskInfo {
@@ -363,7 +363,7 @@ impl From<Task> for TaskInfo {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TaskError {
-    /// A value is not valid, or the leaders cannot be asked. After [`ClaimError::Unavailable`] the
+    /// A value is not valid, or the voters cannot be asked. After [`ClaimError::Unavailable`] the
     /// request may have taken effect, and it is safe to repeat it if its tasks have ids.
     #[error(transparent)]
     Leaders(#[from] ClaimError),
@@ -374,7 +374,7 @@ pub enum TaskError {
     #[error("the attempt has expired or was cancelled, and somebody else may have the task now")]
     Lost,
     /// Too many tasks wait, or there are too many queues. No task was dropped.
-    #[error("the leaders have no room for more tasks in this queue")]
+    #[error("the voters have no capacity for more tasks in this queue")]
     Full,
     /// The state of the task does not allow the action.
     #[error("the task is {}", .0.name())]
@@ -392,13 +392,13 @@ pub enum TaskError {
     #[error("the output cannot be read: {0}")]
     NoLog(&'static str),
     /// The node keeps the output of as many attempts as it can.
-    #[error("this node keeps the output of 1,024 running attempts, and has no room for more")]
+    #[error("this node keeps the output of 1,024 running attempts, and has no capacity for more")]
     TooManyLogs,
-    /// The queue is empty, but a recovery of the leaders has lost at least so many of its tasks.
-    #[error("the queue is empty, but at least {0} of its tasks were lost with the former leaders")]
+    /// The queue is empty, but a recovery of the voters has lost at least so many of its tasks.
+    #[error("the queue is empty, but at least {0} of its tasks were lost with the former voters")]
     Vanished(u64),
     /// The cursor began as [`Cursor::AS_FINISHED`](super::Cursor::AS_FINISHED) before a recovery.
-    #[error("the cursor is no longer valid, because a recovery has replaced the leaders")]
+    #[error("the cursor is no longer valid, because a recovery has replaced the voters")]
     StaleCursor,
     /// The disk of the leader is nearly full. No task was dropped.
     #[error("the disk of the leader is nearly full, so it takes no new tasks")]

@@ -182,7 +182,7 @@ impl Queue {
         }
     }
 
-    /// Sends an action. A result is signed, unless the leaders lack protocol version 3.
+    /// Sends an action. A result is signed, unless the voters lack protocol version 3.
     pub(super) async fn send_action(
         &self,
         id: &str,

@@ -60,15 +60,15 @@ impl Queue {
     /// Waits until a task is done, failed or cancelled, also while no leader answers. Cancel safe.
     ///
     /// # Errors
-    /// Fails like [`Queue::get`] if the task is unknown, or this node knows no leaders at all.
+    /// Fails like [`Queue::get`] if the task is unknown, or this node knows no voters at all.
     pub async fn wait(&self, id: &str) -> Result<TaskInfo, TaskError> {
         self.until_answered(|| self.wait_for_task(id, None)).await
     }
 
-    /// Waits until no task waits or is held, also while no leader answers. Cancel safe.
+    /// Waits until no task waits or is running, also while no leader answers. Cancel safe.
     ///
     /// # Errors
-    /// Fails if this node knows no leaders at all.
+    /// Fails if this node knows no voters at all.
     pub async fn wait_until_empty(&self) -> Result<Counts, TaskError> {
         self.until_answered(|| self.wait_for_counts(None)).await
     }

@@ -77,7 +77,7 @@ impl Worker {
         Worker { concurrency: concurrency.max(1), ..self }
     }
 
-    /// Lets it end when no task waits or is held, or only those that depend on a reply.
+    /// Lets it end when no task waits or is running, or only those that depend on a reply.
     pub fn until_empty(self) -> Self {
         Worker { until_empty: true, ..self }
     }

@@ -107,7 +107,7 @@ impl Claim {
         self.may_be_held = loss != Loss::Refused;
     }
 
-    /// Marks the work as done, so that nobody gets the claim for 30 days. If the leaders do not
+    /// Marks the work as done, so that nobody gets the claim for 30 days. If the voters do not
     /// answer, this tries again for the time that is left.
     ///
     /// # Errors

@@ -25,7 +25,7 @@ const TASK_QUOTA_VERSION: u8 = 4;
 /// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
 
-/// Tells the leaders of a scope apart, also across a recovery.
+/// Tells the voters of a scope apart, also across a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Leadership {
     epoch: u16,
@@ -54,7 +54,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Known {
     /// The last verdict, and when it was reached.
     pub(crate) last: Option<(Verdict, Instant)>,
-    /// When a claim was last refused because there are no leaders.
+    /// When a claim was last refused because there are no voters.
     pub(crate) wanted_leaders: Option<Instant>,
     /// The number of claims of this node, and its limit.
     pub(crate) room: Option<Use<u32>>,

@@ -34,7 +34,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Awaited {
     AnyTask,
-    /// No task waits or is held.
+    /// No task waits or is running.
     Empty,
     Task(String),
 }
@@ -142,7 +142,7 @@ impl Client {
                     }
                     position = Some(after);
                 }
-                // The waiters find out that the leaders are away, and can say so.
+                // The waiters find out that the voters are away, and can say so.
                 Err(ClaimError::Unavailable) => self.subscriptions.wake(&queue, None),
                 Err(_) => {
                     position = None;

@@ -41,7 +41,7 @@ type PollLock = tokio::sync::Mutex<()>;
 /// The client state of a node's task requests.
 #[derive(Default)]
 pub(crate) struct TaskRequests {
-    /// By scope: the highest version in which the leaders have lately understood a request.
+    /// By scope: the highest version in which the voters have lately understood a request.
     understood: [AtomicU8; 2],
     /// By scope: why version 3 was last refused, and until when this is not checked again.
     refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
@@ -288,7 +288,7 @@ impl Client {
         (task_query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
-    /// Asks `old` instead of `new` while the leaders lack version 3.
+    /// Asks `old` instead of `new` while the voters lack version 3.
     pub(crate) async fn task_query_or<R>(
         &self,
         name: &Name,

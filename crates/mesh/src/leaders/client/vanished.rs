@@ -28,7 +28,7 @@ struct Seen {
 pub(crate) struct SeenQueues(Mutex<BTreeMap<QueueWorker, Seen>>);
 
 impl SeenQueues {
-    /// The worker has got a task from the leaders of `epoch`, so its queue has at least that one.
+    /// The worker has got a task from the voters of `epoch`, so its queue has at least that one.
     pub(crate) fn note_task(&self, key: QueueWorker, epoch: u16) {
         let mut counts = Counts::default().in_epoch(epoch);
         counts.held = 1;

@@ -56,13 +56,13 @@ pub(crate) async fn start_first(voters: Arc<Voters>, first: FirstGroup, until: W
         rounds = rounds.saturating_add(1);
         if rounds == QUIET_ROUNDS {
             let nodes = missing.iter().map(NodeId::short).collect::<Vec<_>>().join(", ");
-            tracing::warn!(target: "knhk_mesh", %nodes, "the first leaders wait for nodes");
+            tracing::warn!(target: "knhk_mesh", %nodes, "the first voters wait for nodes");
         }
     }
     if voters.context.clock.now() >= until {
         let help = "if all disks were lost, restore a backup. To go on without the claims and \
                     tasks, run `knhk-mesh leaders recover --key operator.key --yes`";
-        tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first leaders");
+        tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first voters");
         return;
     }
     if begin(&voters, first.group).await.or_warn("the first leader cannot start").is_some() {

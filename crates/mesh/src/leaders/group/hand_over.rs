@@ -20,14 +20,14 @@ use crate::leaders::raft::voter::Voter;
 use crate::node_task::NodeView;
 use crate::protocol::{NodeKey, RequestError, StopOutcome, VoterId, typed};
 
-/// The longest time for which a stop waits for the leaders.
+/// The longest time for which a stop waits for the voters.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that leaves for good waits longer, because it cannot hand over later.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a request is repeated.
 const RETRY: Duration = Duration::from_millis(25);
 
-/// A seat in a group of leaders that a node still had when it stopped.
+/// A seat in a group of voters that a node still had when it stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct KeptSeat {

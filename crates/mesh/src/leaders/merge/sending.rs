@@ -18,7 +18,7 @@ use crate::protocol::merge::{Events, Merge, MergeItem, MergeOutcome, MergeTerms}
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, ClaimState, Holder, Name, Outcome, PAGE, typed};
 
-/// How often one request is sent while the leaders do not answer, and the pause between.
+/// How often one request is sent while the voters do not answer, and the pause between.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(500);
 /// So many items of a copy are in memory at a time.
@@ -71,7 +71,7 @@ pub enum MergeError {
     /// A long body or result could not be stored.
     #[error("{0}")]
     Contents(String),
-    /// The leaders did not answer, or lack protocol version 4.
+    /// The voters did not answer, or lack protocol version 4.
     #[error(transparent)]
     Leaders(#[from] ClaimError),
     /// The node stopped.
@@ -274,7 +274,7 @@ pub(crate) async fn missing_items(
     Ok(claims.chain(tasks).collect())
 }
 
-/// The tasks in `own` that the leaders of `region` lack, or have in an earlier state.
+/// The tasks in `own` that the voters of `region` lack, or have in an earlier state.
 pub(crate) async fn missing_tasks(
     client: &Client,
     region: &str,

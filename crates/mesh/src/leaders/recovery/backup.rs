@@ -118,7 +118,7 @@ pub(super) async fn add_backup_to(
     let Some(note) = read_note(voters).await?.filter(|_| voters.is_restored()) else {
         return Ok(None);
     };
-    // Whoever recovers the leaders says that the others are gone.
+    // Whoever recovers the voters says that the others are gone.
     voters.context.handle.end_recovery_if(|view| !view.has_links()).await;
     let taken = note.claims.as_ref().map(|saved| saved.taken);
     let (leases, tasks) = note.claims.map(|saved| (saved.leases, saved.tasks)).unwrap_or_default();

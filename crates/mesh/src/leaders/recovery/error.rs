@@ -12,10 +12,10 @@ pub enum FoundError {
     #[error("the mesh has leaders already")]
     Exists,
     /// A majority of the voters works.
-    #[error("the leaders work, so there is nothing to recover")]
+    #[error("the voters work, so there is nothing to recover")]
     Works,
     /// The mesh has an operator's key, it was not given, and this node is no admin.
-    #[error("only an admin or the operator's key of this mesh starts a group of leaders")]
+    #[error("only an admin or the operator's key of this mesh starts a group of voters")]
     NoOperatorKey,
     /// The pass of this node does not allow it to lead.
     #[error("the pass of this node does not allow it to lead")]
@@ -27,7 +27,7 @@ pub enum FoundError {
     #[error(transparent)]
     Stopped(#[from] Stopped),
     /// Another member reaches a leader with a majority.
-    #[error("the leaders work for {member}, although this node does not reach them")]
+    #[error("the voters work for {member}, although this node does not reach them")]
     #[non_exhaustive]
     WorksElsewhere {
         /// The name of that member.

@@ -1,4 +1,4 @@
-//! After a restore, gives the leaders the claims and tasks that only the backup has.
+//! After a restore, gives the voters the claims and tasks that only the backup has.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -72,7 +72,7 @@ async fn restore_claims(
     Ok(())
 }
 
-/// Gives the leaders of `region` what only `saved` has, if they began with something older.
+/// Gives the voters of `region` what only `saved` has, if they began with something older.
 /// Returns what is left, and the terms of the merge.
 async fn merge_backup(
     client: &Client,
@@ -90,7 +90,7 @@ async fn merge_backup(
     };
     if known.trailer.origin.is_none() && saved.tasks.parts_of(region).next().is_some() {
         // Tasks that were cleared could return.
-        let why = "the leaders do not tell what they began with";
+        let why = "the voters do not tell what they began with";
         tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
     }
     if let Some(origin) = known.trailer.origin {
@@ -181,7 +181,7 @@ async fn merge_tasks(
     Ok(())
 }
 
-/// Marks the claims of `region` as done again that the leaders have forgotten, each for the
+/// Marks the claims of `region` as done again that the voters have forgotten, each for the
 /// rest of its time.
 async fn repeat_done(client: &Client, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
     // A claim that an older backup has as held is done all the same, once it is free.

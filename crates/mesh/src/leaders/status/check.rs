@@ -24,7 +24,7 @@ pub struct ClaimsCheck {
     pub region: Option<String>,
     /// Why claims do not work; `None` if a leader with a majority has answered.
     pub obstacle: Option<Obstacle>,
-    /// The name of the voter if there is only one. Claims stop while it is off or asleep.
+    /// The name of the voter if there is only one. Claims stop while it is offline.
     pub only_voter: Option<String>,
     /// The error of the disk that keeps this node from voting, even if claims work without it.
     pub own_disk: Option<Obstacle>,
@@ -63,7 +63,7 @@ fn obstacle(
     let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
     if voters.is_empty() {
         let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
-        new(ObstacleKind::NoLeaders, "this node knows no leaders".into(), remedy.into())
+        new(ObstacleKind::NoLeaders, "this node knows no voters".into(), remedy.into())
     } else if missing == 0 {
         let mut cause =
             "claims are stopped, because this node reaches voters but no leader".to_owned();
@@ -107,7 +107,7 @@ fn obstacle(
              any more: {}",
             names(&lost)
         );
-        let first = "Connect the members that are asleep first, since they may have newer tasks";
+        let first = "Connect the members that are offline first, since they may have newer tasks";
         new(ObstacleKind::VotersLost, cause, format!("{}. {first}", recover(best)))
     } else {
         let cause = format!(
@@ -120,11 +120,12 @@ fn obstacle(
     }
 }
 
-const DISK_REMEDY: &str = "make room on that disk, or repair it; the voter then goes on by itself";
+const DISK_REMEDY: &str = "free space on that disk, or repair it; the voter then goes on by itself";
 
 /// A voter or learner cannot store the table, of which `mib` had arrived.
 fn no_room(mib: u64, has_folder: bool) -> Obstacle {
-    let cause = format!("this node has no room for its copy of the tasks, which exceeds {mib} MiB");
+    let cause =
+        format!("this node has no space for its copy of the tasks, which exceeds {mib} MiB");
     let remedy = match has_folder {
         true => {
             "free twice the size of the tasks on its disk (`knhk-mesh task budget` shows it), \

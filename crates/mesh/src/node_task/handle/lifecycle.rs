@@ -70,6 +70,11 @@ impl NodeHandle {
         self.run(|task| task.node.is_ephemeral(&task.node.id())).await
     }
 
+    /// Keeps the links of a retired node, from which a member is fetching a file.
+    pub(crate) async fn prolong_handover(&self) -> Option<()> {
+        self.run(|task| task.node.prolong_handover()).await
+    }
+
     /// Stops waiting for peers to return this node's records, if `condition` holds.
     pub(crate) async fn end_recovery_if(&self, condition: fn(&NodeView<'_>) -> bool) -> Option<()> {
         self.run(move |task| {

@@ -340,7 +340,7 @@ pub(super) async fn answer(
         }
         Question::Redeem(secret) => trust.redeem(node, &secret).await.into(),
         Question::Renew => match pass {
-            Some(pass) => trust.renew(node, pass).into(),
+            Some(pass) => trust.renew(node, pass).await.into(),
             None => Answer::Refused(InvitationRefused::Ended),
         },
         Question::Apply(application) => match trust.apply(node, &application).await {

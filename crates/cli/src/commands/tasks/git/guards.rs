@@ -112,7 +112,7 @@ pub(crate) async fn check_branches(
     queue: &str,
     ids: &[String],
 ) -> Result<(), Failure> {
-    // The wait has ended, so an outage of the leaders must not fail it now.
+    // The wait has ended, so an outage of the voters must not fail it now.
     let tasks = git_tasks(link, queue).await.unwrap_or_default();
     let is_chosen = |task: &Task| ids.is_empty() || ids.contains(&task.id);
     let Some(task) = tasks.iter().find(|task| is_chosen(task) && lacks_branch(task)) else {

@@ -117,7 +117,7 @@ impl<'a> Collector<'a> {
             let wait = if self.open.is_empty() { DISPLAY_INTERVAL } else { POLL_INTERVAL };
             let asked = link.call_until_answered(&job.bar, request.clone().wait_ms(millis(wait)));
             let page = match asked.await {
-                // The node or the leaders are older, or a recovery has replaced the leaders.
+                // The node or the voters are older, or a recovery has replaced the voters.
                 Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => break,
                 page => page?,
             };

@@ -29,7 +29,7 @@ fn size(outcome: &Outcome) -> usize {
 
 fn failed(error: &io::Error) -> Failure {
     let message = format!("cannot keep results in {}: {error}", std::env::temp_dir().display());
-    Failure::new(Code::Output, &message, "make room there, or set TMPDIR to another folder")
+    Failure::new(Code::Output, &message, "free space there, or set TMPDIR to another folder")
 }
 
 impl Spool {

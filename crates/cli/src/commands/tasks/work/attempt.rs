@@ -35,7 +35,7 @@ use crate::supervisor::scratch::Scratch;
 use crate::supervisor::slot::Slot;
 use crate::supervisor::{self, End, Request, Stream};
 
-/// How long a worker that stops waits for the leaders and for its standard output.
+/// How long a worker that stops waits for the voters and for its standard output.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// When a signal goes to all processes, the worker may get it this much later than its command.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
@@ -122,7 +122,7 @@ impl<'a> Attempt<'a> {
                 biased;
                 line = self.report(outcome) => line,
                 () = self.until_given_up() => {
-                    Ok(("stopped", Some("the leaders did not answer".into())))
+                    Ok(("stopped", Some("the voters did not answer".into())))
                 }
             }
         };
@@ -367,7 +367,7 @@ impl<'a> Attempt<'a> {
         timeout(SIGNAL_DELAY, self.shared.until(Phase::Draining)).await.is_ok()
     }
 
-    /// Reports the outcome to the leaders. Fails only if the node has no space for the result.
+    /// Reports the outcome to the voters. Fails only if the node has no space for the result.
     async fn report(&self, outcome: Outcome) -> Result<Line, Failure> {
         let stopped = |why: &str| Ok(("stopped", Some(why.into())));
         let error = match outcome {
@@ -379,7 +379,7 @@ impl<'a> Attempt<'a> {
                 Err(mut why) if is_out_of_space(&why) => {
                     let id = &self.task.id;
                     why.message =
-                        format!("no room for the result of {id}, so it waits again: {why}");
+                        format!("no capacity for the result of {id}, so it waits again: {why}");
                     return Err(why);
                 }
                 Err(why) => format!("the result cannot be stored: {why}"),
@@ -407,7 +407,7 @@ impl<'a> Attempt<'a> {
             Outcome::TimedOut => {
                 let _ = tokio::time::timeout_at(self.deadline, self.shared.until(Phase::Stopping))
                     .await;
-                // The leaders have ended the attempt already, and take only the error.
+                // The voters have ended the attempt already, and take only the error.
                 let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;
                 return stopped("it reached its time limit");
             }

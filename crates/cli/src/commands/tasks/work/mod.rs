@@ -67,7 +67,7 @@ pub(crate) struct Work {
     queues: Vec<String>,
     #[command(flatten)]
     options: WorkOptions,
-    /// End when no task waits or is held, or only those that depend on a reply
+    /// End when no task waits or is running, or only those that depend on a reply
     #[arg(long)]
     until_empty: bool,
     #[command(flatten)]
@@ -101,7 +101,7 @@ struct Shared {
     phase: watch::Sender<Phase>,
     stderr: Stderr,
     failures: Failures,
-    /// Whether the user knows that the node or the leaders do not answer.
+    /// Whether the user knows that the node or the voters do not answer.
     has_reported_outage: Cell<bool>,
     /// The number of failures for which the user was last told of a pause.
     paused_for: Cell<Option<u32>>,
@@ -245,7 +245,7 @@ impl Shared {
         self.stderr.write(format!("{line}\n").as_bytes()).await;
     }
 
-    /// Repeats a request until the node and the leaders answer it.
+    /// Repeats a request until the node and the voters answer it.
     async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
         let mut retry = Retry::forever();
         loop {
@@ -265,7 +265,7 @@ impl Shared {
         }
     }
 
-    /// Says once for each pause that the leaders have paused this worker.
+    /// Says once for each pause that the voters have paused this worker.
     async fn note_pause(&self, taken: &Taken) {
         let Some(Paused { failures, left_ms, others_succeed, .. }) = taken.paused else {
             self.paused_for.set(self.paused_for.get().filter(|_| taken.task.is_none()));
