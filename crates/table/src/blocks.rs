@@ -12,8 +12,8 @@ use std::io;
 use std::num::NonZeroU32;
 use std::sync::{Arc, OnceLock};
 
-use crate::protocol::Name;
 use crate::protocol::tasks::Task;
+use crate::protocol::{Name, hash_prefix};
 
 /// The most bytes of a block.
 pub const BLOCK_BYTES: usize = 256 << 10;
@@ -74,8 +74,7 @@ pub(crate) fn damaged() -> io::Error {
 }
 
 fn checksum(content: &[u8]) -> u64 {
-    let hash = blake3::hash(content);
-    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
+    hash_prefix(blake3::hash(content).as_bytes())
 }
 
 impl Block {

@@ -9,7 +9,7 @@ use super::changes::Marks;
 use super::progress::{Checkpoint, Progress};
 use super::signatures::Signature;
 use super::tasks::{Payload, TaskOp, TaskSpec};
-use super::{Holder, NodeKey};
+use super::{Holder, NodeKey, hash_prefix};
 
 /// How many bytes of the end of each output stream are kept for an attempt.
 pub const MAX_LOG: usize = 64 << 10;
@@ -31,10 +31,7 @@ pub type Fingerprint = [u8; 16];
 pub fn worker_key(holder: &Holder, id: u64) -> WorkerKey {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&holder.node).update(&id.to_le_bytes()).update(holder.agent.as_bytes());
-    u64::from_le_bytes(std::array::from_fn({
-        let hash = hasher.finalize();
-        move |at| hash.as_bytes()[at]
-    }))
+    hash_prefix(hasher.finalize().as_bytes())
 }
 
 /// Who has added a task.

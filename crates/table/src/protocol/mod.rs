@@ -46,6 +46,11 @@ pub struct VoterAddress {
     pub node: NodeKey,
 }
 
+/// The first eight bytes of a hash, as a little-endian number.
+pub(crate) fn hash_prefix<const N: usize>(hash: &[u8; N]) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
+}
+
 /// Encodes `value` with postcard.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and these types have none.

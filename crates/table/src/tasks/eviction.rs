@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::ids::tag_of;
 use super::queue::Queue;
 use super::shares::{FINISHED_BYTES_3, Unit};
 use super::timers::{Due, Timer, nanos};
@@ -28,7 +29,7 @@ impl Queue {
         let recent = lists.flat_map(|list| list.range(since..)).map(|(_, tag)| *tag);
         let mut previous = 0;
         let tags = recent.filter(|tag| std::mem::replace(&mut previous, *tag) != *tag);
-        tags.chain(self.open_batches.iter().map(|(hash, _)| hash[0].max(1))).collect()
+        tags.chain(self.open_batches.iter().map(|(hash, _)| tag_of(*hash))).collect()
     }
 }
 

@@ -14,7 +14,7 @@ pub(super) type NameHash = [u32; 3];
 pub(super) struct IdKey {
     /// That of the batch, or of the id if the task belongs to none.
     name: NameHash,
-    /// For a member, a short hash of its id, which is never 0. For other tasks, 0.
+    /// For a member, the tag of its id. For other tasks, 0.
     member: u32,
     number: u64,
 }
@@ -32,10 +32,15 @@ pub(super) fn hash_of(name: &str) -> NameHash {
     })
 }
 
+/// A short form of a hash. It is never 0, which stands for none.
+pub(super) fn tag_of(hash: NameHash) -> u32 {
+    hash[0].max(1)
+}
+
 impl IdKey {
     pub(super) fn new(id: &str, number: u64) -> Self {
         match batch_name(id) {
-            Some(batch) => IdKey { name: hash_of(batch), member: hash_of(id)[0].max(1), number },
+            Some(batch) => IdKey { name: hash_of(batch), member: tag_of(hash_of(id)), number },
             None => IdKey { name: hash_of(id), member: 0, number },
         }
     }

@@ -19,7 +19,7 @@ use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
 use crate::protocol::merge::{EventId, Events, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Payload, Status, Task};
-use crate::protocol::{Name, NodeKey, Outcome, encode};
+use crate::protocol::{Name, NodeKey, Outcome, encode, hash_prefix};
 
 /// What a merge does with a task of the other copy. A number is that of the task with its id.
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ pub(crate) enum Step {
 pub(crate) fn derived_id(of: &impl serde::Serialize) -> EventId {
     let hash = blake3::hash(&encode(of));
     // The ids of real events have one of the two highest bits.
-    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at])) >> 2
+    hash_prefix(hash.as_bytes()) >> 2
 }
 
 fn creation_of(name: &Name, task: &Task, events: Events) -> EventId {

@@ -54,7 +54,7 @@ use crate::protocol::tasks::{
     ContentUse, Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
     TaskReply, TaskRequest, TaskState,
 };
-use crate::protocol::{Name, NodeKey, Outcome, PAGE};
+use crate::protocol::{Name, NodeKey, Outcome, PAGE, hash_prefix};
 use crate::sorted::SortedMap;
 
 /// How long a finished task is kept.
@@ -133,7 +133,7 @@ impl Totals {
         } else if counts.is_empty() {
             self.in_use.remove(region);
         }
-        let start = u64::from_le_bytes(std::array::from_fn(|at| content[at]));
+        let start = hash_prefix(&content);
         self.in_use_digest = match (before, after) {
             (0, _) => self.in_use_digest.wrapping_add(start),
             (_, 0) => self.in_use_digest.wrapping_sub(start),

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use super::ids::{batch_name, hash_of};
+use super::ids::{batch_name, hash_of, tag_of};
 use super::queue::{Detail, Queue};
 use super::timers::{Due, nanos};
 use super::{RETENTION, Tasks};
@@ -103,7 +103,7 @@ impl Queue {
                 let timers = self.finished_after(Due { nanos: time.nanos, number });
                 Box::new(timers.map(move |(Due { nanos, number }, tag)| {
                     let cursor = ResultCursor::Finished { time: LogTime { nanos, ..time }, number };
-                    (cursor, hash.is_none_or(|hash| hash[0].max(1) == tag).then_some(number))
+                    (cursor, hash.is_none_or(|hash| tag_of(hash) == tag).then_some(number))
                 }))
             }
         };

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::ids::NameHash;
+use super::ids::{NameHash, tag_of};
 use super::queue_mut::{QueueMut, set, size_of_task};
 use super::timers::{Due, Timer, set_timer};
 use super::{MAX_QUEUES, Tasks, Totals};
@@ -112,7 +112,7 @@ impl QueueMut<'_> {
                 add(&mut sums[of]);
             }
             if let Some(due) = task.status.timer() {
-                let tag = is_in.then(|| batch.map_or(0, |hash| hash[0].max(1)));
+                let tag = is_in.then(|| batch.map_or(0, tag_of));
                 set_timer(
                     &mut here.timers[of],
                     (self.name, task.number, due),
