@@ -147,6 +147,11 @@ impl Table {
         self.is_open && !self.founders.contains_key(region)
     }
 
+    /// Whether an export of `region`, or of all that this group decides about, has the region `of`.
+    fn exports(&self, region: Option<&str>, of: &str) -> bool {
+        region.map_or_else(|| self.decides(of), |region| of == region)
+    }
+
     fn claim(&mut self, name: Name, holder: Holder, action: Action) -> Outcome {
         if !self.decides(&name.region) {
             return Outcome::Elsewhere;
@@ -339,8 +344,7 @@ impl Table {
 
     /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.
     pub fn export(&self, region: Option<&str>, epoch: u16) -> Vec<Import> {
-        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
-        let leases = self.leases.values().filter(|lease| is_wanted(&lease.name.region));
+        let leases = self.leases.values().filter(|lease| self.exports(region, &lease.name.region));
         let leases: Vec<Lease> = leases.map(|lease| lease.seen_at(self.clock)).collect();
         let last_fence = self.last_fence.max(u64::from(epoch) << 48);
         let part = |leases: &[Lease]| Import {

@@ -168,9 +168,7 @@ impl Table {
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
     /// all that this group decides about.
     pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Commands {
-        let throttles = self
-            .tasks
-            .throttle_commands(|of| region.map_or_else(|| self.decides(of), |it| of == it));
+        let throttles = self.tasks.throttle_commands(|of| self.exports(region, of));
         // Only a table of version 4 keeps them.
         let begin =
             (!throttles.is_empty()).then(|| Command::Begin { random: self.head().rotate_left(32) });
@@ -184,7 +182,7 @@ impl Table {
             let begin = self.tasks.needs_budget().then_some(Command::Begin { random });
             return self.commands_with(region, epoch, begin.into_iter());
         }
-        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |it| of == it);
+        let is_wanted = |of: &str| self.exports(region, of);
         let events = (self.tasks.range_chunks().into_iter())
             .chain(task_chunks(self.tasks.share(is_wanted)))
             .chain(self.claim_chunks(is_wanted));
@@ -201,8 +199,8 @@ impl Table {
         epoch: u16,
         further: impl Iterator<Item = Command> + Send + Sync + 'static,
     ) -> Commands {
-        let is_wanted = |of: &str| region.map_or_else(|| self.decides(of), |region| of == region);
-        let tasks = self.tasks.export(is_wanted, self.clock).map(Command::Tasks);
+        let tasks =
+            self.tasks.export(|of| self.exports(region, of), self.clock).map(Command::Tasks);
         let mut claims =
             Vec::from_iter(self.export(region, epoch).into_iter().map(Command::Import));
         let opening = claims.pop();
