@@ -43,6 +43,12 @@ pub struct Author {
     pub agent: String,
 }
 
+impl Author {
+    pub(crate) fn of(holder: &Holder) -> Self {
+        Author { node: holder.node, agent: holder.agent.clone() }
+    }
+}
+
 /// The fields of a task that version 2 lacks, apart from `blocked_by`.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Details {

@@ -171,9 +171,7 @@ impl QueueMut<'_> {
             (NeedsInput(_, question), Held) => self.ask(number, question),
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
-                self.finish(number, Cancelled, |task| {
-                    end_attempt(task, AttemptEnd::Cancelled, "", clock);
-                });
+                self.cancel(number);
             }
             (Fail(_, error), Waiting | Failed) => {
                 self.change(number, |task| explain_timeout(task, error));
@@ -283,6 +281,11 @@ impl QueueMut<'_> {
         } else {
             self.fail_if_blocked(number);
         }
+    }
+
+    pub(super) fn cancel(&mut self, number: u64) {
+        let clock = self.clock;
+        self.finish(number, Cancelled, |task| end_attempt(task, AttemptEnd::Cancelled, "", clock));
     }
 
     pub(super) fn release(&mut self, number: u64) {

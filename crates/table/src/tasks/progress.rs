@@ -13,7 +13,7 @@ use crate::protocol::attempts::{AttemptEnd, Author, worker_key};
 use crate::protocol::progress::{
     Checkpoint, MAX_POSTPONEMENTS, MAX_REPLY_BYTES, Reply, RetryLater,
 };
-use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
+use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::throttle::Hold;
 use crate::protocol::{Holder, Outcome};
@@ -47,10 +47,6 @@ impl Queue {
     }
 }
 
-fn author(holder: &Holder) -> Author {
-    Author { node: holder.node, agent: holder.agent.clone() }
-}
-
 impl QueueMut<'_> {
     /// Ends the running attempt so that it does not count.
     fn suspend(&mut self, number: u64, why: &str, not_before: Option<Duration>) {
@@ -71,7 +67,7 @@ impl QueueMut<'_> {
         if let Some(holder) = task.holder.as_ref().filter(|_| holds_queue)
             && self.queue.hold.as_ref().is_none_or(|hold| hold.until < until)
         {
-            self.queue.hold = Some(Hold { by: author(holder), until });
+            self.queue.hold = Some(Hold { by: Author::of(holder), until });
         }
         if count >= MAX_POSTPONEMENTS {
             let error = format!("it was postponed more than {MAX_POSTPONEMENTS} times{reason}");
@@ -152,16 +148,13 @@ impl QueueMut<'_> {
 
     /// Cancels, and perhaps forgets, those of `ids` that `by` has added.
     pub(super) fn withdraw(&mut self, ids: &[String], by: &Holder, forgets: bool) -> Outcome {
-        let clock = self.clock;
         for id in ids {
             let is_own = |task: &Task| {
                 task.details.author.as_ref().is_some_and(|it| self.acts_for(by, it.node, &it.agent))
             };
             let Some(task) = self.queue.find_shown(id).filter(|it| is_own(it)) else { continue };
             if !task.state().is_finished() {
-                self.finish(task.number, Cancelled, |task| {
-                    end_attempt(task, AttemptEnd::Cancelled, "", clock);
-                });
+                self.cancel(task.number);
             }
             if forgets {
                 self.remove(task.number);

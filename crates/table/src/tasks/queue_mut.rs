@@ -246,7 +246,7 @@ impl QueueMut<'_> {
         if let Some(added_ms) = self.totals.unix_ms(self.clock) {
             let is_batch = |id: &mut String| self.queue.find(id).is_none();
             details.after_batches = spec.after.extract_if(.., is_batch).collect();
-            details.author = Some(Author { node: by.node, agent: by.agent.clone() });
+            details.author = Some(Author::of(by));
             details.added_ms = added_ms;
             details.priority = schedule.priority;
             details.signature = signature;
