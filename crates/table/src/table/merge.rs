@@ -63,7 +63,7 @@ impl Table {
                 }
             }
             MergeItem::Cleared { id, last, .. } => {
-                self.tasks.unchanged(name, id, *last).is_none().then_some(Known)
+                self.tasks.number_if_unchanged(name, id, *last).is_none().then_some(Known)
             }
             MergeItem::Done { lease, events } => self.outcome_for_done(lease, *events),
             MergeItem::Reopened { name: text, done, .. } => {
@@ -106,7 +106,7 @@ impl Table {
                 return self.tasks.merge_task(name, by.node, *task, events, step, self.clock);
             }
             MergeItem::Cleared { id, last, was_done } => {
-                let number = self.tasks.unchanged(name, &id, last);
+                let number = self.tasks.number_if_unchanged(name, &id, last);
                 let clear = |number| self.tasks.merge_clear(name, number, was_done, self.clock);
                 return number.map_or(Known, clear);
             }

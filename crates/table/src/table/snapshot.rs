@@ -27,7 +27,7 @@ use crate::protocol::{ClaimState, Name, encode};
 use crate::tasks::events::{Cursor, task_chunks};
 use crate::tasks::paging::CACHE_BYTES;
 use crate::tasks::task_map::{Place, TaskMap};
-use crate::tasks::throttle::Saved;
+use crate::tasks::throttle::SavedThrottles;
 
 /// No whole table begins like this, because it is too long for a number.
 const INDEX_MARK: [u8; 11] = [0xff; 11];
@@ -55,7 +55,7 @@ struct Version4 {
     ranges: Vec<EventChunk>,
     claims: Vec<EventChunk>,
     budget: Option<Size>,
-    throttles: Saved,
+    throttles: SavedThrottles,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -233,7 +233,7 @@ impl Table {
         Frozen {
             is_open: self.is_open,
             claims: encode(self).into(),
-            queues: self.is_version_2.then(|| self.tasks.share(|_| true)),
+            queues: self.is_version_2.then(|| self.tasks.task_maps(|_| true)),
             blocks: self.tasks.paging().blocks().map(row).collect(),
             version_3: self
                 .tasks

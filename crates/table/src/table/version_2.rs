@@ -184,7 +184,7 @@ impl Table {
         }
         let is_wanted = |of: &str| self.exports(region, of);
         let events = (self.tasks.range_chunks().into_iter())
-            .chain(task_chunks(self.tasks.share(is_wanted)))
+            .chain(task_chunks(self.tasks.task_maps(is_wanted)))
             .chain(self.claim_chunks(is_wanted));
         let begin = [Command::Begin { random }].into_iter();
         let begin = begin.chain(self.tasks.chosen_budget().map(Command::Budget));

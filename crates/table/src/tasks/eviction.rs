@@ -47,12 +47,13 @@ impl Tasks {
         }
     }
 
-    /// The oldest task of the kind `of`: of the author that has more than half, or else of all.
-    fn next_to_evict(&self, of: usize) -> Option<Timer> {
-        let half = self.totals.finished_size[of].bytes / 2;
-        let largest = self.totals.shares.values().find(|it| it.finished_size[of].bytes > half);
-        let own = largest.and_then(|share| share.finished[of].first());
-        own.or(self.totals.finished[of].first()).cloned()
+    /// The oldest task of a `kind` (0 for done, 1 for failed or cancelled): of the author that has
+    /// more than half, or else of all.
+    fn next_to_evict(&self, kind: usize) -> Option<Timer> {
+        let half = self.totals.finished_size[kind].bytes / 2;
+        let largest = self.totals.shares.values().find(|it| it.finished_size[kind].bytes > half);
+        let own = largest.and_then(|share| share.finished[kind].first());
+        own.or(self.totals.finished[kind].first()).cloned()
     }
 
     /// The unit in which the finished tasks exceed what the budget leaves them.
@@ -76,8 +77,8 @@ impl Tasks {
     pub(crate) fn evict_for_budget(&mut self, clock: Duration) {
         let Some(unit) = self.exceeded_unit() else { return };
         let capacity = unit.of(self.totals.finished_capacity());
-        let of = usize::from(unit.of(self.totals.finished_size[1]) > capacity / 2);
-        for (queue, number) in self.eviction_order(unit, of, clock) {
+        let kind = usize::from(unit.of(self.totals.finished_size[1]) > capacity / 2);
+        for (queue, number) in self.eviction_order(unit, kind, clock) {
             if unit.of(self.totals.all_finished()) <= capacity - capacity / HEADROOM_DIVISOR {
                 break;
             }
@@ -85,22 +86,22 @@ impl Tasks {
         }
     }
 
-    /// The first tasks of the kind `of` that would be forgotten.
-    fn eviction_order(&self, unit: Unit, of: usize, clock: Duration) -> Vec<(Name, u64)> {
-        let half = unit.of(self.totals.finished_size[of]) / 2;
+    /// The first tasks of a `kind` that would be forgotten.
+    fn eviction_order(&self, unit: Unit, kind: usize, clock: Duration) -> Vec<(Name, u64)> {
+        let half = unit.of(self.totals.finished_size[kind]) / 2;
         let mut authors = self.totals.shares.iter();
-        let largest = authors.find(|(_, share)| unit.of(share.finished_size[of]) > half);
+        let largest = authors.find(|(_, share)| unit.of(share.finished_size[kind]) > half);
         let mut lists = Vec::new();
         for (name, queue) in &self.queues {
             let wanted = queue.shares.iter().filter(|(by, _)| largest.is_none_or(|it| it.0 == *by));
             lists.extend(wanted.map(|(_, share)| (name, queue, share)));
         }
-        lists.retain(|(.., share)| !share.timers[of].is_empty());
-        lists.sort_by_key(|(.., share)| Reverse(unit.of(share.finished_size[of])));
+        lists.retain(|(.., share)| !share.timers[kind].is_empty());
+        lists.sort_by_key(|(.., share)| Reverse(unit.of(share.finished_size[kind])));
         // The tag 0 stands for no batch.
         let read = lists.iter().flat_map(|(name, queue, share)| {
             let unread = queue.unread_batches(clock);
-            let all = share.timers[of].iter();
+            let all = share.timers[kind].iter();
             all.filter(move |(_, tag)| *tag == 0 || !unread.contains(tag)).map(move |it| (name, it))
         });
         let key = |(name, (due, _)): (&&Name, &(Due, u32))| (Name::clone(name), due.number);
@@ -109,7 +110,7 @@ impl Tasks {
             return read;
         }
         let all =
-            lists.iter().flat_map(|(name, _, it)| it.timers[of].iter().map(move |it| (name, it)));
+            lists.iter().flat_map(|(name, _, it)| it.timers[kind].iter().map(move |it| (name, it)));
         all.take(FORGOTTEN_AT_ONCE).map(key).collect()
     }
 

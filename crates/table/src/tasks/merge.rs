@@ -179,7 +179,7 @@ impl Tasks {
     }
 
     /// The number of the task `id`, if its last event is still `last`.
-    pub(crate) fn unchanged(&self, name: &Name, id: &str, last: EventId) -> Option<u64> {
+    pub(crate) fn number_if_unchanged(&self, name: &Name, id: &str, last: EventId) -> Option<u64> {
         let queue = self.queue(name)?;
         let task = queue.find(id)?;
         (last != 0 && queue.tasks.events(task.number).last == last).then_some(task.number)

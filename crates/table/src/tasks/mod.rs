@@ -181,7 +181,7 @@ impl Tasks {
             return Outcome::Full;
         }
         self.exclusions.is_stale |= matches!(op, TaskOp::Merge(_));
-        let managed = self.managed_by(&name, &op);
+        let if_applied = self.journal_note_for(&name, &op);
         let outcome = self.at(&name, clock, |edit| match op {
             TaskOp::Add(specs) => {
                 let tasks =
@@ -219,7 +219,7 @@ impl Tasks {
             TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) => Outcome::Applied,
         });
         let note = match outcome {
-            Outcome::Applied => managed,
+            Outcome::Applied => if_applied,
             Outcome::Task(TaskOutcome::Removed { count: count @ 1.. }) => {
                 Some(Note::Cleared { count })
             }
@@ -233,7 +233,7 @@ impl Tasks {
     }
 
     /// The entry for the journal, if `op` merges tasks, or really cancels or retries one.
-    fn managed_by(&self, name: &Name, op: &TaskOp) -> Option<Note> {
+    fn journal_note_for(&self, name: &Name, op: &TaskOp) -> Option<Note> {
         if let TaskOp::Merge(tasks) = op {
             return Some(Note::Merged { count: tasks.len() as u64 });
         }
@@ -477,7 +477,7 @@ impl Tasks {
     }
 
     /// The tasks of each queue. They share their memory with the table, so this is quick.
-    pub(crate) fn share(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(Name, TaskMap)> {
+    pub(crate) fn task_maps(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(Name, TaskMap)> {
         let wanted = self.queues.iter().filter(|(name, _)| is_wanted(&name.region));
         wanted.map(|(name, queue)| (name.clone(), queue.tasks.clone())).collect()
     }
@@ -497,7 +497,7 @@ impl Tasks {
 
     /// The tasks of the regions that are wanted, in parts that fit into a message.
     pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool, clock: Duration) -> Parts {
-        Box::new(self.share(is_wanted).into_iter().flat_map(move |(queue, tasks)| {
+        Box::new(self.task_maps(is_wanted).into_iter().flat_map(move |(queue, tasks)| {
             let mut tasks = tasks.into_values();
             std::iter::from_fn(move || {
                 let mut part = Part { queue: queue.clone(), tasks: Vec::new() };

@@ -105,21 +105,21 @@ impl QueueMut<'_> {
         count(&mut here.tasks, 1);
         count(&mut share.queues, usize::from(here.tasks == usize::from(is_in)));
         if task.counts_as_finished() {
-            let of = usize::from(task.state() != TaskState::Done);
+            let kind = usize::from(task.state() != TaskState::Done);
             for sums in
                 [&mut totals.finished_size, &mut share.finished_size, &mut here.finished_size]
             {
-                add(&mut sums[of]);
+                add(&mut sums[kind]);
             }
             if let Some(due) = task.status.timer() {
                 let tag = is_in.then(|| batch.map_or(0, tag_of));
                 set_timer(
-                    &mut here.timers[of],
+                    &mut here.timers[kind],
                     (self.name, task.number, due),
                     tag,
                     |first, is_in| {
-                        set(&mut share.finished[of], first.clone(), is_in);
-                        set(&mut totals.finished[of], first, is_in);
+                        set(&mut share.finished[kind], first.clone(), is_in);
+                        set(&mut totals.finished[kind], first, is_in);
                     },
                 );
             }

@@ -27,7 +27,7 @@ pub(super) struct Bucket {
 
 /// What a snapshot has of throttles and holds.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Saved {
+pub(crate) struct SavedThrottles {
     buckets: Vec<(Name, Bucket)>,
     holds: Vec<(Name, Hold)>,
 }
@@ -184,13 +184,16 @@ impl Tasks {
         names.into_iter().take(PAGE).map(|name| self.obstacles_of(name, clock)).collect()
     }
 
-    pub(crate) fn saved_throttles(&self) -> Saved {
+    pub(crate) fn saved_throttles(&self) -> SavedThrottles {
         let holds =
             self.queues.iter().filter_map(|(name, it)| Some((name.clone(), it.hold.clone()?)));
-        Saved { buckets: self.totals.buckets.clone().into_iter().collect(), holds: holds.collect() }
+        SavedThrottles {
+            buckets: self.totals.buckets.clone().into_iter().collect(),
+            holds: holds.collect(),
+        }
     }
 
-    pub(crate) fn restore_throttles(&mut self, Saved { buckets, holds }: Saved) {
+    pub(crate) fn restore_throttles(&mut self, SavedThrottles { buckets, holds }: SavedThrottles) {
         self.totals.buckets = buckets.into_iter().collect();
         for (name, hold) in holds {
             self.queues.entry(name).and_modify(|queue| queue.hold = Some(hold));
