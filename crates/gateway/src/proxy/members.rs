@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use axum::body::{Body, BodyDataStream};
 use axum::response::Response;
-use futures_util::{Stream as Items, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use hyper::{Request, StatusCode};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::streams::{Status, Stream, StreamError};
@@ -31,22 +31,28 @@ pub(crate) async fn exposed(node: &Mesh) -> Result<Vec<FoundAgent>, Stopped> {
     Ok(node.find(filter).await?.agents)
 }
 
-/// The servers called `name`: those of its pool, and those of limited members that `with` lacks.
-pub(super) async fn of_pool(
-    node: &Mesh,
-    name: &str,
-    with: &[String],
-) -> Result<[Vec<FoundAgent>; 2], Stopped> {
-    let (mut named, mut both) = (vec![node.node_id()], [Vec::new(), Vec::new()]);
+/// The exposed servers with one name.
+#[derive(Default)]
+pub(super) struct Servers {
+    pub(super) in_pool: Vec<FoundAgent>,
+    /// Those of limited members that the pool does not name.
+    pub(super) untrusted: Vec<FoundAgent>,
+}
+
+/// The servers called `name`, for a pool that names the limited members `with`.
+pub(super) async fn of_pool(node: &Mesh, name: &str, with: &[String]) -> Result<Servers, Stopped> {
+    let mut named = vec![node.node_id()];
     for member in with {
         named.extend(node.resolve(&format!("{name}@{member}")).await.map(|it| it.node));
     }
+    let mut servers = Servers::default();
     for found in exposed(node).await?.into_iter().filter(|it| it.agent.name == name) {
         let is_trusted = named.contains(&found.node)
             || node.rights_of(found.node).await?.is_some_and(|rights| rights.is_all());
-        both[usize::from(!is_trusted)].push(found);
+        let list = if is_trusted { &mut servers.in_pool } else { &mut servers.untrusted };
+        list.push(found);
     }
-    Ok(both)
+    Ok(servers)
 }
 
 /// A stream to the node of a server, for one call.
@@ -154,12 +160,14 @@ impl Subscriptions {
         node: &Mesh,
         to: NodeId,
         name: &str,
-    ) -> impl Items<Item = Load> + use<> {
-        let (key, mut all) = ((node.node_id(), to, name.to_owned()), self.0.lock());
+    ) -> impl futures_util::Stream<Item = Load> + use<> {
+        let key = (node.node_id(), to, name.to_owned());
+        let mut all = self.0.lock();
         all.retain(|_, it| it.upgrade().is_some_and(|it| it.load.has_changed().is_ok()));
         let shared = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let ((sender, load), node, name) =
-                (watch::channel(None), node.clone(), name.to_owned());
+            let (sender, load) = watch::channel(None);
+            let node = node.clone();
+            let name = name.to_owned();
             let read = async move {
                 let Ok(Some(mut reports)) = Reports::open(&node, to, &name).await else { return };
                 while let Some(load) = reports.next().await {

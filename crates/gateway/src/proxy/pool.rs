@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::POOL;
-use super::members::{self, Channel, Subscriptions};
+use super::members::{self, Channel, Servers, Subscriptions};
 use super::slots::Load;
 use crate::error::{Code, Error};
 
@@ -110,8 +110,8 @@ impl Pools {
         name: &str,
         with: &[String],
     ) -> Result<mpsc::UnboundedSender<Waiter>, Error> {
-        let (key, mut all) =
-            ((node.node_id(), agent.into(), name.into(), with.into()), self.all.lock());
+        let key: Key = (node.node_id(), agent.into(), name.into(), with.into());
+        let mut all = self.all.lock();
         all.retain(|_, (calls, _)| !calls.is_closed());
         if all.len() >= MAX_POOLS && !all.contains_key(&key) {
             let message = format!("this node has reached its limit of {MAX_POOLS} pools");
@@ -123,10 +123,8 @@ impl Pools {
         }
         let start = || {
             let (sender, calls) = mpsc::unbounded_channel();
-            (
-                sender,
-                JoinSet::from_iter([Pool::new(node, name, with, &self.subscriptions).run(calls)]),
-            )
+            let pool = Pool::new(node, name, with, &self.subscriptions);
+            (sender, JoinSet::from_iter([pool.run(calls)]))
         };
         Ok(all.entry(key).or_insert_with(start).0.clone())
     }
@@ -201,9 +199,9 @@ impl Pools {
 
 /// The servers of a pool, unless there is none.
 async fn check_members(node: &Mesh, name: &str, with: &[String]) -> Result<Vec<FoundAgent>, Error> {
-    let [inside, outside] = members::of_pool(node, name, with).await?;
-    let (message, help) = match outside.first().and_then(|it| it.address.split_once('@')) {
-        _ if !inside.is_empty() => return Ok(inside),
+    let Servers { in_pool, untrusted } = members::of_pool(node, name, with).await?;
+    let (message, help) = match untrusted.first().and_then(|it| it.address.split_once('@')) {
+        _ if !in_pool.is_empty() => return Ok(in_pool),
         Some((_, member)) => (
             format!("only limited members expose {name}, such as {member}"),
             format!("if it may read the calls, add `--with {member}`"),
@@ -249,21 +247,21 @@ fn owned_by(
 }
 
 impl Server {
-    fn own(&self) -> u32 {
+    fn own_calls(&self) -> u32 {
         Arc::strong_count(&self.counter) as u32 - 1
     }
 
     /// Its open calls and its slots, if it can be asked for one.
     fn usage(&self, now: Instant) -> Option<(u32, u32)> {
         let load = self.load.filter(|load| !load.down && self.paused_until <= now)?;
-        Some((load.open.max(self.own()), load.concurrency.unwrap_or(MAX_OPEN).max(1)))
+        Some((load.open.max(self.own_calls()), load.concurrency.unwrap_or(MAX_OPEN).max(1)))
     }
 
     /// How many requests for a slot would get one at once.
     fn free(&self, now: Instant) -> Option<u32> {
         let (open, slots) = self.usage(now)?;
         let free = self.load?.concurrency.map(|_| slots.saturating_sub(open));
-        let left = MAX_OPEN.checked_sub(self.own()).filter(|left| *left > 0)?;
+        let left = MAX_OPEN.checked_sub(self.own_calls()).filter(|left| *left > 0)?;
         Some(free.unwrap_or(left).min(left))
     }
 
@@ -289,17 +287,15 @@ struct Pool {
 
 impl Pool {
     fn new(node: &Mesh, name: &str, with: &[String], subscriptions: &Arc<Subscriptions>) -> Self {
-        let (servers, waiters, events) = Default::default();
-        let (node, starts_at) = (node.clone(), Some(Instant::now() + START_TIMEOUT));
         Pool {
-            node,
+            node: node.clone(),
             name: name.into(),
             with: with.into(),
             subscriptions: Arc::clone(subscriptions),
-            servers,
-            waiters,
-            events,
-            starts_at,
+            servers: BTreeMap::new(),
+            waiters: VecDeque::new(),
+            events: SelectAll::new(),
+            starts_at: Some(Instant::now() + START_TIMEOUT),
         }
     }
 
@@ -348,8 +344,8 @@ impl Pool {
             (self.node.clone(), Arc::clone(&self.name), Arc::clone(&self.with));
         let search = async move {
             sleep(delay).await;
-            let ([servers, _], mut all) =
-                (members::of_pool(&node, &name, &with).await?, Vec::new());
+            let servers = members::of_pool(&node, &name, &with).await?.in_pool;
+            let mut all = Vec::new();
             for server in servers.iter().filter(|it| it.agent.state != AgentState::Asleep) {
                 let peer = node.peer_registry().get_peer(&server.node).await.ok().flatten();
                 let unknown =
@@ -373,10 +369,15 @@ impl Pool {
             .chain(stream::iter([None]));
         let owner = watch::Sender::default();
         self.events.push(owned_by(&owner, reports.map(move |it| Event::Report(id, it))));
-        let (load, counter, asking, requests) = Default::default();
-        let paused_until = Instant::now();
-        let server =
-            Server { load, round_trip, counter, asking, paused_until, _reports: owner, requests };
+        let server = Server {
+            load: None,
+            round_trip,
+            counter: Arc::default(),
+            asking: 0,
+            paused_until: Instant::now(),
+            _reports: owner,
+            requests: watch::Sender::default(),
+        };
         self.servers.insert(id, server);
     }
 
@@ -422,7 +423,9 @@ impl Pool {
         }
         if self.waiters.is_empty() || self.starts_at.is_some() {
             for server in self.servers.values_mut().filter(|server| server.asking > 0) {
-                (server.asking, server.requests) = Default::default();
+                // Dropping the old sender cancels the requests.
+                server.requests = watch::Sender::default();
+                server.asking = 0;
             }
             return;
         }
@@ -442,7 +445,6 @@ impl Pool {
         let Some(server) = self.servers.get_mut(&id) else { return };
         let (node, name) = (self.node.clone(), Arc::clone(&self.name));
         let answer = async move { Event::Slot(id, Channel::with_slot(&node, id, &name).await) };
-
         server.asking += 1;
         self.events.push(owned_by(&server.requests, stream::once(answer)));
     }
