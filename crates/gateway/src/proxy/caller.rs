@@ -25,7 +25,8 @@ use crate::state::Served;
 
 /// Forwards a request, and returns the server's response as soon as its head is there.
 pub(crate) async fn call(
-    (served, pools): (&Served, &Pools),
+    served: &Served,
+    pools: &Pools,
     origin: Origin,
     mut request: Request<Body>,
 ) -> Result<Response, Error> {
@@ -35,8 +36,8 @@ pub(crate) async fn call(
     let (node, agent) = authorize(served, origin, request.headers(), &address)?;
     let pool = request.headers().get(POOL).map(|it| PoolOptions::parse(it.as_bytes(), &address));
     let pool = pool.transpose()?;
-    let (is_probe, is_head) =
-        (request.headers().contains_key(PROBE), request.method() == Method::HEAD);
+    let is_probe = request.headers().contains_key(PROBE);
+    let is_head = request.method() == Method::HEAD;
     let base = text(request.headers(), BASE).map(String::from).unwrap_or_else(|| {
         let host = text(request.headers(), "host").unwrap_or("localhost");
         format!("http://{host}{CALL_PATH}{name}")
@@ -52,10 +53,9 @@ pub(crate) async fn call(
     if is_probe {
         set(headers, PROBE, "1")?;
     }
-    let card = cards::expect(&mut request, rest).await;
+    let card = cards::prepare_request(&mut request, rest).await;
 
-    let callee = address.rsplit_once('@').map_or(&*address, |(agent, _)| agent);
-    let failed = |why, was_open| stream_failure(&address, callee, why, was_open);
+    let failed = |why, was_open| stream_failure(&address, why, was_open);
     let channel = match pool {
         Some(options) if is_probe => return pools.probe((&node, &agent), &address, &options).await,
         Some(options) => {
@@ -72,12 +72,12 @@ pub(crate) async fn call(
     let Some(server) = response.headers_mut().remove(SERVER) else { return Ok(response) };
     let server = ServerUrl::parse(server.to_str().unwrap_or_default())?;
     let base = base.trim_end_matches('/');
-    rewrite_locations(&mut response, rest, (&server, base))?;
+    rewrite_locations(&mut response, rest, &server, base)?;
     if is_head || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.status()) {
         // The router would add the length of an empty body.
         *response.body_mut() = Body::from_stream(stream::empty::<Result<Bytes, Infallible>>());
     } else if let Some(position) = card {
-        return cards::rewrite(response, position, (&server, base)).await;
+        return cards::rewrite(response, position, &server, base).await;
     }
     Ok(response)
 }
@@ -86,7 +86,8 @@ pub(crate) async fn call(
 fn rewrite_locations(
     response: &mut Response,
     rest: &str,
-    (server, base): (&ServerUrl, &str),
+    server: &ServerUrl,
+    base: &str,
 ) -> Result<(), Error> {
     let all = Vec::from_iter(response.headers().get_all(header::LOCATION).iter().cloned());
     response.headers_mut().remove(header::LOCATION);
@@ -118,7 +119,7 @@ fn authorize(
     let node = served.node(number)?;
     let may = Authority::new(origin, node.rights());
     let agent = text(headers, AGENT).or(may.token().map(|token| token.agent.as_str()));
-    let callee = address.rsplit_once('@').map_or(address, |(agent, _)| agent);
+    let callee = agent_of(address);
     if let Some(wrong) = agent.into_iter().chain([callee]).find(|name| !is_name(name)) {
         return Err(Error::usage(SendError::AgentName(wrong.into())));
     }
@@ -126,6 +127,11 @@ fn authorize(
     may.require(Verb::Call, callee)?;
     let agent = agent.unwrap_or_default();
     Ok((node.named(agent), agent.into()))
+}
+
+/// The agent of `name` or `name@node`.
+fn agent_of(address: &str) -> &str {
+    address.rsplit_once('@').map_or(address, |(agent, _)| agent)
 }
 
 async fn find(node: &Mesh, address: &str) -> Result<Address, Error> {
@@ -142,7 +148,7 @@ async fn find(node: &Mesh, address: &str) -> Result<Address, Error> {
     }
 }
 
-fn stream_failure(address: &str, agent: &str, why: StreamError, was_open: bool) -> Error {
+fn stream_failure(address: &str, why: StreamError, was_open: bool) -> Error {
     let (code, help) = match why {
         StreamError::NoListener => (Code::NotFound, "run `knhk-mesh expose` beside the server"),
         StreamError::NotAllowed => (Code::Denied, "join with an invitation that has the right"),
@@ -157,7 +163,7 @@ fn stream_failure(address: &str, agent: &str, why: StreamError, was_open: bool) 
     };
     let error = Error::with_code(code, format!("{address} cannot be called: {why}"), help);
     if code == Code::Denied {
-        error.with(&json!({ "right": format!("call:{agent}") }))
+        error.with(&json!({ "right": format!("call:{}", agent_of(address)) }))
     } else {
         error
     }

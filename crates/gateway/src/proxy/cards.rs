@@ -2,7 +2,6 @@
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body as _;
 use hyper::{HeaderMap, Method, Request};
@@ -32,8 +31,9 @@ const MAX_CARD_BYTES: usize = 4 << 20;
 pub(super) enum Position {
     Body,
     /// The body, if it looks like a card.
-    Perhaps,
-    Result,
+    MaybeBody,
+    /// The `result` of a JSON-RPC response.
+    RpcResult,
 }
 
 fn media_type(headers: &HeaderMap) -> String {
@@ -42,7 +42,7 @@ fn media_type(headers: &HeaderMap) -> String {
 }
 
 /// Tells whether the response to `request` may have a card, and if so asks for it as plain text.
-pub(super) async fn expect(request: &mut Request<Body>, path: &str) -> Option<Position> {
+pub(super) async fn prepare_request(request: &mut Request<Body>, path: &str) -> Option<Position> {
     let position = position(request, path).await?;
     remove_headers(request.headers_mut(), |name| ["accept-encoding", "range"].contains(&name));
     Some(position)
@@ -53,8 +53,8 @@ async fn position(request: &mut Request<Body>, path: &str) -> Option<Position> {
         let path = percent_decode_str(path).decode_utf8_lossy();
         let is_among =
             |ends: &[&str]| ends.iter().any(|it| path.trim_end_matches('/').ends_with(it));
-        let is_perhaps = is_among(&OTHER_PATHS).then_some(Position::Perhaps);
-        return is_among(&WELL_KNOWN_PATHS).then_some(Position::Body).or(is_perhaps);
+        let maybe = is_among(&OTHER_PATHS).then_some(Position::MaybeBody);
+        return is_among(&WELL_KNOWN_PATHS).then_some(Position::Body).or(maybe);
     }
     let kind = media_type(request.headers());
     let may_be_call = match request.body().size_hint().exact() {
@@ -71,29 +71,30 @@ async fn position(request: &mut Request<Body>, path: &str) -> Option<Position> {
         |json: &[u8]| !serde_json::from_slice::<IgnoredAny>(json).is_err_and(|it| it.is_eof());
     let call = peek(request.body_mut(), MAX_CARD_REQUEST_BYTES, is_whole).await;
     let call: Value = serde_json::from_slice(&call).ok()?;
-    CARD_METHODS.iter().any(|method| call["method"] == *method).then_some(Position::Result)
+    CARD_METHODS.iter().any(|method| call["method"] == *method).then_some(Position::RpcResult)
 }
 
 /// Replaces the server's addresses by `base`. A response without a card stays as it is.
 pub(super) async fn rewrite(
     mut response: Response,
     position: Position,
-    (server, base): (&ServerUrl, &str),
+    server: &ServerUrl,
+    base: &str,
 ) -> Result<Response, Error> {
     let kind = media_type(response.headers());
-    let is_other = position == Position::Perhaps && !kind.is_empty() && !kind.ends_with("json");
+    let is_other = position == Position::MaybeBody && !kind.is_empty() && !kind.ends_with("json");
     if !response.status().is_success() || is_other {
         return Ok(response);
     }
     let bytes = peek(response.body_mut(), MAX_CARD_BYTES, |_| false).await;
-    if bytes.len() > MAX_CARD_BYTES && position != Position::Perhaps {
+    if bytes.len() > MAX_CARD_BYTES && position != Position::MaybeBody {
         return Err(unreadable(&"it is too long"));
     }
     let Ok(mut json) = serde_json::from_slice::<Value>(&bytes) else { return Ok(response) };
     let is_card = |it: &&mut Value| {
-        position != Position::Perhaps || CARD_FIELDS.iter().any(|name| it[name].is_array())
+        position != Position::MaybeBody || CARD_FIELDS.iter().any(|name| it[name].is_array())
     };
-    let pointer = if position == Position::Result { "/result" } else { "" };
+    let pointer = if position == Position::RpcResult { "/result" } else { "" };
     if let Some(card) = json.pointer_mut(pointer).filter(is_card) {
         server.rewrite_card(card, base)?;
         *response.body_mut() = json.to_string().into();

@@ -26,7 +26,6 @@ pub(super) struct State {
 pub(super) struct ClientSocket<'a> {
     socket: &'a mut TcpStream,
     state: Arc<State>,
-
     has_sent_early: bool,
     /// After the early byte: it returns when the client resets the connection.
     reset: Option<BoxFuture<'static, ()>>,

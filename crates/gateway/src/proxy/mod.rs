@@ -111,6 +111,11 @@ fn remove_headers(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
     }
 }
 
+/// Makes `response` the last one of its connection.
+fn close_after(response: &mut Response) {
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+}
+
 /// Fails if the body has a transfer coding that the next hop would not learn of.
 fn check_coding(headers: &HeaderMap) -> Result<(), String> {
     let lists = headers.get_all(header::TRANSFER_ENCODING).iter();

@@ -14,7 +14,7 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderValue};
+use hyper::header;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use knhk_mesh::refusals::RefusalLog;
@@ -28,8 +28,8 @@ use tokio::time::{sleep, timeout};
 use super::cards::read_card;
 use super::half_close::{ClientSocket, State};
 use super::{
-    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, exchange,
-    failure, remove_headers, retarget, server_builder, set, text,
+    AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, close_after,
+    exchange, failure, remove_headers, retarget, server_builder, set, text,
 };
 use crate::client::{ShortPath, authorization, decode_error};
 use crate::error::{Code, Error};
@@ -225,9 +225,7 @@ impl Endpoint {
                 let mut response = response.await.unwrap_or_else(&refuse);
                 state.awaits_response.store(false, Relaxed);
                 if state.has_half_closed.load(Relaxed) {
-                    response
-                        .headers_mut()
-                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                    close_after(&mut response);
                 }
                 Ok::<_, Infallible>(response)
             }

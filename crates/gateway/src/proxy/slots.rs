@@ -117,9 +117,7 @@ impl Slots {
     /// and drops each call would otherwise be the least busy one for ever.
     pub(crate) async fn until_retry(&self) {
         drop(self.load.subscribe().wait_for(|load| load.is_down).await);
-        sleep(
-            FIRST_PAUSE * (1 << self.unanswered.load(Relaxed).saturating_sub(1).min(MAX_DOUBLINGS)),
-        )
-        .await;
+        let doublings = self.unanswered.load(Relaxed).saturating_sub(1).min(MAX_DOUBLINGS);
+        sleep(FIRST_PAUSE * (1 << doublings)).await;
     }
 }

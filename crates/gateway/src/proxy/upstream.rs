@@ -26,7 +26,8 @@ use super::cards::read_card;
 use super::slots::{Slot, Slots};
 use super::{
     CALLER, CALLER_ID, Connection, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER, SLOT,
-    STREAM_PATH, ServerUrl, failure, remove_headers, retarget, server_builder, set, text,
+    STREAM_PATH, ServerUrl, close_after, failure, remove_headers, retarget, server_builder, set,
+    text,
 };
 use crate::error::{Code, Error};
 use crate::state::Host;
@@ -76,9 +77,7 @@ pub(crate) async fn serve(server: Arc<Upstream>, refusals: Arc<RefusalLog>, acce
         async {
             let mut response = response.await.unwrap_or_else(&refuse);
             if inbound.reserved.lock().is_none() {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                close_after(&mut response);
             }
             Ok::<_, Infallible>(response)
         }
@@ -115,7 +114,6 @@ impl Inbound<'_> {
         }
         let connection = self.server.connect_for_call().await?;
         *self.reserved.lock() = Some((slot, connection));
-
         Ok((StatusCode::NO_CONTENT, [(SLOT, "1")]).into_response())
     }
 
@@ -124,8 +122,8 @@ impl Inbound<'_> {
         mut request: Request<Body>,
         reserved: Option<(Slot, TcpStream)>,
     ) -> Result<Response, Error> {
-        let (Inbound { server, node, agent, .. }, Upstream { host, url, .. }) =
-            (self, &**self.server);
+        let Inbound { server, node, agent, .. } = self;
+        let Upstream { host, url, .. } = &**self.server;
         let rest = request.uri().path().strip_prefix(STREAM_PATH);
         let path = url.path_for(rest.ok_or_else(|| Error::no_such_path("that path"))?)?;
         retarget(&mut request, &url.authority, &path)?;

@@ -46,7 +46,7 @@ pub(super) fn router(mut router: Router, served: &Served) -> Router {
     }
     let (callee, pools) = (served.clone(), Arc::new(Pools::default()));
     let call = move |Extension(connection), request| async move {
-        call(&connection, (&callee, &pools), request).await.unwrap_or_else(proxy::failure)
+        call(&connection, &callee, &pools, request).await.unwrap_or_else(proxy::failure)
     };
     router = router.route(&format!("{}{{*target}}", proxy::CALL_PATH), routing::any(call));
     let served = served.clone();
@@ -99,12 +99,13 @@ async fn answer(
 /// Forwards a request to an exposed server.
 async fn call(
     connection: &Connection,
-    (served, pools): (&Served, &Pools),
+    served: &Served,
+    pools: &Pools,
     request: Request,
 ) -> Result<Response, Error> {
     let origin = connection.authenticate(served, request.headers())?;
     connection.make_persistent(served)?;
-    proxy::caller::call((served, pools), origin, request).await
+    proxy::caller::call(served, pools, origin, request).await
 }
 
 /// Answers the handshake of a WebSocket (RFC 6455, 4.2), and marks the connection as persistent.
