@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::tasks::{
-    LEADER_ERRORS, MEDIA_TYPE, PAYLOAD_ERRORS, check_author, payload, queue_and_id, task_schema,
-    with_advice,
+    LEADER_ERRORS, MEDIA_TYPE, PAYLOAD_ERRORS, check_author, may_add_or_manage, payload,
+    queue_and_id, task_schema, with_advice,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
@@ -124,8 +124,7 @@ operation! {
 }
 
 fn may_reply(wanted: &ReplyToTask, may: &Authority) -> Result<(), Error> {
-    let (queue, _) = queue_and_id(&wanted.task)?;
-    may.require(Verb::Add, queue).or_else(|_| may.require(Verb::Manage, queue))
+    may_add_or_manage(may, queue_and_id(&wanted.task)?.0)
 }
 
 async fn reply_to_task(ReplyToTask { task, reply }: ReplyToTask, call: Call) -> Result<(), Error> {

@@ -492,6 +492,11 @@ fn may_act(wanted: &ActOnTask, may: &Authority) -> Result<(), Error> {
     if !matches!(wanted.act.action, TaskVerb::Retry | TaskVerb::Cancel) {
         return may.require(Verb::Work, queue);
     }
+    may_add_or_manage(may, queue)
+}
+
+/// The right to act on a task as its author or as a manager. [`check_author`] has to follow.
+pub(super) fn may_add_or_manage(may: &Authority, queue: &str) -> Result<(), Error> {
     may.require(Verb::Add, queue).or_else(|_| may.require(Verb::Manage, queue))
 }
 
