@@ -61,11 +61,8 @@ pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{
-    agents, changes, claims, exposed, files, health, life, merge, peers, topology,
-};
-pub use operations::{
-    budget, inspection, logs, progress, queues, reservations, results, tasks, throttles, tokens,
-    workers,
+    agents, budget, changes, claims, exposed, files, health, inspection, life, logs, merge, peers,
+    progress, queues, reservations, results, tasks, throttles, tokens, topology, workers,
 };
 pub use proxy::{Forwarder, PoolOptions};
 pub use server::{Loopback, Token, serve};

@@ -55,13 +55,11 @@ impl PackedFiles {
         keypair: &Keypair,
         mesh: MeshId,
         messages: &[Bytes],
-
         keys: Keys,
     ) -> io::Result<Self> {
         let log = others::encode(&others::key_of(keypair, mesh), messages);
         let mut packed = PackedFiles::default();
         packed.0.insert(others::FILE_NAME.into(), log);
-
         let mut names = vec![PEERS];
         if keys == Keys::Included {
             // The key may be in a file elsewhere, or in none.

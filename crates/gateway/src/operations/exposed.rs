@@ -23,7 +23,6 @@ use crate::proxy::members::{self, Reports};
 pub use crate::proxy::slots::Load;
 use crate::proxy::slots::Slots;
 use crate::proxy::upstream::{self, Upstream};
-
 use crate::types::NAME;
 
 /// The limits of an agent in the index.

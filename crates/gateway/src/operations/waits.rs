@@ -51,9 +51,9 @@ async fn wait_for_queue(wanted: WaitForQueue, call: Call) -> Result<Queue, Error
         }
     };
     let counts = tokio::select! {
-    biased;
-    counts = tasks.wait_for_counts(unfinished) => counts,
-    _ = timeout(time_to_wait(&call, wait_ms), asked) => tasks.counts().await,
+        biased;
+        counts = tasks.wait_for_counts(unfinished) => counts,
+        _ = timeout(time_to_wait(&call, wait_ms), asked) => tasks.counts().await,
     };
     let counts = with_advice(&call, counts).await?;
     let obstacles =

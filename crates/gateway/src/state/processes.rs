@@ -2,7 +2,7 @@
 
 use rustix::process::Pid;
 
-/// A worker's process, and the voters of the sessions in which it runs commands.
+/// A worker's process, and the leaders of the sessions in which it runs commands.
 #[derive(Clone)]
 pub(super) struct Processes {
     pub(super) worker: Pid,
