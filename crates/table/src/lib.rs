@@ -20,4 +20,4 @@ pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Table}
 pub use tasks::difference::Difference;
 pub use tasks::paging::CACHE_BYTES;
 pub use tasks::prefetch::Pending;
-pub use tasks::{FORGOTTEN_AT_ONCE, Parts, Queue, Tasks, batch_name};
+pub use tasks::{FORGOTTEN_AT_ONCE, Parts, Queue, Tasks};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::encode;
 
 /// The most bytes of all options of a task.
-pub const MAX_OPTION_BYTES: usize = 4_096;
+const MAX_OPTION_BYTES: usize = 4_096;
 /// A `u32`: how many tokens of a throttle each attempt takes. Without it, that is 1.
 pub const WEIGHT: Tag = 4;
 /// The tags that this release knows.

@@ -20,7 +20,7 @@ pub(super) struct IdKey {
 }
 
 /// The name of the batch to which the task with this id belongs.
-pub fn batch_name(id: &str) -> Option<&str> {
+pub(super) fn batch_name(id: &str) -> Option<&str> {
     let (name, number) = id.rsplit_once('-')?;
     (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(name)
 }

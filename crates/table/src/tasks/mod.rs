@@ -34,7 +34,6 @@ use std::time::Duration;
 
 use events::EventSet;
 use exclusion::Exclusions;
-pub use ids::batch_name;
 use journal::{Journal, Note};
 use paging::Paging;
 use queue::Detail;
