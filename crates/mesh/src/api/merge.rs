@@ -200,8 +200,7 @@ impl Mesh {
                 return Err(MergeError::Excluded(NodeId(record.source)));
             }
         }
-        let may_lead = self.handle().read(|view| view.node.may_lead(&view.node.id()));
-        may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(MergeError::NotAllowed)
+        self.inner.leaders.context.may_lead().await?.then_some(()).ok_or(MergeError::NotAllowed)
     }
 
     /// Stores the long contents of `record` from `folder`. Returns whether the mesh has them now.

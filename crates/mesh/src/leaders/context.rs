@@ -137,6 +137,11 @@ impl Context {
         self.handle.read(|view| view.node.is_retired(&view.node.id())).await == Some(true)
     }
 
+    /// Whether the pass of this node allows it to lead.
+    pub(crate) async fn may_lead(&self) -> Result<bool, Stopped> {
+        self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
+    }
+
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
     }

@@ -214,9 +214,8 @@ async fn difference<'a>(
 }
 
 pub(crate) async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {
-    let may_lead = client.context.handle.read(|view| view.node.may_lead(&view.node.id()));
     let why = "the pass of this node does not allow it to lead";
-    may_lead.await.ok_or(Stopped)?.then_some(()).ok_or(ClaimError::Invalid(why))
+    client.context.may_lead().await?.then_some(()).ok_or(ClaimError::Invalid(why))
 }
 
 /// Reads the tasks of a region from its leader, page by page.

@@ -13,7 +13,6 @@ use super::report::{Recovery, RecoverySource};
 use super::signing::sign_group;
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::group::duties::announcement;
 use crate::leaders::group::voters::{LogFault, Voters};
@@ -43,8 +42,7 @@ pub(crate) async fn found(
     newest: Option<(LogCopy, NodeKey)>,
 ) -> Result<Recovery, FoundError> {
     let context = &voters.context;
-    let may_lead = context.handle.read(|view| view.node.may_lead(&view.node.id()));
-    if !may_lead.await.ok_or(Stopped)? {
+    if !context.may_lead().await? {
         return Err(FoundError::MayNotLead);
     }
     let position = newest.as_ref().map(|(copy, _)| copy.position);
