@@ -226,6 +226,11 @@ impl Announcements {
         self.groups.borrow().get(region).cloned()
     }
 
+    /// The announcement of `group`, unless this node follows another group in its region.
+    pub(crate) fn of_group(&self, group: &GroupId) -> Option<Announcement> {
+        self.announced(&group.region).filter(|known| known.group == *group)
+    }
+
     /// Whether the operator allowed `group`, and no other one has replaced it.
     pub(crate) fn accepts(&self, group: &GroupId) -> bool {
         match self.announced(&group.region) {
@@ -245,7 +250,7 @@ impl Announcements {
 
     /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
     pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
-        let known = self.announced(&new.group.region).filter(|known| known.group == new.group);
+        let known = self.of_group(&new.group);
         let leader = NodeId(new.leader);
         let is_void =
             move |node: &Node| node.is_excluded(&leader) || node.is_retired(&NodeId(sender));

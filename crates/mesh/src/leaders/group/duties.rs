@@ -126,8 +126,7 @@ pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
 /// A log that was lost may have announced a later term, which members would follow for ever.
 async fn overtake_lost_announcement(voter: &Voter) {
     let Some(own) = announcement(voter) else { return };
-    let known = voter.context.announced(&own.group.region).filter(|it| it.group == own.group);
-    let Some(known) = known else { return };
+    let Some(known) = voter.context.announcements.of_group(&own.group) else { return };
     let is_lost = (known.leader == own.leader && own.voters.len() == 1)
         || voter.context.announcements.lost_seats(&known).len() == known.voters.len();
     if is_lost && (known.term, known.index) > (own.term, own.index) {

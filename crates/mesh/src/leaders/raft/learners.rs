@@ -93,8 +93,7 @@ fn max_lag(voter: &Voter) -> Duration {
 
 /// The end of the announcement. Each leader passes on the origin that it has heard.
 pub(crate) fn trailer(voter: &Voter) -> Trailer {
-    let group = &voter.log.owner.group;
-    let known = voter.context.announced(&group.region).filter(|known| known.group == *group);
+    let known = voter.context.announcements.of_group(&voter.log.owner.group);
     let Trailer { learners: before, origin } = known.map(|it| it.trailer).unwrap_or_default();
     let mut learners = Learners { revision: before.revision, ..copies(voter) };
     learners.revision = before.revision.saturating_add((learners != before).into());

@@ -184,8 +184,7 @@ pub(crate) async fn at_start(voter: Arc<Voter>) {
         }
     }
     comparison.end_asking();
-    let announced = voter.context.announced(&voter.log.owner.group.region);
-    let announced = announced.filter(|known| known.group == voter.log.owner.group);
+    let announced = voter.context.announcements.of_group(&voter.log.owner.group);
     let was_in_sync =
         |node| announced.as_ref().is_some_and(|it| it.trailer.learners.in_sync.contains(node));
     let unanswered =
@@ -274,9 +273,8 @@ fn was_replaced_in(voter: &Voter, other: &LogReport) -> bool {
 fn was_replaced_by_announcement(voter: &Voter) -> bool {
     let owner = &voter.log.owner;
     let own = voter.comparison.members_at_start.unwrap_or_default();
-    voter.context.announced(&owner.group.region).is_some_and(|known| {
-        known.group == owner.group
-            && known.voters.iter().any(|voter| voter.id != owner.id)
+    voter.context.announcements.of_group(&owner.group).is_some_and(|known| {
+        known.voters.iter().any(|voter| voter.id != owner.id)
             && known.index > own.index
             && known.term.number >= own.leader_id.term
     })

@@ -194,9 +194,8 @@ impl Voter {
 
     /// Whether its log is newer than the announcement of its group, and gives it no seat.
     pub(crate) fn has_lost_seat(&self) -> bool {
-        let group = &self.log.owner.group;
         let index = self.members().log_id().map(|id| id.index);
-        let known = self.context.announced(&group.region).filter(|known| known.group == *group);
+        let known = self.context.announcements.of_group(&self.log.owner.group);
         !self.is_voter() && known.is_some_and(|known| Some(known.index) < index)
     }
 
