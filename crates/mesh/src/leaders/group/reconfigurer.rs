@@ -210,8 +210,7 @@ impl Reconfigurer {
         self.paused.values_mut().for_each(|until| *until = Instant::now().min(*until));
         let (mut all, max) = self.candidates().await?;
         defer_other_regions(&self.voter, &mut all).await?;
-        let is_seated = |voter: &Voter| voter.seats().values().any(|seated| *seated == node);
-        if is_seated(&self.voter) {
+        if self.voter.is_seated(node) {
             let state = if for_good { State::Gone } else { State::Stopping };
             all.iter_mut().filter(|c| c.node == node).for_each(|c| c.state = state);
             if all.iter().any(|c| c.seat.is_none() && c.state == State::Here) {
@@ -230,7 +229,7 @@ impl Reconfigurer {
             // In a rolling restart, the majority may now depend on a voter that has just returned.
             self.until_majority_without(&absent).await;
         }
-        Ok(match (is_seated(&self.voter), goes_on) {
+        Ok(match (self.voter.is_seated(node), goes_on) {
             (false, _) => StopOutcome::Released,
             (true, true) => StopOutcome::NoSpare,
             (true, false) => StopOutcome::NoSuccessor,

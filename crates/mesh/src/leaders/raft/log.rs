@@ -15,7 +15,7 @@ use std::io;
 use std::ops::RangeBounds;
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use knhk_mesh_table::Table;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
@@ -114,6 +114,11 @@ impl State {
 
     pub(super) const fn last_applied(&self) -> Option<LogId<VoterId>> {
         self.applied.last_log_id
+    }
+
+    /// How far the table's clock has advanced since its last batch.
+    pub(crate) fn since_last_batch(&self) -> Duration {
+        self.last_batch.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
     fn unapplied(&self) -> impl DoubleEndedIterator<Item = &Entry<Types>> {

@@ -182,6 +182,11 @@ impl Voter {
         self.own_log.seats()
     }
 
+    /// Whether `node` is among [`Voter::seats`].
+    pub(crate) fn is_seated(&self, node: NodeKey) -> bool {
+        self.seats().values().any(|seated| *seated == node)
+    }
+
     /// Whether the member with this id gets heartbeats.
     fn needs_heartbeats(&self, id: VoterId) -> bool {
         !self.learners.passive.lock().contains(&id)

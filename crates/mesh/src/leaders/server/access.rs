@@ -176,7 +176,7 @@ pub(super) async fn admit_budget(
     if !voter.may_use_version(4).await {
         return Err(RefusalCause::Outdated { needed: 4 });
     }
-    let is_voter = voter.seats().values().any(|seated| *seated == from.0);
+    let is_voter = voter.is_seated(from.0);
     let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
     if is_voter || is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotAdmin) }
 }
@@ -185,9 +185,7 @@ pub(super) async fn admit_budget(
 async fn check_backup_merge(voter: &Voter, from: NodeId) -> Result<(), RefusalCause> {
     let age = |origin: Origin| voter.context.clock.now().0.saturating_sub(origin.founded_ms);
     let is_recent = trailer(voter).origin.is_some_and(|origin| age(origin) < MERGE_WITHIN_MS);
-    if (is_recent && voter.log.owner.group.epoch > 0)
-        || voter.seats().values().any(|seated| *seated == from.0)
-    {
+    if (is_recent && voter.log.owner.group.epoch > 0) || voter.is_seated(from.0) {
         return Ok(());
     }
     // A follower's refusal would be final, although it may lack the newest voters.

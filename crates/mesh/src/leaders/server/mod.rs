@@ -14,7 +14,6 @@ mod workers;
 pub(crate) use batch_log::describe_query;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use knhk_mesh_core::messages::sink::Caller;
 
@@ -89,7 +88,7 @@ impl Service {
                 Ok(Answer::TaskReply(reply))
             }
             Query::List { prefix, after } => self.read(from, &prefix, |state| {
-                let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+                let elapsed = state.since_last_batch();
                 Answer::Leases(state.table.list(&prefix, after.as_ref(), elapsed))
             }),
             Query::Changes { prefix, since: position } => {

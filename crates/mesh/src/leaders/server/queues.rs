@@ -156,7 +156,7 @@ impl QueueService {
         let state = self.voter.log.state();
         let mut workers = self.workers.lock();
         let mut requests = Vec::with_capacity(all.len());
-        let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+        let elapsed = state.since_last_batch();
         let decide = |checked: Checked| {
             let mut request = match checked {
                 Ok(request) => request,
@@ -271,7 +271,7 @@ impl QueueService {
         self.voter.require_current()?;
         let state = self.voter.log.state();
         check_decides(&state.table, name)?;
-        let elapsed = state.last_batch.map_or(Duration::ZERO, |at| at.elapsed());
+        let elapsed = state.since_last_batch();
         match query {
             TaskQuery::Search { search, .. } if !search.is_bounded() => {
                 Err(RefusalCause::SearchTooLong)
