@@ -7,7 +7,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
 
@@ -18,9 +18,9 @@ use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
-use crate::protocol::content_of;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::{Part, Task};
+use crate::protocol::{content_of, scope_of_region};
 use crate::storage::blob_store::RemovalPause;
 use crate::storage::restored::SavedClaims;
 use crate::storage::with_files::Head;
@@ -48,7 +48,7 @@ pub(super) fn needed_contents(
     let mut needed = Vec::from_iter(files.into_iter().map(|file| (file.content, None)));
     for part in saved.into_iter().flat_map(|saved| saved.tasks.parts()) {
         let Part { queue, tasks } = part?;
-        let scope = if queue.region.is_empty() { Scope::Mesh } else { Scope::Region };
+        let scope = scope_of_region(&queue.region);
         let stored = tasks.iter().flat_map(Task::stored);
         let contents = stored.map(|name| (content_of(&name, scope), Some(name.node)));
         needed.extend(contents.filter(|(content, _)| seen.insert(*content)));

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::NodeId;
 
 use super::Blobs;
 use super::peers::peers_in_version;
 use crate::error::Stopped;
 use crate::protocol::files::Content;
-use crate::protocol::typed;
+use crate::protocol::{scope_of_region, typed};
 
 /// The most blobs in one request.
 const PAGE: usize = 1_000;
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 impl Blobs {
     /// Whether each of these blobs of `region` is here and complete.
     pub(crate) fn holds_task_contents(&self, region: &str, all: &[([u8; 32], u64)]) -> Vec<bool> {
-        let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
+        let scope = scope_of_region(region);
         let holds = |&(hash, size): &([u8; 32], u64)| {
             let content = Content { of_task: true, scope, hash, size };
             self.store.as_ref().is_some_and(|store| store.is_whole(&content))

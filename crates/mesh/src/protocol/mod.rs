@@ -78,6 +78,11 @@ pub(crate) struct NamedQuota {
 
 const _: () = assert!(StoredName::MAX_SIZE == files::MAX_FILE_SIZE);
 
+/// The scope of a name or group with this region, which is empty for the mesh.
+pub(crate) const fn scope_of_region(region: &str) -> Scope {
+    if region.is_empty() { Scope::Mesh } else { Scope::Region }
+}
+
 /// The blob that `name` stands for in `scope`.
 pub(crate) const fn content_of(name: &StoredName, scope: Scope) -> files::Content {
     files::Content { of_task: true, scope, hash: name.hash, size: name.size }

@@ -10,7 +10,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use data_encoding::{BASE64, HEXLOWER};
-use knhk_mesh_core::identity::{MeshId, Scope};
+use knhk_mesh_core::identity::MeshId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -24,7 +24,7 @@ use crate::leaders::context::Context;
 use crate::protocol::files::Content;
 use crate::protocol::merge::{MergeItem, MergeTerms};
 use crate::protocol::tasks::{Payload, PayloadRef, Task, TaskState};
-use crate::protocol::{Name, NodeKey, StoredName, content_of, encode};
+use crate::protocol::{Name, NodeKey, StoredName, content_of, encode, scope_of_region};
 use crate::storage::blob_store::BlobStore;
 
 pub(crate) const FILE: &str = "unmerged.jsonl";
@@ -90,7 +90,7 @@ impl Unmerged {
                 let record = Record { mesh, source, terms, queue, item };
                 if let Some((folder, store)) = folder.as_ref().zip(store.as_ref()) {
                     for stored in record.stored() {
-                        let content = content_of(&stored, record.scope());
+                        let content = content_of(&stored, scope_of_region(&record.queue.region));
                         export(store, &content, &folder.join(path_of(&stored)))?;
                     }
                 }
@@ -162,10 +162,6 @@ fn export(store: &BlobStore, content: &Content, path: &Path) -> io::Result<()> {
 impl Record {
     pub(crate) fn decode(text: &str) -> Option<Record> {
         postcard::from_bytes(&BASE64.decode(text.as_bytes()).ok()?).ok()
-    }
-
-    pub(crate) const fn scope(&self) -> Scope {
-        if self.queue.region.is_empty() { Scope::Mesh } else { Scope::Region }
     }
 
     /// Its long body and result.

@@ -14,7 +14,7 @@ use crate::health::obstacle::{Obstacle, ObstacleKind};
 use crate::leaders::group::voters::LogFault;
 use crate::leaders::members::{label, reaches};
 use crate::node_task::NodeView;
-use crate::protocol::{Seat, SeatState, VoterAddress, VoterId};
+use crate::protocol::{Seat, SeatState, VoterAddress, VoterId, scope_of_region};
 
 /// The state of claims at one node: [`Mesh::check_claims`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -244,7 +244,7 @@ impl Diagnostics {
 
     /// The status of the voter `id` in the group of `region`.
     pub(crate) fn seat(&self, region: &str, id: VoterId) -> Seat {
-        let scope = if region.is_empty() { Scope::Mesh } else { Scope::Region };
+        let scope = scope_of_region(region);
         Seat {
             state: self.seat_state(scope, id),
             is_handing_over: Instant::now() < self.context.deadlines.lock().hands_over_until,
