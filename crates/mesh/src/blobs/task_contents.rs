@@ -116,6 +116,11 @@ impl Blobs {
         Some(self.state.lock().tasks.contents.get(content)?.other?.0)
     }
 
+    /// Whether a task refers to `content`, as the voters last said; `None` before they were asked.
+    fn is_in_use(&self, content: &Content) -> Option<bool> {
+        self.state.lock().tasks.contents.get(content)?.is_in_use
+    }
+
     pub(super) fn note_copy_request(&self, content: Content, asker: NodeId) {
         // Track only contents that are in the store, so that requests cannot grow the map. The
         // asker repeats its request until the copy is complete.
@@ -285,14 +290,9 @@ impl Blobs {
             return Ok(());
         }
         for content in store.incomplete_task_contents() {
-            let is_in_use = self
-                .state
-                .lock()
-                .tasks
-                .contents
-                .get(&content)
-                .and_then(|tracked| tracked.is_in_use);
-            if is_in_use == Some(true) && self.begin_copy(content, None, None).is_none() {
+            if self.is_in_use(&content) == Some(true)
+                && self.begin_copy(content, None, None).is_none()
+            {
                 break;
             }
         }
@@ -318,14 +318,7 @@ impl Blobs {
         let mut unconfirmed = 0;
         // A known holder is asked too, because it may be leaving as well.
         for content in store.task_contents().0 {
-            let is_in_use = self
-                .state
-                .lock()
-                .tasks
-                .contents
-                .get(&content)
-                .and_then(|tracked| tracked.is_in_use);
-            if is_in_use != Some(false) && store.is_whole(&content) {
+            if self.is_in_use(&content) != Some(false) && store.is_whole(&content) {
                 unconfirmed += usize::from(!self.copy_task_content(content, 1).await?);
             }
         }
