@@ -11,7 +11,6 @@ use serde_json::{Map, Value};
 
 use super::Mesh;
 use super::tasks::{NewTask, Payload, Purpose, TaskError};
-use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::merge::sending::merge_records;
 use crate::leaders::merge::unmerged::{self, Record};
