@@ -83,7 +83,7 @@ pub(crate) async fn found(
         return Err(io::Error::other("a task of the copy cannot be read").into());
     }
     announcement(&voter).into_iter().for_each(|own| context.announcements.learn(own));
-    Ok(Recovery::of(&voter.log.state().table, source, Vec::new()))
+    Ok(Recovery::of(&voter.log.state().table, source))
 }
 
 /// Falls back on the backup if `table` is no copy from `holder`. Returns where the claims of

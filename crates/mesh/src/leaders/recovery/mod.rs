@@ -118,7 +118,7 @@ impl Recoveries {
         let Some((_turn, offers)) = self.take_turn(scope, epoch).await? else {
             let leader = context.announced(context.region_of(scope)).ok_or(Stopped)?.leader;
             let source = RecoverySource::OtherRecovery(context.name_of(leader).await?);
-            return Ok(Recovery::of(&Table::default(), source, Vec::new()));
+            return Ok(Recovery::of(&Table::default(), source));
         };
         // A node that has just started learns of its retirement from the members that it asked.
         if context.is_retired().await {

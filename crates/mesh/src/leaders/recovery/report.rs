@@ -37,7 +37,7 @@ pub enum RecoverySource {
 }
 
 impl Recovery {
-    pub(crate) fn of(table: &Table, source: RecoverySource, unreached: Vec<String>) -> Self {
+    pub(crate) fn of(table: &Table, source: RecoverySource) -> Self {
         let mut tasks = 0;
         let mut done_tasks = 0;
         for (_, counts) in table.queues() {
@@ -51,7 +51,7 @@ impl Recovery {
             done_tasks,
             held_claims,
             done_claims,
-            unreached,
+            unreached: Vec::new(),
             was_alone: false,
         }
     }
