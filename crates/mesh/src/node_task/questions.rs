@@ -228,6 +228,11 @@ impl TaskContext<'_> {
         }
     }
 
+    fn send_withdrawal(&mut self, asker: Asker) {
+        let request = Request::Inbox(InboxRequest::Withdraw { request_id: asker.1 });
+        self.tell(asker, false, encode(&request));
+    }
+
     fn refuse(&mut self, asker: Asker, why: Unanswerable) {
         self.tell(asker, true, encode(&Answer::Reply(Err(why))));
     }
@@ -246,11 +251,7 @@ impl TaskContext<'_> {
         };
         for asker in withdrawn {
             if self.effects.requests.remove_question(asker).is_some() {
-                self.tell(
-                    asker,
-                    false,
-                    encode(&Request::Inbox(InboxRequest::Withdraw { request_id: asker.1 })),
-                );
+                self.send_withdrawal(asker);
             }
         }
         failed.into_iter().for_each(|(asker, why)| self.refuse(asker, why));
@@ -361,11 +362,7 @@ impl TaskContext<'_> {
                 let _ = waiting.send(Err(Unanswerable::LinkLost));
             }
             if self.is_linked(&node) {
-                self.tell(
-                    asker,
-                    false,
-                    encode(&Request::Inbox(InboxRequest::Withdraw { request_id: asker.1 })),
-                );
+                self.send_withdrawal(asker);
             }
         }
         let askers = self.effects.inboxes.lock().end_of(node, 0..=u64::MAX, Ending::LinkLost);
