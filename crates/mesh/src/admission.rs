@@ -27,3 +27,13 @@ pub use knhk_mesh_net::admission::{
     NotAStandingInvitation, NotAdmitted, NotAnInvitation, OpenInvitation, Pass, StandingInvitation,
     StandingTerms, Terms, invitation_id,
 };
+
+/// Whether the mesh has an operator's key, and `signature` is that key's for `statement`.
+pub(crate) fn is_signed_by_operator(
+    settings: &knhk_mesh_core::config::Settings,
+    statement: &[u8],
+    signature: &[u8],
+) -> bool {
+    let signed = settings.genesis.admission_key.zip(<[u8; 64]>::try_from(signature).ok());
+    signed.is_some_and(|(key, signature)| key.has_signed(statement, &signature))
+}

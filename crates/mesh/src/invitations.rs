@@ -2,7 +2,7 @@
 
 use knhk_mesh_core::identity::{MeshId, NodeId};
 
-use crate::admission::{AdmissionError, OpenInvitation};
+use crate::admission::{AdmissionError, OpenInvitation, is_signed_by_operator};
 use crate::error::Stopped;
 use crate::node_task::NodeHandle;
 
@@ -34,11 +34,9 @@ pub(crate) async fn may_end(
 ) -> Result<bool, Stopped> {
     let checked = handle.read_now(move |view| {
         let (node, settings) = (view.node, view.node.settings());
-        let signed = settings.genesis.admission_key.zip(<[u8; 64]>::try_from(signature).ok());
-        let is_valid = |(key, signature): (NodeId, _)| {
-            key.has_signed(&statement(&settings.mesh, &asker), &signature)
-        };
-        asker == node.id() || node.is_admin(&asker) || signed.is_some_and(is_valid)
+        let is_operator =
+            || is_signed_by_operator(settings, &statement(&settings.mesh, &asker), &signature);
+        asker == node.id() || node.is_admin(&asker) || is_operator()
     });
     checked.await.ok_or(Stopped)
 }

@@ -8,6 +8,7 @@ use knhk_mesh_table::{Queue, Table};
 
 use super::merge_check::screen_merge;
 use super::regions::keep_in_region;
+use crate::admission::is_signed_by_operator;
 use crate::error::Stopped;
 use crate::leaders::context::Context;
 use crate::leaders::members::reads_version;
@@ -222,8 +223,7 @@ async fn check_revocation(
     voter.require_current()?;
     let settings = &voter.context.node;
     let statement = revocation(&settings.mesh, name, fence);
-    let signed = settings.genesis.admission_key.zip(<[u8; 64]>::try_from(signature).ok());
-    let is_operator = signed.is_some_and(|(key, bytes)| key.has_signed(&statement, &bytes));
+    let is_operator = is_signed_by_operator(settings, &statement, signature);
     // Without a holder, this is a repetition. The fence keeps it from any later one.
     let holder = voter.log.state().table.holder_with(name, fence);
     let is_allowed = voter.context.handle.read(move |view| {
