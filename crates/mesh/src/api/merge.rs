@@ -111,10 +111,10 @@ impl Merged {
                 "it is forged, or comes from a node that is frozen, denied or lacks the right"
             }
         };
-        self.leave(line, why);
+        self.count_as_left(line, why);
     }
 
-    fn leave(&mut self, line: &Place, why: &str) {
+    fn count_as_left(&mut self, line: &Place, why: &str) {
         self.left += 1;
         let why = line.task.as_ref().map_or(why.into(), |task| format!("{task}: {why}"));
         self.reasons.extend((self.reasons.len() < MAX_NAMED).then_some((line.number, why)));
@@ -159,19 +159,20 @@ impl Mesh {
                         self.region()
                     }
                     _ => {
-                        merged.leave(&place, "it belongs to another region; merge it there");
+                        merged
+                            .count_as_left(&place, "it belongs to another region; merge it there");
                         continue;
                     }
                 };
                 match line {
                     Line::Plain(fields) => match node.merge_plain(&fields).await? {
                         Ok(outcome) => merged.count(&place, outcome),
-                        Err(why) => merged.leave(&place, why),
+                        Err(why) => merged.count_as_left(&place, why),
                     },
                     Line::Record(record) if node.import_contents(&folder, &record).await? => {
                         records.push((place, *record));
                     }
-                    Line::Record(_) => merged.leave(
+                    Line::Record(_) => merged.count_as_left(
                         &place,
                         "its long body or result is missing or damaged in the folder `unmerged` \
                          beside the file, and the mesh lacks it too",

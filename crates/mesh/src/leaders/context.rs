@@ -45,7 +45,7 @@ pub(crate) struct Context {
     /// Where the long bodies and results are. Weak, so that it closes with the node.
     pub(crate) store: OnceLock<Weak<BlobStore>>,
     /// By scope.
-    pub(crate) missing: [watch::Sender<Missing>; 2],
+    pub(crate) missing: [watch::Sender<MissingContents>; 2],
 }
 
 /// The deadlines of the states of a hand-over. A state holds until its deadline.
@@ -60,7 +60,7 @@ pub(crate) struct HandOverDeadlines {
 
 /// The contents that a node lacks of the table of one scope.
 #[derive(Default)]
-pub(crate) struct Missing {
+pub(crate) struct MissingContents {
     /// The index of the entry up to which the tasks were scanned.
     pub(crate) applied: u64,
     /// Each with the node that has stored it.
@@ -69,7 +69,7 @@ pub(crate) struct Missing {
     pub(crate) failed: BTreeSet<Content>,
 }
 
-impl Missing {
+impl MissingContents {
     pub(super) fn is_stuck(&self) -> bool {
         self.failed.iter().any(|content| self.contents.contains_key(content))
     }

@@ -197,17 +197,16 @@ pub(crate) fn has_contents(id: VoterId, applied: u64) -> Typed<()> {
 
 // Calls between voters.
 
-/// The reply to a heartbeat.
 #[derive(Clone, Copy)]
-pub(crate) struct Progress {
+pub(crate) struct HeartbeatReply {
     pub(crate) vote: Vote<VoterId>,
     /// The last entry that the voter has applied.
     pub(crate) applied: Option<LogId<VoterId>>,
 }
 
-pub(crate) fn heartbeat(vote: Vote<VoterId>, has_quorum: bool) -> Typed<Progress, Rpc> {
+pub(crate) fn heartbeat(vote: Vote<VoterId>, has_quorum: bool) -> Typed<HeartbeatReply, Rpc> {
     let rpc = Rpc::Heartbeat { vote, has_quorum };
-    typed!(rpc, Answer::Heartbeat { vote, applied } => Progress { vote, applied })
+    typed!(rpc, Answer::Heartbeat { vote, applied } => HeartbeatReply { vote, applied })
 }
 
 pub(crate) fn vote(request: VoteRequest<VoterId>) -> Typed<VoteResponse<VoterId>, Rpc> {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::blobs::Blobs;
 use crate::dropped::Dropped;
 use crate::leaders::Leaders;
-use crate::leaders::context::{Context, Missing};
+use crate::leaders::context::{Context, MissingContents};
 use crate::protocol::files::Content;
 use crate::protocol::tasks::fingerprint;
 use crate::protocol::{ClaimError, Name, typed};
@@ -58,7 +58,8 @@ pub(crate) async fn fetch_missing(blobs: Arc<Blobs>, context: Arc<Context>, scop
     let mut failed = BTreeSet::new();
     let mut retry_at = Instant::now();
     loop {
-        let has_new = |it: &Missing| it.contents.keys().any(|content| !failed.contains(content));
+        let has_new =
+            |it: &MissingContents| it.contents.keys().any(|content| !failed.contains(content));
         tokio::select! {
             found = changes.wait_for(has_new) => if found.is_err() {
                 return;

@@ -35,7 +35,7 @@ pub struct Hold {
     pub left: Duration,
 }
 
-fn named(row: throttle::Obstacles) -> (String, Obstacles) {
+fn queue_and_obstacles(row: throttle::Obstacles) -> (String, Obstacles) {
     let throttle::Obstacles { queue, throttle, hold, questions } = row;
     let hold = hold.map(|it| Hold {
         node: NodeId(it.by.node),
@@ -66,7 +66,7 @@ impl Mesh {
             let mut page = none_if_outdated(page.await)?;
             page.retain(|row| is_name(&row.queue) && row.queue > after);
             let is_last = page.len() < PAGE;
-            all.extend(page.into_iter().map(named));
+            all.extend(page.into_iter().map(queue_and_obstacles));
             if is_last {
                 return Ok(all);
             }
@@ -81,7 +81,7 @@ impl Queue {
     /// Fails if no leader with a majority answers in time.
     pub async fn obstacles(&self) -> Result<Obstacles, TaskError> {
         let mut rows = none_if_outdated(self.task_query(typed::obstacles(String::new())).await)?;
-        Ok(rows.pop().map(|row| named(row).1).unwrap_or_default())
+        Ok(rows.pop().map(|row| queue_and_obstacles(row).1).unwrap_or_default())
     }
 
     /// Replaces its limits. They hold for all workers together, and stay while the queue is empty.

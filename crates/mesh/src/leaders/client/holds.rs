@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 const COALESCE: Duration = Duration::from_millis(100);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct LeaseKey {
+struct HoldKey {
     agent: String,
     name: String,
     /// The nonce of a claim or a path, or the fence of a task.
@@ -22,7 +22,7 @@ struct LeaseKey {
 #[derive(Default)]
 pub(crate) struct Holds {
     /// When each lease ends.
-    ends: Mutex<BTreeMap<LeaseKey, Instant>>,
+    ends: Mutex<BTreeMap<HoldKey, Instant>>,
     changed: Notify,
 }
 
@@ -32,7 +32,7 @@ impl Holds {
         if agent.is_empty() {
             return;
         }
-        let key = LeaseKey { agent: agent.into(), name: name.into(), id };
+        let key = HoldKey { agent: agent.into(), name: name.into(), id };
         let mut ends = self.ends.lock();
         let before = match ttl {
             Some(ttl) => ends.insert(key, Instant::now() + ttl),

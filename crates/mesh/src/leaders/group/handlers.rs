@@ -5,7 +5,7 @@ use knhk_mesh_table::Table;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::reconfigurer::{CHANGE_TIMEOUT, Stop};
+use super::reconfigurer::{CHANGE_TIMEOUT, StopRequest};
 use super::voters::Voters;
 use crate::leaders::raft::contents::until_fetched;
 use crate::leaders::refusal::RefusalCause;
@@ -43,7 +43,7 @@ impl Voters {
         let running = self.find(|owner| owner.group.region == region)?;
         running.voter.require_current()?;
         let (reply, outcome) = oneshot::channel();
-        let stop = Stop { node: from, for_good, reply };
+        let stop = StopRequest { node: from, for_good, reply };
         running.stops.try_send(stop).map_err(|_| RefusalCause::TooManyStops)?;
         match timeout(CHANGE_TIMEOUT, outcome).await {
             Ok(Ok(outcome)) => Ok(Answer::StopOutcome(outcome)),

@@ -66,14 +66,14 @@ enum ChangeError {
 const NOT_CHANGED: &str = "the members of the group were not changed";
 
 /// The request of a node that is about to stop. It waits for the decision about its seat.
-pub(crate) struct Stop {
+pub(crate) struct StopRequest {
     pub(crate) node: NodeKey,
     pub(crate) for_good: bool,
     pub(crate) reply: oneshot::Sender<StopOutcome>,
 }
 
 /// Runs until the voter stops. The request of a stopping node interrupts the routine work.
-pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<Stop>) {
+pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest>) {
     let mut reconfigurer = Reconfigurer {
         voter,
         paused: BTreeMap::new(),

@@ -15,8 +15,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::duties;
-use super::reconfigurer::{self, Stop};
-use crate::leaders::context::{Context, Missing};
+use super::reconfigurer::{self, StopRequest};
+use crate::leaders::context::{Context, MissingContents};
 use crate::leaders::merge::superseded::Superseded;
 use crate::leaders::raft::log::{self, Log, Owner};
 use crate::leaders::raft::log_copy::LogCopy;
@@ -54,11 +54,11 @@ impl LogFault {
 }
 
 /// A voter, and the parts that answer requests for it.
-pub(crate) struct Running {
+pub(crate) struct RunningVoter {
     pub(crate) voter: Arc<Voter>,
     pub(crate) service: Service,
     /// The requests of voters that are about to stop, for the reconfigurer.
-    pub(crate) stops: mpsc::Sender<Stop>,
+    pub(crate) stops: mpsc::Sender<StopRequest>,
 }
 
 /// The table that a recovery on another node is fetching.
@@ -73,7 +73,7 @@ pub(crate) struct Outgoing {
 pub(crate) struct Voters {
     pub(crate) context: Arc<Context>,
 
-    running: Mutex<[Option<Arc<Running>>; 2]>,
+    running: Mutex<[Option<Arc<RunningVoter>>; 2]>,
     log_faults: Mutex<[Option<LogFault>; 2]>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     pub(crate) tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
@@ -109,7 +109,7 @@ impl Voters {
     pub(crate) fn find(
         &self,
         is_wanted: impl Fn(&Owner) -> bool,
-    ) -> Result<Arc<Running>, RefusalCause> {
+    ) -> Result<Arc<RunningVoter>, RefusalCause> {
         let all = self.running.lock();
         let found = all.iter().flatten().find(|running| is_wanted(&running.voter.log.owner));
         found.cloned().ok_or(RefusalCause::NoVoter)
@@ -184,7 +184,7 @@ impl Voters {
             tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter))));
             tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
             let service = Service::new(Arc::clone(&voter));
-            let running = Running { voter: Arc::clone(&voter), service, stops };
+            let running = RunningVoter { voter: Arc::clone(&voter), service, stops };
             self.running.lock()[scope as usize] = Some(Arc::new(running));
             Ok(voter)
         })
@@ -194,7 +194,7 @@ impl Voters {
         let Some(voter) = self.voter(scope) else { return };
         tasks.shutdown().await;
         voter.comparison.end_start();
-        self.context.missing[scope as usize].send_replace(Missing::default());
+        self.context.missing[scope as usize].send_replace(MissingContents::default());
         // It may have stopped by itself.
         let _ = voter.raft.shutdown().await;
         voter.log.close().await;

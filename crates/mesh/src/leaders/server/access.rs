@@ -129,13 +129,13 @@ pub(super) async fn admit_task_request(
 async fn check_reads_tasks(voter: &Voter, from: NodeId, queue: &Name) -> Result<(), RefusalCause> {
     let matters = from.0 != voter.context.me
         && voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
-    match matters && is_older(voter, from).await {
+    match matters && lacks_version_4(voter, from).await {
         true => Err(RefusalCause::Outdated { needed: 4 }),
         false => Ok(()),
     }
 }
 
-async fn is_older(voter: &Voter, node: NodeId) -> bool {
+async fn lacks_version_4(voter: &Voter, node: NodeId) -> bool {
     node.0 != voter.context.me
         && voter.context.handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4)
 }
@@ -144,11 +144,13 @@ async fn is_older(voter: &Voter, node: NodeId) -> bool {
 pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Option<Outcome>]) {
     for outcome in all.iter_mut().flatten() {
         match outcome {
-            Outcome::Task(TaskOutcome::Blamed { pause, counts }) if is_older(voter, to).await => {
+            Outcome::Task(TaskOutcome::Blamed { pause, counts })
+                if lacks_version_4(voter, to).await =>
+            {
                 *outcome = Outcome::Task(TaskOutcome::Paused { pause: *pause, counts: *counts });
             }
             Outcome::Task(TaskOutcome::Taken(task))
-                if task.details.progress.is_some() && is_older(voter, to).await =>
+                if task.details.progress.is_some() && lacks_version_4(voter, to).await =>
             {
                 task.details.progress = None;
             }
@@ -161,7 +163,7 @@ pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Opt
 pub(super) async fn downgrade_reply(voter: &Voter, to: NodeId, reply: &mut TaskReply) {
     if let TaskReply::Tasks(tasks) = reply
         && tasks.iter().any(|task| task.details.progress.is_some())
-        && is_older(voter, to).await
+        && lacks_version_4(voter, to).await
     {
         tasks.iter_mut().for_each(|task| task.details.progress = None);
     }

@@ -105,7 +105,7 @@ impl Voter {
         };
         let (answer, ()) =
             tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
-        let Ok(typed::Progress { vote, applied }) = answer else { return };
+        let Ok(typed::HeartbeatReply { vote, applied }) = answer else { return };
         if vote <= own {
             // A new entry for a learner that gets no more heartbeats would later look like silence.
             self.timers.lock().answered.entry(to.id).and_modify(|at| *at = Instant::now());
