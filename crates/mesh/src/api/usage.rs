@@ -1,4 +1,4 @@
-//! Asks a member how full its quotas are, and how much unread messages its agents have.
+//! Asks a member how full its quotas are, and how many unread messages its agents have.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

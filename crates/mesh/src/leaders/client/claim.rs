@@ -84,8 +84,7 @@ impl Claim {
     }
 
     /// Renews the claim at the latest when a third of its time is over, and returns when it is
-    /// lost. Cancel
-    /// safe.
+    /// lost. Cancel safe.
     pub async fn keep(&mut self) {
         let Claim { client, name, holder, fence, deadline, may_be_held: true } = self else {
             return;

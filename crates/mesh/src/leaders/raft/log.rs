@@ -1,6 +1,6 @@
-//! The Raft storage of one voter: its log, its vote and its table. Entries are read from memory.
-//! With a data folder, each change is on disk before it is acknowledged. The log has a file of its
-//! own, so that writes of records never delay it.
+//! The Raft storage of one voter: its log, its vote and its table. Entries are read from memory,
+//! unless they are archived. With a data folder, each change is on disk before it is acknowledged.
+//! The log has a file of its own, so that writes of records never delay it.
 
 mod archive;
 mod file;

@@ -140,7 +140,7 @@ async fn lacks_version_4(voter: &Voter, node: NodeId) -> bool {
         && voter.context.handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4)
 }
 
-/// Tells such a node of a pause or a task in the form that it can decode.
+/// Tells a node without protocol version 4 of a pause or a task in the form that it can decode.
 pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Option<Outcome>]) {
     for outcome in all.iter_mut().flatten() {
         match outcome {
@@ -159,7 +159,7 @@ pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Opt
     }
 }
 
-/// Leaves out the checkpoints, questions and throttles of tasks for such a node.
+/// Leaves out the checkpoints, questions and throttles of tasks for a node without version 4.
 pub(super) async fn downgrade_reply(voter: &Voter, to: NodeId, reply: &mut TaskReply) {
     if let TaskReply::Tasks(tasks) = reply
         && tasks.iter().any(|task| task.details.progress.is_some())
