@@ -19,7 +19,6 @@ mod encryption;
 mod names;
 #[cfg(feature = "s3")]
 mod schedule;
-#[cfg(feature = "s3")]
 pub(crate) mod staging;
 #[cfg(feature = "s3")]
 #[cfg(test)]
