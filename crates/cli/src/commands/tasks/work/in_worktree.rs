@@ -165,8 +165,8 @@ impl Attempt<'_> {
         let may_ask = may_ask && tree.reserve(QUESTION_FILE);
         let prompt = self.instruct(&tree, prompt, feedback, may_ask);
         let (ended, transcript) = self.run_agent(slot, tree.folder, prompt).await;
-        let asks = may_ask && tree.read(QUESTION_FILE).is_some();
-        let has_finished = matches!(ended, Ok(Outcome::Done(_))) && !asks;
+        let question = tree.read(QUESTION_FILE).filter(|it| may_ask && !it.trim().is_empty());
+        let has_finished = matches!(ended, Ok(Outcome::Done(_))) && question.is_none();
         let (words, tokens, denied) = match (transcript, &ended) {
             (Some(Transcript { last_words, tokens, denied, .. }), _) => {
                 (last_words, tokens, denied)
@@ -190,12 +190,9 @@ impl Attempt<'_> {
         if let Some(why) = flaw {
             return self.git_step(async { Err(why) }).await.unwrap_or_else(|outcome| outcome);
         }
-        if let Some(question) =
-            tree.read(QUESTION_FILE).filter(|it| may_ask && !it.trim().is_empty())
-        {
-            let (mut act, question) =
-                (TaskAct::new(TaskVerb::NeedsInput, self.task.fence), question.trim());
-            act.question = Some(first_bytes(question, MAX_QUESTION).into());
+        if let Some(question) = question {
+            let mut act = TaskAct::new(TaskVerb::NeedsInput, self.task.fence);
+            act.question = Some(first_bytes(question.trim(), MAX_QUESTION).into());
             return Ok(Outcome::Declared(Box::new(act)));
         }
         let denials = &self.shared.failures.denial;
