@@ -28,7 +28,7 @@ use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::formatting::counted;
-use crate::output::terminal::escaped;
+use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
 
@@ -213,9 +213,15 @@ async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Fail
 
 /// Writes a line to standard error. With `json`, it is an object.
 fn warn(text: &str, json: bool) {
+    eprint(&warning_line(text, json));
+}
+
+fn warning_line(text: &str, json: bool) -> String {
     let message = text.trim_start_matches("warning: ");
-    let line = if json { json!({ "warning": message }).to_string() } else { escaped(text) };
-    eprint(&format!("{line}\n"));
+    match json {
+        true => escaped_json(&json!({ "warning": message }).to_string()) + "\n",
+        false => escaped(text) + "\n",
+    }
 }
 
 /// Checks that all `ids` exist before anything changes. For a retry, leaves out tasks that wait or

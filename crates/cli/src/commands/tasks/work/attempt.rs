@@ -132,7 +132,7 @@ impl<'a> Attempt<'a> {
         }
         self.lease.abandon();
         if let Err(why) = &line {
-            self.logs.append(Stream::Stderr, format!("knhk-mesh: given back: {why}\n").as_bytes());
+            self.logs.note(&format!("given back: {why}"));
             self.give_back().await;
         }
         if let Some(scratch) = self.scratch.take() {

@@ -108,7 +108,7 @@ impl Attempt<'_> {
                      name",
                     earlier.id
                 );
-                self.note(&warning).await;
+                self.warn(&warning).await;
             }
         }
         Ok(())
@@ -152,7 +152,7 @@ impl Attempt<'_> {
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
         for note in &tree.notes {
-            self.logs.append(Stream::Stderr, format!("knhk-mesh: {note}\n").as_bytes());
+            self.logs.note(note);
         }
         match self.set_up(slot, &mut tree).await? {
             None => {}
@@ -182,7 +182,7 @@ impl Attempt<'_> {
         self.work.set(work);
         if !matches!(ended, Ok(Outcome::Done(_))) {
             if let Some(why) = flaw {
-                self.note(&format!("warning: not all work on {} is kept: {why}", self.task.id))
+                self.warn(&format!("warning: not all work on {} is kept: {why}", self.task.id))
                     .await;
             }
             return ended;
@@ -266,7 +266,7 @@ impl Attempt<'_> {
                 (end_of(&(words.to_owned() + &denial), MAX_MESSAGE), tokens);
             work.header.denied = denied.into();
             for note in &work.header.notes {
-                self.logs.append(Stream::Stderr, format!("knhk-mesh: {note}\n").as_bytes());
+                self.logs.note(note);
             }
         }
         (work, flaw)

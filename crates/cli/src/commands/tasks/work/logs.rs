@@ -103,6 +103,11 @@ impl<'a> Logs<'a> {
         }
     }
 
+    /// Adds a line of the worker itself to standard error.
+    pub(super) fn note(&self, text: &str) {
+        self.append(Stream::Stderr, format!("knhk-mesh: {text}\n").as_bytes());
+    }
+
     /// The seconds in the last line `Retry-After: N` of standard error, up to seven days.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         let tail = self.stderr.borrow();

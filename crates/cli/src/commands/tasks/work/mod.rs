@@ -235,16 +235,6 @@ impl Shared {
         }
     }
 
-    /// Prints a warning on standard error, also in JSON.
-    async fn warn(&self, text: &str) {
-        let line = if self.json {
-            escaped_json(&json!({ "warning": text }).to_string())
-        } else {
-            escaped(text)
-        };
-        self.stderr.write(format!("{line}\n").as_bytes()).await;
-    }
-
     /// Repeats a request until the node and the voters answer it.
     async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
         let mut retry = Retry::forever();

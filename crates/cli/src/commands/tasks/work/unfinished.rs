@@ -9,12 +9,12 @@ use tokio::time::{sleep, timeout};
 
 use super::super::git::repository::Repository;
 use super::super::git::{dependencies, has_work};
+use super::super::warning_line;
 use super::attempt::{Attempt, Outcome};
 use crate::control::git_task::{GitResult, GitTask, branch};
 use crate::control::payloads;
 use crate::failure::{Code, Failure, Local};
 use crate::output::formatting::{first_bytes, last_bytes};
-use crate::supervisor::Stream;
 
 /// How long the capture and the upload of work may each take after the attempt was stopped.
 pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ impl Attempt<'_> {
                         Code::TooLarge,
                     ]) =>
             {
-                self.note(&format!(
+                self.warn(&format!(
                     "warning: {} starts anew, because its earlier work cannot be read: {why}",
                     self.task.id
                 ))
@@ -121,7 +121,7 @@ impl Attempt<'_> {
             Ok(Err(why)) => format!("nor does this clone: {why}"),
             Err(_) => "nor does this clone".into(),
         };
-        self.note(&format!("warning: the mesh does not keep the work on {id} ({why}); {place}"))
+        self.warn(&format!("warning: the mesh does not keep the work on {id} ({why}); {place}"))
             .await;
     }
 
@@ -132,8 +132,8 @@ impl Attempt<'_> {
     }
 
     /// Tells the user of this worker, and the readers of the log.
-    pub(super) async fn note(&self, text: &str) {
-        self.logs.append(Stream::Stderr, format!("knhk-mesh: {text}\n").as_bytes());
-        self.shared.warn(text).await;
+    pub(super) async fn warn(&self, text: &str) {
+        self.logs.note(text);
+        self.shared.stderr.write(warning_line(text, self.shared.json).as_bytes()).await;
     }
 }
