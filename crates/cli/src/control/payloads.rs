@@ -8,6 +8,7 @@ use knhk_mesh::tasks::{Purpose, fits_name};
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
+use knhk_mesh_gateway::progress::NewCheckpoint;
 use knhk_mesh_gateway::tasks::Task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -62,6 +63,19 @@ pub(crate) async fn store(
         upload(link, put.ttl_ms(millis(purpose.life())), bytes).await?.name
     };
     Ok((None, Some(name)))
+}
+
+/// Stores `bytes` as [`store`] does, for a checkpoint of the attempt with `fence`.
+pub(crate) async fn store_checkpoint(
+    link: &Link,
+    queue: &str,
+    fence: u64,
+    bytes: Vec<u8>,
+) -> Result<NewCheckpoint, Failure> {
+    let mut new = NewCheckpoint::default();
+    (new.checkpoint, new.checkpoint_file) = store(link, queue, Purpose::Result, bytes).await?;
+    new.fence = fence;
+    Ok(new)
 }
 
 async fn upload<O: Unary>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answer, Failure> {

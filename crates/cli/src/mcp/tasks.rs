@@ -7,7 +7,7 @@ use std::time::Duration;
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks, SaveCheckpoint};
-use knhk_mesh_gateway::progress::{NewCheckpoint, Reply};
+use knhk_mesh_gateway::progress::Reply;
 use knhk_mesh_gateway::queues::NewTask;
 use knhk_mesh_gateway::tasks::{Taken, Task, TaskAct, TaskVerb};
 use parking_lot::Mutex;
@@ -334,11 +334,9 @@ async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
     };
     let link = session.link.with_extra_timeout(Duration::from_secs(15));
     if !checkpoint.is_empty() && !matches!(verb, Some((TaskVerb::Finish, _))) {
-        let mut saved = NewCheckpoint::default();
-        let stored =
-            payloads::store(&session.link, &queue, Purpose::Result, checkpoint.into_bytes());
-        (saved.checkpoint, saved.checkpoint_file) = stored.await?;
-        saved.fence = fence;
+        let saved =
+            payloads::store_checkpoint(&session.link, &queue, fence, checkpoint.into_bytes())
+                .await?;
         match link.call_retrying(SaveCheckpoint::new(&name, saved)).await {
             // The end of the attempt is refused too, and forgets it.
             Err(why) if verb.is_some() && why.is_any(&[Code::Lost, Code::NotFound]) => {}

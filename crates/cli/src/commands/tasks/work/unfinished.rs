@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::SaveCheckpoint;
-use knhk_mesh_gateway::progress::NewCheckpoint;
 use tokio::time::{sleep, timeout};
 
 use super::super::git::repository::Repository;
@@ -101,11 +99,8 @@ impl Attempt<'_> {
         let (link, queue, id) = (&self.shared.link, &self.worker.queue, &self.task.id);
         let upload = async || {
             let too_large = || Failure::new(Code::TooLarge, &"it has more than 64 MiB", "");
-            let stored =
-                payloads::store(link, queue, Purpose::Result, work.encode().ok_or_else(too_large)?);
-            let mut saved = NewCheckpoint::default();
-            (saved.checkpoint, saved.checkpoint_file) = stored.await?;
-            saved.fence = self.task.fence;
+            let bytes = work.encode().ok_or_else(too_large)?;
+            let saved = payloads::store_checkpoint(link, queue, self.task.fence, bytes).await?;
             link.call(SaveCheckpoint::new(format!("{queue}/{id}"), saved)).await
         };
         let why = tokio::select! {
