@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::admission::Membership;
-use knhk_mesh::identity::{MeshId, Signer as _};
+use knhk_mesh::identity::{MeshId, NodeId, Signer as _};
 use knhk_mesh::key_file::{self, KEY_FILE};
 use knhk_mesh::storage::text_file;
 
@@ -72,6 +72,11 @@ pub(crate) fn is_marked(folder: &Path) -> bool {
     folder.join(LEFT_MARKER).exists()
 }
 
+/// Where the data folder keeps the files of its former `node`.
+pub(crate) fn archive_of(folder: &Path, node: NodeId) -> PathBuf {
+    folder.join(format!("former-{}", node.short()))
+}
+
 /// Moves the files of a node that is gone out of the way, before the machine joins `mesh`. Returns
 /// where they are, if there was one. The caller holds the lock of the folder.
 pub(crate) fn archive_former_node(
@@ -81,9 +86,7 @@ pub(crate) fn archive_former_node(
     let Some(folder) = folder.filter(|folder| is_marked(folder)) else { return Ok(None) };
     // The key moves last, so a move that was interrupted goes on into the same folder.
     let moved = match key_file::load(&folder.join(KEY_FILE)) {
-        Ok(key) => {
-            move_files(folder, &folder.join(format!("former-{}", key.node_id().short())), mesh)
-        }
+        Ok(key) => move_files(folder, &archive_of(folder, key.node_id()), mesh),
         Err(_) => Ok(None),
     };
     moved.and_then(|moved| std::fs::remove_file(folder.join(LEFT_MARKER)).map(|()| moved)).map_err(

@@ -104,3 +104,12 @@ fn how_to_start(socket: &Path, flag: &str) -> String {
         None => format!("start it with `knhk-mesh up{flag}`"),
     }
 }
+
+/// Refuses what cannot be the name of an agent or of a queue.
+pub(crate) fn check_name(name: &str) -> Result<(), Failure> {
+    if knhk_mesh::config::is_name(name) {
+        return Ok(());
+    }
+    let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
+    Err(Failure::new(Code::Usage, &format!("{name:?} is not a valid name"), help))
+}

@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use knhk_mesh::config::is_name;
 use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::{Forwarder, PoolOptions};
 
-use super::socket;
+use super::{check_name, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, duration, millis};
 
@@ -70,10 +69,8 @@ impl Reach {
     pub(crate) fn agent(&self) -> Result<&str, Failure> {
         let (agent, node) = self.name.split_once('@').unzip();
         let agent = agent.unwrap_or(&self.name);
-        if !is_name(agent) {
-            let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
-            return Err(Failure::new(Code::Usage, &format!("{agent:?} is not a valid name"), help));
-        } else if node.is_some() && self.pool {
+        check_name(agent)?;
+        if node.is_some() && self.pool {
             let help = format!("use `reach {agent} --pool`, or leave out --pool");
             return Err(Failure::new(Code::Usage, &"a pool has a name without a node", &help));
         }

@@ -2,11 +2,10 @@
 
 use std::ffi::OsString;
 
-use knhk_mesh::config::is_name;
-
 use super::Node;
 use super::companion::Companion;
 use super::unit::{self, Role};
+use crate::control::check_name;
 use crate::control::coding_client::Client;
 use crate::control::work_options::WorkOptions;
 use crate::failure::{Code, Failure};
@@ -27,10 +26,7 @@ impl Worker<'_> {
     /// Refuses what would make the worker fail at each start.
     pub(super) fn check(&self, json: bool) -> Result<(), Failure> {
         let mut names = self.queue.split(',').chain(self.options.as_agent.as_deref());
-        if let Some(name) = names.find(|name| !is_name(name)) {
-            let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
-            return Err(Failure::new(Code::Usage, &format!("{name:?} is not a valid name"), help));
-        }
+        names.try_for_each(check_name)?;
         if !(1_000..=86_400_000).contains(&self.options.ttl.as_millis()) {
             return Err(Failure::new(Code::Usage, &"--ttl is out of range", "use 1s to 24h"));
         }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::options::Options;
 use crate::control::OPERATOR_FILE;
 use crate::control::service_mark::ServiceMark;
-use crate::control::{running, socket};
+use crate::control::{former_member, running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::output::formatting::{rights_in_words, seconds_until};
 use crate::output::stdout;
@@ -123,7 +123,7 @@ impl Greeter {
         warnings.extend(former.map(|former| {
             format!(
                 "it is a new member, because its former node is gone. The files of that are in {}",
-                self.folder.join(format!("former-{}", former.short())).display()
+                former_member::archive_of(&self.folder, former).display()
             )
         }));
         // The warnings have waited for the first link, so an invitation can now name a relay.
