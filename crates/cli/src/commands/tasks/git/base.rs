@@ -13,7 +13,7 @@ use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::ListFiles;
 use tokio::time::{Instant, sleep};
 
-use super::command::Git;
+use super::command::{Git, refused};
 use super::repository::{Repository, unwritable};
 use crate::control::git_task::Oid;
 use crate::control::link::Link;
@@ -143,11 +143,7 @@ impl Repository {
         let create = self.git(&["bundle", "create", "--quiet"]).arguments([&path]);
         create.arguments([name_of_head, "--not"]).arguments(&known).bytes().await?;
         if self.resolve(name_of_head).await.as_ref() != Some(head) {
-            return Err(Failure::new(
-                Local::Git,
-                &format!("{name_of_head} has moved meanwhile"),
-                "try again",
-            ));
+            return Err(refused(&format!("{name_of_head} has moved meanwhile"), "try again"));
         }
         let file = fs::File::open(&path).map_err(|error| transfer::unreadable(&name, &error))?;
         Ok(Some((count(&known).await?, upload(link, &name, file).await?)))
@@ -252,7 +248,7 @@ impl Repository {
             return self.check_extent(commit, Some(base)).await;
         }
         let message = "its result has no commit that descends from its base";
-        Err(Failure::new(Local::Git, &message, "add the task again with a new id"))
+        Err(refused(message, "add the task again with a new id"))
     }
 }
 

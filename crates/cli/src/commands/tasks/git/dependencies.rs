@@ -7,11 +7,12 @@ use knhk_mesh_gateway::operations::GetTask;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::super::{batch, read};
+use super::command::refused;
 use super::repository::Repository;
 use crate::control::git_task::{GitResult, GitTask, Oid};
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
-use crate::failure::{Code, Failure, Local};
+use crate::failure::{Code, Failure};
 
 /// The id of a task, and the commit of its result.
 pub(crate) type Dependency = (String, Oid);
@@ -58,11 +59,7 @@ pub(crate) async fn check_authors(
                 "the dependency {} is from {author}, whom --author does not name",
                 earlier.id
             );
-            return Err(Failure::new(
-                Local::Git,
-                &message,
-                "add the task again without that dependency",
-            ));
+            return Err(refused(&message, "add the task again without that dependency"));
         }
         found =
             if earlier.after.is_empty() { Vec::new() } else { find(link, queue, earlier).await? };
@@ -96,11 +93,7 @@ pub(crate) async fn import(
         ];
         for pair in chain.windows(2) {
             if !repository.is_ancestor(pair[0], pair[1]).await {
-                return Err(Failure::new(
-                    Local::Git,
-                    &"its unfinished work is malformed",
-                    "retry the task",
-                ));
+                return Err(refused("its unfinished work is malformed", "retry the task"));
             }
         }
     }
@@ -163,7 +156,7 @@ async fn find(link: &Link, queue: &str, task: &Task) -> Result<Vec<Task>, Failur
         if found.is_empty() || found.iter().any(|earlier| earlier.state != "done") {
             let message = format!("the queue no longer has the result of the dependency {id}");
             let help = "merge its branch, and add the task again without --after";
-            return Err(Failure::new(Local::Git, &message, help));
+            return Err(refused(&message, help));
         }
         all.extend(found);
     }

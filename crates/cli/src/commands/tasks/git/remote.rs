@@ -4,7 +4,8 @@ use super::repository::Repository;
 use crate::control::git_task::Oid;
 use crate::failure::{Failure, Local};
 
-const QUIET: [&str; 4] =
+/// With these options, a fetch gets only what it names, and leaves no `FETCH_HEAD`.
+pub(super) const FETCH_OPTIONS: [&str; 4] =
     ["--quiet", "--no-tags", "--no-write-fetch-head", "--no-recurse-submodules"];
 /// By how many commits a shallow clone is deepened, one step after the other.
 const DEPTHS: [u32; 3] = [32, 512, 8_192];
@@ -22,7 +23,7 @@ impl Repository {
         let Ok(Some(remote)) = self.remote().await else { return "the clone has no remote".into() };
         let fetch = self
             .git(&["-c", "fetch.pruneTags=false", "fetch", "--prune", "--refmap="])
-            .arguments(QUIET);
+            .arguments(FETCH_OPTIONS);
         let fetch = fetch.arguments(deepen.map(|depth| format!("--deepen={depth}")));
         match fetch.arguments(["--", &remote, "+refs/heads/*:refs/knhk-mesh/remote/*"]).run().await
         {
@@ -43,7 +44,7 @@ impl Repository {
             && let Ok(Some(remote)) = self.remote().await
             && self
                 .git(&["fetch"])
-                .arguments(QUIET)
+                .arguments(FETCH_OPTIONS)
                 .arguments(["--", &remote, commit])
                 .run()
                 .await
@@ -95,8 +96,13 @@ impl Repository {
                 "--filter=blob:none",
                 "--stdin",
             ]);
-            fetch.arguments(QUIET).arguments(["--", remote]).input(missing).run().await.map_err(
-                |why| {
+            fetch
+                .arguments(FETCH_OPTIONS)
+                .arguments(["--", remote])
+                .input(missing)
+                .run()
+                .await
+                .map_err(|why| {
                     let message =
                         format!("this partial clone cannot get the files of the task: {why}");
                     Failure::new(
@@ -104,8 +110,7 @@ impl Repository {
                         &message,
                         "check its remote with `git fetch`",
                     )
-                },
-            )?;
+                })?;
         }
         Ok(())
     }

@@ -10,7 +10,8 @@ use std::time::Duration;
 use super::bounds::Extent;
 use super::command::{Environment, Git};
 use super::private;
-use super::settings::Settings;
+use super::settings::{LOCATION_VARIABLES, Settings};
+use super::trees::GITLINK;
 use crate::control::claimant::random_nonce;
 use crate::control::git_task::Oid;
 use crate::failure::{Code, Failure, Local};
@@ -58,12 +59,11 @@ impl Repository {
         let folder = self.top.as_ref()?.join(path);
         let entry =
             self.git(&["--literal-pathspecs", "ls-files", "--stage", "--"]).arguments([&folder]);
-        if !folder.join(".git").exists() || !entry.text().await.ok()?.starts_with("160000") {
+        if !folder.join(".git").exists() || !entry.text().await.ok()?.starts_with(GITLINK) {
             return None;
         }
         let options = vec!["-C".into(), folder.clone().into()];
-        let environment =
-            ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"].map(|it| (it.into(), None));
+        let environment = LOCATION_VARIABLES.map(|it| (it.into(), None));
         Repository { options, environment: environment.into(), ..Self::default() }
             .open(&folder)
             .await

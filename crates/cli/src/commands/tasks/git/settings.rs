@@ -18,6 +18,8 @@ const PASSED: [&str; 8] = [
 ];
 /// The variables that the worker's git inherits, of those that begin with `GIT_`.
 const PASSED_VARIABLES: [&str; 1] = ["GIT_EXEC_PATH"];
+/// The variables that point git at a repository.
+pub(super) const LOCATION_VARIABLES: [&str; 3] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"];
 
 #[derive(Default)]
 pub(super) struct Settings(Vec<(String, String)>);
@@ -141,12 +143,11 @@ impl Settings {
 /// credentials, and sees nothing of a task but pointers.
 fn lfs_command(common: &Path, skips: bool) -> String {
     let quote = |text: &str| shlex::try_quote(text).unwrap_or_default().into_owned();
-    let location = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"];
-    let restored = own_variables().filter(|(name, _)| !location.contains(&&name[..]));
+    let restored = own_variables().filter(|(name, _)| !LOCATION_VARIABLES.contains(&&name[..]));
     let restored = Vec::from_iter(restored.map(|(name, value)| quote(&format!("{name}={value}"))));
     format!(
         "unset {} GIT_CONFIG_NOSYSTEM; cd {} && exec env {} GIT_DIR=. git-lfs filter-process{}",
-        location.join(" "),
+        LOCATION_VARIABLES.join(" "),
         quote(&common.to_string_lossy()),
         restored.join(" "),
         if skips { " --skip" } else { "" }

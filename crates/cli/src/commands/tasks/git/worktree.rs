@@ -8,6 +8,7 @@ use super::capture::Setup;
 use super::checkout::Checkout;
 use super::command::{listed, refused};
 use super::dependencies::Dependency;
+use super::remote::FETCH_OPTIONS;
 use super::repository::Repository;
 use super::{include, private};
 use crate::control::git_task::{GitResult, Oid};
@@ -172,20 +173,9 @@ impl Work {
     ) -> Result<String, Failure> {
         let name = format!("refs/knhk-mesh/kept/{branch}/{}", self.header.commit.short());
         let _lock = clone.lock().await?;
-        let fetch = clone.git(&[
-            "-c",
-            "protocol.file.allow=always",
-            "fetch",
-            "--quiet",
-            "--no-tags",
-            "--no-write-fetch-head",
-            "--no-recurse-submodules",
-        ]);
-        fetch
-            .arguments([&self.git_dir])
-            .arguments([format!("HEAD:{name}")])
-            .run()
-            .await
-            .map(|()| name)
+        let fetch = clone.git(&["-c", "protocol.file.allow=always", "fetch"]);
+        let fetch = fetch.arguments(FETCH_OPTIONS).arguments([&self.git_dir]);
+        fetch.arguments([format!("HEAD:{name}")]).run().await?;
+        Ok(name)
     }
 }
