@@ -195,7 +195,7 @@ fn revoke_line(one: &InvitationInfo) -> String {
 }
 
 /// Says with which invitations a machine could return after `retire`, or after it `is_denied`.
-pub(super) fn ways_back(used: &Invitations, is_denied: bool) -> String {
+pub(super) fn rejoin_advice(used: &Invitations, is_denied: bool) -> String {
     let line = |one: &InvitationInfo| match is_denied && one.made_by.is_some() {
         true => format!("It could have returned with {}, which has ended.\n", named(one)),
         false => format!(

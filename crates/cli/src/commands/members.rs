@@ -14,7 +14,7 @@ use knhk_mesh_gateway::operations::freezes::{Freezing, Frozen};
 use knhk_mesh_gateway::operations::{self, DenyNode, GetAuthor, GetNode, GetStatus, ListDenials};
 use knhk_mesh_gateway::{Denied, Excluded, Status};
 
-use super::invitations::{self, Invite, ways_back};
+use super::invitations::{self, Invite, rejoin_advice};
 use super::key_path::KeyPath;
 use super::{print_json, show, until_interrupted, without_controls};
 use crate::control::OPERATOR_FILE;
@@ -235,7 +235,7 @@ fn retired(retired: Retired) -> String {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
     }
-    text += &ways_back(&retired.joined_with, false);
+    text += &rejoin_advice(&retired.joined_with, false);
     if retired.was_admin {
         text += "It was an admin. Revoke each fleet's invitation that it has made or could read: \
                  `knhk-mesh invite --list`.\n";
@@ -358,7 +358,7 @@ fn side_effects(denied: &Denied) -> String {
                  it again:\n";
         text.extend(denied.revoked.iter().map(|node| format!("  {node}\n")));
     }
-    text += &ways_back(&denied.joined_with, true);
+    text += &rejoin_advice(&denied.joined_with, true);
     if denied.invitations_ended {
         text += "The invitations made on this machine ended, because the removed node could come \
                  back with them.\n`knhk-mesh invite` makes a new one.\n";

@@ -65,18 +65,18 @@ pub(super) fn refuses_a_start(folder: &Path) -> bool {
 }
 
 /// Gives the failure of a start the cause and the remedy of a full disk.
-pub(super) fn blame(mut failure: Failure, folder: &Path) -> Failure {
+pub(super) fn as_disk_full(mut failure: Failure, folder: &Path) -> Failure {
     failure.message = format!("{} ({})", full_in_words(folder), failure.message);
     failure.help = REMEDY.into();
     failure
 }
 
-/// Applies [`blame`] if a write has failed for lack of space. The errors of a start come from many
+/// Applies [`as_disk_full`] if a write has failed for lack of space. The errors of a start come from many
 /// layers, some of which keep only the text of the system's error.
 pub(super) fn explain(failure: Failure, folder: &Path) -> Failure {
     let names = |errno| failure.message.contains(&io::Error::from(errno).to_string());
     let is_due = (names(Errno::NOSPC) || names(Errno::DQUOT)) && failure.help != REMEDY;
-    if is_due { blame(failure, folder) } else { failure }
+    if is_due { as_disk_full(failure, folder) } else { failure }
 }
 
 #[cfg(test)]

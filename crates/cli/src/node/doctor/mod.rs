@@ -97,7 +97,7 @@ pub(crate) async fn run(doctor: Doctor, json: bool) -> Result<(), Failure> {
     let (config, options) = load(doctor)?;
     let mut checks = examine(&config, reference).await;
     checks.extend(options);
-    running::narrow_verdict(&mut checks);
+    running::reword_no_problems(&mut checks);
     if json {
         stdout::print_line(&serde_json::to_string(&checks).unwrap_or_default())?;
     } else {
@@ -162,10 +162,10 @@ mod tests {
     #[test]
     fn no_problems_is_not_said_beside_a_warning() {
         let mut checks = vec![Check::ok("health", "no problems")];
-        running::narrow_verdict(&mut checks);
+        running::reword_no_problems(&mut checks);
         assert_eq!(checks[0].line(), "ok    health: no problems\n");
         checks.push(Check::warn("clock", "ahead", "set it"));
-        running::narrow_verdict(&mut checks);
+        running::reword_no_problems(&mut checks);
         assert!(!checks[0].line().contains("no problems"));
     }
 

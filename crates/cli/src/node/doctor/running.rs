@@ -17,8 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 const NO_PROBLEMS: &str = "no problems";
 
-/// Keeps the node's own verdict from denying what another check has found.
-pub(super) fn narrow_verdict(checks: &mut [Check]) {
+/// Replaces the line "no problems" of the node if another check has found one.
+pub(super) fn reword_no_problems(checks: &mut [Check]) {
     if checks.iter().any(|check| check.state != State::Ok) {
         for check in checks.iter_mut().filter(|check| check.detail == NO_PROBLEMS) {
             check.detail = "the node answers, and reports nothing itself".into();

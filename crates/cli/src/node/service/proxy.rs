@@ -52,7 +52,7 @@ pub(super) fn parse<'a>(
     let mut words = Vec::from_iter(words.iter().filter(|word| *word != "--new-secret").cloned());
     words.insert(1, format!("--data-dir={}", node.folder.display()));
     let reach = if let Command::Reach(reach) = command { Some(reach) } else { None };
-    Ok((Companion { node, role, words, stop_timeout: unit::WORKER_STOP_TIMEOUT }, reach))
+    Ok((Companion { node, role, words, stop_timeout: unit::COMPANION_STOP_TIMEOUT }, reach))
 }
 
 pub(super) fn install(

@@ -37,7 +37,7 @@ const KERNEL_HARDENING: &str = "\
 const HEADING: &str = "# `knhk-mesh service install` wrote this for a ";
 pub(super) const NODE_STOP_TIMEOUT: Duration = SHUTDOWN_TIMEOUT.saturating_mul(4);
 /// The time in which a worker ends its commands and gives their tasks back.
-pub(super) const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const COMPANION_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first line, by which the unit of a folder is found again.
 pub(super) fn heading(folder: &Path) -> String {

@@ -43,7 +43,7 @@ impl Worker<'_> {
         words.push(format!("--data-dir={}", self.node.folder.display()));
         words.extend((self.scope == ScopeFlag::Region).then(|| "--scope=region".into()));
         words.extend([self.options.arguments(), vec!["--".into()], self.command.into()].concat());
-        let stop_timeout = self.options.drain.unwrap_or_default() + unit::WORKER_STOP_TIMEOUT;
+        let stop_timeout = self.options.drain.unwrap_or_default() + unit::COMPANION_STOP_TIMEOUT;
         Companion { node: self.node, role: Role::new("work", self.queue), words, stop_timeout }
     }
 

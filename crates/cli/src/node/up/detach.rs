@@ -66,7 +66,7 @@ pub(super) fn start(
             let why = why_it_ended(&output_text, &path, code);
             // On a full disk, the process cannot write its error to the log.
             let is_full = why.message == NO_CAUSE && disk::refuses_a_start(folder);
-            Err(if is_full { disk::blame(why, folder) } else { why })
+            Err(if is_full { disk::as_disk_full(why, folder) } else { why })
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Extent {
 }
 
 /// A tree with the extent of its own entries.
-struct Node {
+struct Tree {
     own: Extent,
     subtrees: Vec<String>,
 }
@@ -68,14 +68,14 @@ impl Repository {
         let sizes = HashMap::from_iter(sizes.map(|(oid, size)| (oid, size.parse().unwrap_or(0))));
         // Jobs share the cache, and another one may clear it meanwhile.
         let mut known = self.extents.take();
-        let nodes =
+        let trees =
             self.read_trees(roots.iter().copied().chain(head.as_deref()), &sizes, &known).await?;
-        let usual = head.and_then(|head| measure(&head, &nodes, &mut known, 0)).unwrap_or_default();
+        let usual = head.and_then(|head| measure(&head, &trees, &mut known, 0)).unwrap_or_default();
         let fits = |it: Extent| {
             it.entries <= usual.entries + MAX_GROWTH.entries && it.bytes <= MAX_GROWTH.bytes
         };
         let all_fit =
-            roots.iter().all(|root| measure(root, &nodes, &mut known, 0).is_some_and(fits));
+            roots.iter().all(|root| measure(root, &trees, &mut known, 0).is_some_and(fits));
         if known.len() < MAX_CACHED {
             self.extents.replace(known);
         }
@@ -88,11 +88,11 @@ impl Repository {
         roots: impl Iterator<Item = &str>,
         sizes: &HashMap<&str, u64>,
         known: &HashMap<String, Extent>,
-    ) -> Result<HashMap<String, Node>, Failure> {
-        let (mut nodes, mut wanted) =
+    ) -> Result<HashMap<String, Tree>, Failure> {
+        let (mut trees, mut wanted) =
             (HashMap::new(), BTreeSet::from_iter(roots.map(String::from)));
         for _ in 0..MAX_DEPTH {
-            wanted.retain(|oid| !known.contains_key(oid) && !nodes.contains_key(oid));
+            wanted.retain(|oid| !known.contains_key(oid) && !trees.contains_key(oid));
             if wanted.is_empty() {
                 break;
             }
@@ -100,51 +100,51 @@ impl Repository {
                 std::mem::take(&mut wanted).iter().flat_map(|oid| [oid, "\n"]).collect();
             let read = self.git(&["cat-file", "--batch"]).input(input).bounded().bytes().await?;
             let mut rest = &read[..];
-            while let Some((oid, node)) = next_tree(&mut rest, sizes) {
-                wanted.extend(node.subtrees.iter().cloned());
-                nodes.insert(oid, node);
+            while let Some((oid, tree)) = next_tree(&mut rest, sizes) {
+                wanted.extend(tree.subtrees.iter().cloned());
+                trees.insert(oid, tree);
             }
         }
-        Ok(nodes)
+        Ok(trees)
     }
 }
 
 /// Reads one tree from the output of `git cat-file --batch`.
-fn next_tree(rest: &mut &[u8], sizes: &HashMap<&str, u64>) -> Option<(String, Node)> {
+fn next_tree(rest: &mut &[u8], sizes: &HashMap<&str, u64>) -> Option<(String, Tree)> {
     let (header, after) = rest.split_at(memchr::memchr(b'\n', rest)?);
     let (oid, size) = str::from_utf8(header).ok()?.split_once(" tree ")?;
     let (mut entries, after) = after[1..].split_at_checked(size.parse().ok()?)?;
     *rest = after.get(1..)?;
-    let mut node = Node { own: Extent::default(), subtrees: Vec::new() };
+    let mut tree = Tree { own: Extent::default(), subtrees: Vec::new() };
     while let Some(end) = memchr::memchr(0, entries) {
         let (hash, later) = entries[end + 1..].split_at_checked(oid.len() / 2)?;
         let hash = HEXLOWER.encode(hash);
-        node.own.entries += 1;
-        node.own.bytes = node.own.bytes.saturating_add(sizes.get(&*hash).copied().unwrap_or(0));
+        tree.own.entries += 1;
+        tree.own.bytes = tree.own.bytes.saturating_add(sizes.get(&*hash).copied().unwrap_or(0));
         let mode =
             entries.split(|byte| *byte == b' ').next().and_then(|it| str::from_utf8(it).ok());
         if u32::from_str_radix(mode?, 8).ok()? & 0o170_000 == 0o040_000 {
-            node.subtrees.push(hash);
+            tree.subtrees.push(hash);
         }
         entries = later;
     }
-    Some((oid.into(), node))
+    Some((oid.into(), tree))
 }
 
 /// Returns `None` for a tree that is missing or too deep.
 fn measure(
     oid: &str,
-    nodes: &HashMap<String, Node>,
+    trees: &HashMap<String, Tree>,
     known: &mut HashMap<String, Extent>,
     depth: usize,
 ) -> Option<Extent> {
     if let Some(extent) = known.get(oid) {
         return Some(*extent);
     }
-    let Node { own, subtrees } = nodes.get(oid).filter(|_| depth < MAX_DEPTH)?;
+    let Tree { own, subtrees } = trees.get(oid).filter(|_| depth < MAX_DEPTH)?;
     let mut sum = *own;
     for subtree in subtrees {
-        let Extent { entries, bytes } = measure(subtree, nodes, known, depth + 1)?;
+        let Extent { entries, bytes } = measure(subtree, trees, known, depth + 1)?;
         sum = Extent {
             entries: sum.entries.saturating_add(entries),
             bytes: sum.bytes.saturating_add(bytes),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::checkout::{Snapshot, changed_submodules};
 use super::command::{NUMSTAT, listed, refused, with_nuls};
-use super::private::{inside, read_file};
+use super::private::{metadata_inside, read_file};
 use super::replay::Moves;
 use super::repository::unwritable;
 use super::trees::{Change, GITLINK};
@@ -127,7 +127,7 @@ impl Worktree<'_> {
                 other.short()
             ));
         }
-        tree = self.with_shelved(tree, &moves, has_finished, found).await?;
+        tree = self.with_left_behind(tree, &moves, has_finished, found).await?;
         let changes = checkout.diff(start, &tree).await?;
         let filtered = self.filtered(&changes).await?;
         if let Some((change, filter)) = filtered.first() {
@@ -172,7 +172,8 @@ impl Worktree<'_> {
                 .refuse(refused("the command has ended within a rebase", "finish it, or abort it"));
         }
         let has_markers = |path: &PathBuf| {
-            let text = inside(self.folder, path).and_then(|_| read_file(&self.folder.join(path)));
+            let text =
+                metadata_inside(self.folder, path).and_then(|_| read_file(&self.folder.join(path)));
             text.is_some_and(|text| text.lines().any(|line| line.starts_with("<<<<<<< ")))
         };
         let unmerged = checkout.listed_by_command(&["--unmerged"]).await.unwrap_or_default();
@@ -226,14 +227,14 @@ impl Worktree<'_> {
 
     /// Adds what is only in the stash or on a branch that the command has left, unless the command
     /// has finished with another change.
-    async fn with_shelved(
+    async fn with_left_behind(
         &self,
         tree: Oid,
         moves: &Moves,
         has_finished: bool,
         found: &mut Findings,
     ) -> Result<Oid, Failure> {
-        let (checkout, start, mut shelved) = (&self.checkout, &self.start, BTreeMap::new());
+        let (checkout, start, mut left_behind) = (&self.checkout, &self.start, BTreeMap::new());
         let stash = checkout.pair.ref_of_command("refs/stash");
         if stash.is_none() && moves.left.is_none() {
             return Ok(tree);
@@ -246,7 +247,7 @@ impl Worktree<'_> {
             // The third parent has the untracked files.
             if let Ok(new) = checkout.git(&["rev-parse", &format!("{}^3", &*stash)]).oid().await {
                 let empty = checkout.git(&["mktree"]).oid().await?;
-                shelved.extend(
+                left_behind.extend(
                     checkout.diff(&empty, &new).await?.into_iter().map(|it| (it.path.clone(), it)),
                 );
             }
@@ -255,13 +256,13 @@ impl Worktree<'_> {
         for (commit, base) in sources {
             let (changes, doubtful) = checkout.replay(start, &[base], &commit).await?;
             conflicts.extend(doubtful);
-            shelved.extend(changes.into_iter().map(|it| (it.path.clone(), it)));
+            left_behind.extend(changes.into_iter().map(|it| (it.path.clone(), it)));
         }
         let is_of_setup = |path: &PathBuf| self.setup.changes.iter().any(|it| it.path == *path);
-        shelved.retain(|path, _| {
+        left_behind.retain(|path, _| {
             !changed.contains(path) && !self.excluded.contains(path) && !is_of_setup(path)
         });
-        let (paths, changes): (Vec<_>, Vec<_>) = shelved.into_iter().unzip();
+        let (paths, changes): (Vec<_>, Vec<_>) = left_behind.into_iter().unzip();
         if paths.is_empty() || (has_finished && !changed.is_empty()) {
             found.note("warning: left in a stash or on another branch, so missing here", &paths);
             return Ok(tree);
@@ -379,7 +380,7 @@ impl Worktree<'_> {
         }
         checkout.git(&["update-ref", "--no-deref", "HEAD", &commit]).run().await?;
         let (diff, diff_truncated) =
-            checkout.git(&["diff-tree", "-p", "-M", start, &commit]).head(MAX_DIFF).await?;
+            checkout.git(&["diff-tree", "-p", "-M", start, &commit]).first_bytes(MAX_DIFF).await?;
         let bundle =
             checkout.git(&["bundle", "create", "--quiet", "-", "HEAD", "--not", &self.base]);
         let (bundle, too_large) = match bundle.bytes().await {

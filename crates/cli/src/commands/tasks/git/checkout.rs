@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::command::{Environment, Git, listed, refused, split_paths, with_nuls};
-use super::private::{self, Pair, inside};
+use super::private::{self, Pair, metadata_inside};
 use super::repository::{Repository, unwritable};
 use super::settings::isolated;
 use super::trees::{Change, GITLINK};
@@ -101,11 +101,11 @@ impl<'a> Checkout<'a> {
         for (number, (path, commit)) in self.gitlinks().await?.into_iter().enumerate() {
             let mut child = None;
             if depth < MAX_SUBMODULE_DEPTH
-                && inside(&self.folder, &path).is_some_and(|it| it.is_dir())
+                && metadata_inside(&self.folder, &path).is_some_and(|it| it.is_dir())
                 && let Some(source) = source.submodule(&path).await
                 && source.obtain_pinned(&commit).await
             {
-                let places = (&*self.place_of(number), &*self.folder.join(&path));
+                let places = (&*self.submodule_parent(number), &*self.folder.join(&path));
                 let child = child.insert(
                     Checkout::new((self.clone, self.scratch), &source, places, &commit).await?,
                 );
@@ -123,7 +123,7 @@ impl<'a> Checkout<'a> {
         Ok(empty)
     }
 
-    fn place_of(&self, submodule: usize) -> PathBuf {
+    fn submodule_parent(&self, submodule: usize) -> PathBuf {
         self.pair.worker.with_file_name(format!(".knhk-mesh-submodule-{submodule}"))
     }
 
@@ -161,7 +161,7 @@ impl<'a> Checkout<'a> {
             new.into_iter().partition(|path| path.as_os_str().as_bytes().ends_with(b"/"));
         let mut left_out = Vec::from_iter(nested.into_iter().map(|path| (path, String::new())));
         paths.extend(git(&["ls-files", "-z", "--modified"]).paths().await?);
-        let find = |path: &Path| inside(&self.folder, path).map(|it| it.file_type());
+        let find = |path: &Path| metadata_inside(&self.folder, path).map(|it| it.file_type());
         paths.retain(|path| {
             !(self.submodules.contains_key(path) && find(path).is_some_and(|it| it.is_dir()))
         });
@@ -192,7 +192,7 @@ impl<'a> Checkout<'a> {
         for (number, (path, (commit, child))) in self.submodules.iter().enumerate() {
             if find(path).is_some_and(|it| it.is_dir())
                 && let Some(state) =
-                    Box::pin(self.changed(number, path, commit, child.as_ref())).await?
+                    Box::pin(self.submodule_state(number, path, commit, child.as_ref())).await?
             {
                 left_out.push((path.clone(), state));
             }
@@ -247,7 +247,7 @@ impl<'a> Checkout<'a> {
     }
 
     /// The state of the files of a submodule, if they differ from its commit.
-    async fn changed(
+    async fn submodule_state(
         &self,
         number: usize,
         path: &Path,
@@ -269,7 +269,7 @@ impl<'a> Checkout<'a> {
             return Ok((count > 0).then(|| count.to_string()));
         };
         // The command has cloned the submodule itself. Only its objects are used.
-        let parent = self.place_of(number);
+        let parent = self.submodule_parent(number);
         let _ = fs::remove_dir_all(&parent);
         let mut child =
             Checkout::new((self.clone, self.scratch), self.clone, (&parent, &folder), commit)

@@ -146,20 +146,20 @@ impl<'a> Git<'a> {
     }
 
     /// The first `limit` bytes of the output, and whether there was more.
-    pub(super) async fn head(self, limit: usize) -> Result<(Vec<u8>, bool), Failure> {
+    pub(super) async fn first_bytes(self, limit: usize) -> Result<(Vec<u8>, bool), Failure> {
         let Output { code, bytes, is_cut, error } = self.output(limit).await?;
         if is_cut || code == Some(0) { Ok((bytes, is_cut)) } else { Err(error) }
     }
 
     /// The exit code and the output, for a command whose codes below 128 are answers.
-    pub(super) async fn answer(self) -> Result<(i32, Vec<u8>), Failure> {
+    pub(super) async fn code_and_bytes(self) -> Result<(i32, Vec<u8>), Failure> {
         let Output { code, bytes, is_cut, error } = self.output(MAX_PAYLOAD).await?;
         code.filter(|code| *code < 128 && !is_cut).map(|code| (code, bytes)).ok_or(error)
     }
 
     pub(super) async fn bytes(self) -> Result<Vec<u8>, Failure> {
         let message = format!("`{}` gave more than {} MiB", self.name, MAX_PAYLOAD >> 20);
-        match self.head(MAX_PAYLOAD).await? {
+        match self.first_bytes(MAX_PAYLOAD).await? {
             (bytes, false) => Ok(bytes),
             _ => Err(Failure::new(Code::TooLarge, &message, "list large files in .gitignore")),
         }

@@ -13,7 +13,7 @@ use super::super::{SCOPE, batch, read, table, warn};
 use super::command::{NUMSTAT, listed};
 use super::repository::Repository;
 use super::review::{self, Branch, Review};
-use super::{dependencies, guards, has_work};
+use super::{dependencies, guards, has_unfinished_work};
 use crate::control::git_task::{GitTask, Oid, Size, branch, denial};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
@@ -25,7 +25,7 @@ use crate::output::{eprint, stdout};
 
 const MAX_PROMPT_CHARS: usize = 60;
 /// How many characters of the end of an agent's last words are printed.
-const MAX_WORDS: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
@@ -91,7 +91,7 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
 
     let (wanted, others): (Vec<_>, Vec<_>) = super::only_git_tasks(tasks)
         .into_iter()
-        .partition(|(task, _)| task.state == "done" || (failed && has_work(task)));
+        .partition(|(task, _)| task.state == "done" || (failed && has_unfinished_work(task)));
     if wanted.is_empty() && others.is_empty() {
         let message = format!("found no task in the queue {queue} that was added with --git");
         return Err(Failure::new(
@@ -122,7 +122,7 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
     }
     if !others.is_empty() {
         let count = counted(others.len(), "task");
-        let hint = if others.iter().any(|(task, _)| has_work(task)) {
+        let hint = if others.iter().any(|(task, _)| has_unfinished_work(task)) {
             "; --failed fetches unfinished work"
         } else {
             ""
@@ -253,7 +253,8 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
     for (line, one) in aligned(&all.iter().map(row).collect::<Vec<_>>()).lines().zip(all) {
         stdout::print_line(&line)?;
         let words = Vec::from_iter(one.message.split_whitespace()).join(" ");
-        let words = (!words.is_empty()).then(|| format!("> {}", super::end_of(&words, MAX_WORDS)));
+        let words =
+            (!words.is_empty()).then(|| format!("> {}", super::end_of(&words, MAX_MESSAGE_CHARS)));
         for note in words.into_iter().chain(one.review.lines(&one.local)) {
             eprint(&format!("  {}\n", escaped(&note)));
         }

@@ -5,7 +5,7 @@ use knhk_mesh_gateway::queues::{Added, NewTask};
 use knhk_mesh_gateway::tasks::Task;
 
 use super::repository::Repository;
-use super::{add, dependencies, has_work};
+use super::{add, dependencies, has_unfinished_work};
 use crate::control::git_task::{GitTask, branch};
 use crate::control::link::Link;
 use crate::control::worker;
@@ -21,7 +21,7 @@ pub(crate) async fn add(
     if words.trim().is_empty() {
         return Err(Failure::new(Code::Usage, &"the reply is empty", "say what is to be changed"));
     }
-    if task.state != "done" && !has_work(task) {
+    if task.state != "done" && !has_unfinished_work(task) {
         let help = format!("run `knhk-mesh task retry {queue} {}`, or add a new task", task.id);
         return Err(Failure::new(
             Code::Conflict,

@@ -9,7 +9,7 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use super::super::read::{self, PAGE_SIZE};
-use super::has_work;
+use super::has_unfinished_work;
 use super::repository::unwritable;
 use crate::control::git_task::{GitTask, NO_BRANCH, lacks_branch};
 use crate::control::link::Link;
@@ -75,7 +75,8 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
     // Scripts rely on clearing a queue after they have fetched its results.
     let is_asked = std::io::stdin().is_terminal();
     let has_failed = |task: &Task| ["failed", "cancelled"].contains(&&*task.state);
-    let unfinished = tasks.iter().filter(|task| is_asked && has_failed(task) && has_work(task));
+    let unfinished =
+        tasks.iter().filter(|task| is_asked && has_failed(task) && has_unfinished_work(task));
     let unfinished = unfinished.map(marker).collect::<Result<Vec<_>, _>>()?;
     if let count @ 1.. = unfinished.iter().filter(|file| !file.exists()).count() {
         let message = format!(

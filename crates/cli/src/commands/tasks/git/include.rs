@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::command::{split_paths, with_nuls};
-use super::private::inside;
+use super::private::metadata_inside;
 use super::repository::{Repository, unwritable};
 use crate::failure::Failure;
 use crate::process::spawn_blocking;
@@ -29,7 +29,7 @@ pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included
     let ignored = clone
         .git_at(&top, &["check-ignore", "-z", "--stdin"])
         .input(with_nuls(&named.paths().await?));
-    let (paths, worktree) = (split_paths(&ignored.answer().await?.1), worktree.to_owned());
+    let (paths, worktree) = (split_paths(&ignored.code_and_bytes().await?.1), worktree.to_owned());
     let copying = spawn_blocking(move || {
         let mut all = Included::default();
         for path in paths {
@@ -49,7 +49,8 @@ pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included
 
 fn copy_one(top: &Path, worktree: &Path, path: &Path) -> io::Result<bool> {
     let (from, to) = (top.join(path), worktree.join(path));
-    let Some(source) = inside(top, path).filter(|it| it.is_file() || it.is_symlink()) else {
+    let Some(source) = metadata_inside(top, path).filter(|it| it.is_file() || it.is_symlink())
+    else {
         return Ok(false);
     };
     // A link of the task in the place of a folder would lead the copy out of the worktree.

@@ -53,8 +53,8 @@ pub(super) async fn prompt(link: &Link, task: &GitTask) -> Result<Vec<u8>, Failu
     }
 }
 
-/// Whether a task has unfinished work.
-pub(super) const fn has_work(task: &Task) -> bool {
+/// The unfinished work of a git task is its checkpoint.
+pub(super) const fn has_unfinished_work(task: &Task) -> bool {
     task.checkpoint.is_some() || task.checkpoint_file.is_some()
 }
 

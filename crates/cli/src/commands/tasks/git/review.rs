@@ -147,7 +147,7 @@ pub(super) async fn find_conflicts(
             a,
             b,
         ]);
-        match merge.bounded().answer().await {
+        match merge.bounded().code_and_bytes().await {
             Ok((_, printed)) => (names(split_paths(&printed).into_iter().skip(1)), false),
             // That needs git 2.38.
             Err(_) => {

@@ -102,7 +102,7 @@ impl Checkout<'_> {
         }
         let merge = self.git(&["merge-file", "-p", "-L", "base", "-L", "", "-L", "attempt"]);
         // git refuses binary files.
-        let Ok((conflicts, bytes)) = merge.arguments(&files).answer().await else {
+        let Ok((conflicts, bytes)) = merge.arguments(&files).code_and_bytes().await else {
             return Ok((theirs.clone(), false));
         };
         let oid = self.git(&["hash-object", "-w", "--stdin"]).input(bytes).text().await?;

@@ -81,7 +81,7 @@ impl<'a> Collector<'a> {
         if self.finished == job.count {
             return Ok(());
         }
-        self.pass_seen();
+        self.skip_seen();
         // Earlier tasks of the queue need not be read.
         match self.get(self.first_unseen).await? {
             Some(first) => self.cursor = first.number.saturating_sub(1),
@@ -136,7 +136,7 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    fn pass_seen(&mut self) {
+    fn skip_seen(&mut self) {
         self.first_unseen +=
             self.seen[self.first_unseen..].iter().take_while(|seen| **seen).count();
     }
@@ -205,7 +205,7 @@ impl<'a> Collector<'a> {
                     }
                 }
             }
-            self.pass_seen();
+            self.skip_seen();
             if is_end && self.first_unseen < added {
                 // A task that was added again, or after a clear, may lie before the cursor.
                 (self.cursor, self.covered) = (0, added);

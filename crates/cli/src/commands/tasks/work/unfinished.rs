@@ -6,7 +6,7 @@ use knhk_mesh_gateway::operations::SaveCheckpoint;
 use tokio::time::{sleep, timeout};
 
 use super::super::git::repository::Repository;
-use super::super::git::{dependencies, has_work};
+use super::super::git::{dependencies, has_unfinished_work};
 use super::super::warning_line;
 use super::attempt::{Attempt, Outcome};
 use crate::control::git_task::{GitResult, GitTask, branch};
@@ -26,7 +26,7 @@ impl Attempt<'_> {
         repository: &Repository,
         git: &GitTask,
     ) -> Result<Option<GitResult>, Failure> {
-        if !has_work(self.task) {
+        if !has_unfinished_work(self.task) {
             return Ok(None);
         }
         match dependencies::import(repository, &self.shared.link, self.task, git).await {
