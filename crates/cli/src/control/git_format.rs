@@ -154,24 +154,21 @@ pub(crate) struct GitResult {
 
 impl GitResult {
     pub(crate) fn new(start: Oid, commit: Oid) -> Self {
-        let (message, size, tokens, denied, head, has_hooks, reason, diff_bytes, diff_truncated) =
-            Default::default();
-        let (notes, conflicts) = Default::default();
         GitResult {
-            notes,
-            conflicts,
             version: 1,
-            message,
+            message: String::new(),
             start,
             commit,
-            size,
-            tokens,
-            denied,
-            head,
-            has_hooks,
-            reason,
-            diff_bytes,
-            diff_truncated,
+            size: Size::default(),
+            tokens: None,
+            denied: Vec::new(),
+            head: None,
+            has_hooks: false,
+            notes: Vec::new(),
+            conflicts: Vec::new(),
+            reason: String::new(),
+            diff_bytes: 0,
+            diff_truncated: false,
         }
     }
 

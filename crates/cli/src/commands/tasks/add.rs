@@ -227,7 +227,7 @@ pub(super) async fn run(mut add: Add, json: bool) -> Result<(), Failure> {
     if add.git.git {
         // Nothing is sent for a queue that cannot be used.
         link.call_retrying(GetQueue::new(&add.queue)).await?;
-        bodies = add.git.bodies(&link, (&add.queue, &add.settings.after), bodies, json).await?;
+        bodies = add.git.bodies(&link, &add.queue, &add.settings.after, bodies, json).await?;
     }
     match add.lines {
         true => list(&add, &link, bodies, json).await?,

@@ -55,7 +55,7 @@ pub(super) async fn reply(
     let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
     let task = link.call_retrying(GetTask::new(&path)).await?;
     if let Some(git) = GitTask::of(&task).filter(|_| !["waiting", "held"].contains(&&*task.state)) {
-        let new = Box::pin(follow_up::add(&link, &queue, (&task, &git), &text)).await?;
+        let new = Box::pin(follow_up::add(&link, &queue, &task, &git, &text)).await?;
         if json {
             return stdout::print_line(&json!({ "replied": id, "added": new }).to_string());
         }

@@ -132,11 +132,11 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
             let node = target.node()?;
             let Some(queue) = &work else {
                 if !command.is_empty() {
-                    let parsed = proxy::parse(&node, &command)?;
+                    let (companion, reach) = proxy::parse(&node, &command)?;
                     return if only_print {
-                        print(parsed.0.unit()?)
+                        print(companion.unit()?)
                     } else {
-                        proxy::install(parsed, json)
+                        proxy::install(&companion, reach, json)
                     };
                 }
                 return if only_print { print(node.unit()?) } else { node.install(json).await };

@@ -56,7 +56,8 @@ pub(super) fn parse<'a>(
 }
 
 pub(super) fn install(
-    (companion, reach): (Companion<'_>, Option<Reach>),
+    companion: &Companion<'_>,
+    reach: Option<Reach>,
     json: bool,
 ) -> Result<(), Failure> {
     companion.node.check(&format!("install -- {} ...", companion.role.command))?;

@@ -35,7 +35,8 @@ impl GitOptions {
     pub(crate) async fn bodies(
         &self,
         link: &Link,
-        (queue, after): (&str, &[String]),
+        queue: &str,
+        after: &[String],
         prompts: Vec<Vec<u8>>,
         json: bool,
     ) -> Result<Vec<Vec<u8>>, Failure> {
@@ -54,13 +55,13 @@ impl GitOptions {
         if prompts.is_empty() {
             return Ok(Vec::new());
         }
-        let left_out = left_out(&repository, link, (queue, after), &head).await;
+        let left_out = left_out(&repository, link, queue, after, &head).await;
         for warning in warnings(&repository).await.into_iter().chain(left_out) {
             warn(&format!("warning: {warning}"), json);
         }
         let mut said = format!("starting from {}", head.short());
         if let Some((count, file)) =
-            repository.send_base(link, ("HEAD", &head), since.as_ref()).await?
+            repository.send_base(link, "HEAD", &head, since.as_ref()).await?
         {
             said += &format!("; sent {} ({})", counted(count, "commit"), HumanBytes(file.size));
         }
@@ -98,7 +99,8 @@ pub(super) async fn body(
 async fn left_out(
     repository: &Repository,
     link: &Link,
-    (queue, after): (&str, &[String]),
+    queue: &str,
+    after: &[String],
     head: &Oid,
 ) -> Vec<String> {
     let mut all = Vec::new();

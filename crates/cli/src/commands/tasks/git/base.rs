@@ -105,7 +105,8 @@ impl Repository {
     pub(super) async fn send_base(
         &self,
         link: &Link,
-        (name_of_head, head): (&str, &Oid),
+        name_of_head: &str,
+        head: &Oid,
         since: Option<&Oid>,
     ) -> Result<Option<(usize, File)>, Failure> {
         let mut known: Vec<String> = match since {

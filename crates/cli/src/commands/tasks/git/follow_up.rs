@@ -15,7 +15,8 @@ use crate::failure::{Code, Failure};
 pub(crate) async fn add(
     link: &Link,
     queue: &str,
-    (task, git): (&Task, &GitTask),
+    task: &Task,
+    git: &GitTask,
     words: &str,
 ) -> Result<String, Failure> {
     if words.trim().is_empty() {
@@ -42,7 +43,7 @@ pub(crate) async fn add(
         let help = format!("run `knhk-mesh task fetch {queue} {} --failed` first", task.id);
         return Err(Failure::new(Code::Conflict, &message, &help));
     }
-    repository.send_base(link, (&name, &tip), None).await?;
+    repository.send_base(link, &name, &tip, None).await?;
     let earlier = String::from_utf8_lossy(&super::prompt(link, git).await?).trim_end().to_owned();
     let prompt = format!(
         "{earlier}\n\nThe work on this so far is in the current commit. Go on from it. \

@@ -93,7 +93,6 @@ impl<'a> Attempt<'a> {
             - shared.repository.as_ref().map_or(Duration::ZERO, |_| SAVE_TIMEOUT.min(time / 10));
         let logs = Logs::new(&shared.link, format!("{}/{}", worker.queue, task.id), task.fence);
         let lease = worker.hold(&task.id, task.fence);
-        let (scratch, denied, work, check_output, variables) = Default::default();
         Attempt {
             shared,
             worker,
@@ -101,11 +100,11 @@ impl<'a> Attempt<'a> {
             limit,
             logs,
             lease,
-            scratch,
-            denied,
-            work,
-            check_output,
-            variables,
+            scratch: Cell::default(),
+            denied: RefCell::default(),
+            work: Cell::default(),
+            check_output: Cell::default(),
+            variables: RefCell::default(),
             deadline,
         }
     }

@@ -80,7 +80,7 @@ impl Attempt<'_> {
         };
         let outcome = match self.git_step(preparing).await {
             Ok((prompt, feedback, tree)) => {
-                Box::pin(self.work_in(slot, tree, (prompt, feedback), task.may_ask)).await
+                Box::pin(self.work_in(slot, tree, prompt, feedback, task.may_ask)).await
             }
             Err(outcome) => outcome,
         };
@@ -145,7 +145,8 @@ impl Attempt<'_> {
         &self,
         slot: &mut Slot,
         mut tree: Worktree<'_>,
-        (prompt, mut feedback): (Vec<u8>, String),
+        prompt: Vec<u8>,
+        mut feedback: String,
         may_ask: bool,
     ) -> Result<Outcome, Failure> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
