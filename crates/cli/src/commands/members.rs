@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-
 use knhk_mesh::admission::Denial;
 use knhk_mesh::identity::{Incarnation, NodeId};
 use knhk_mesh_gateway::life::{Author, Departure, Left, Retired, Retirement};
@@ -22,7 +21,6 @@ use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
-
 use crate::operator;
 use crate::output::formatting::{counted, short};
 use crate::output::terminal::escaped;

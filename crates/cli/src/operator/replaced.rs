@@ -19,7 +19,7 @@ pub(super) struct Replaced {
 }
 
 impl Replaced {
-    /// Moves the node in `folder` aside, except the file `backup`.  Its key stays, so that
+    /// Moves the node in `folder` aside, except the file `backup`. Its key stays, so that
     /// the backup of another node is refused. So do its invitations and stored files.
     pub(super) fn begin(folder: &Path, backup: &Path) -> Result<Self, Failure> {
         if is_in_use(folder) {

@@ -1,7 +1,6 @@
 //! The S3 endpoint and credentials, from the configuration and the `AWS_*` variables.
 
 use std::collections::BTreeMap;
-
 use std::path::Path;
 use std::time::Duration;
 

@@ -6,9 +6,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::flags::{ScopeFlag, duration};
-use crate::lab::Detection;
 use crate::lab::latency::Distance;
-use crate::lab::load_factor;
+use crate::lab::{Detection, load_factor};
 use crate::node::telemetry::TelemetryFlags;
 
 /// Options of `dev`.

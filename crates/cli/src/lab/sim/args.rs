@@ -10,8 +10,7 @@ use clap::{Subcommand, ValueEnum};
 use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::spread::MAX_AGENTS;
 
-use crate::flags::ScopeFlag;
-use crate::flags::duration;
+use crate::flags::{ScopeFlag, duration};
 use crate::lab::latency::Distance;
 use crate::lab::{Detection, load_factor};
 

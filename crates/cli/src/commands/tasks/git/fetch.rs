@@ -210,7 +210,6 @@ impl Repository {
                 }
             }
             Some(tip) if self.stems_from(&name, &tip, commit).await => return Ok((tip, false)),
-
             Some(_) => {
                 let message = format!("the branch {branch} has other commits, and stays as it is");
                 let help = format!("rename it with `git branch -m {branch} NAME`, and fetch again");

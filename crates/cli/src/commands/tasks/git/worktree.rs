@@ -1,7 +1,6 @@
 //! What goes into the worktree of one attempt. `capture.rs` finds the change that comes out.
 
 use std::collections::HashSet;
-
 use std::path::{Path, PathBuf};
 
 use super::capture::Setup;

@@ -304,7 +304,6 @@ impl<'a> Attempt<'a> {
             }
             End::Exited { status, was_signalled } => {
                 let status = ExitStatus::from_raw(status);
-
                 let may_be_stop = was_signalled || ended_by_stop_signal(status);
                 let is_among =
                     |codes: &[u8]| codes.iter().any(|it| status.code() == Some((*it).into()));

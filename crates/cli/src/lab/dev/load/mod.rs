@@ -15,7 +15,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_sim::load::{DRAIN, WRITE_EVERY};
-
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -313,7 +312,6 @@ mod tests {
 
     use super::*;
     use crate::lab::dev::Dev;
-
     use crate::node::log::Log;
 
     /// 300 agents on five nodes.
