@@ -71,8 +71,8 @@ pub(super) fn as_disk_full(mut failure: Failure, folder: &Path) -> Failure {
     failure
 }
 
-/// Applies [`as_disk_full`] if a write has failed for lack of space. The errors of a start come from many
-/// layers, some of which keep only the text of the system's error.
+/// Applies [`as_disk_full`] if a write has failed for lack of space. The errors of a start come
+/// from many layers, some of which keep only the text of the system's error.
 pub(super) fn explain(failure: Failure, folder: &Path) -> Failure {
     let names = |errno| failure.message.contains(&io::Error::from(errno).to_string());
     let is_due = (names(Errno::NOSPC) || names(Errno::DQUOT)) && failure.help != REMEDY;
