@@ -174,12 +174,10 @@ pub(super) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
-
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
     next_sweep: Time,
-
     backlogs: BTreeMap<PeerIx, Backlog>,
     /// The messages that a full queue has dropped since [`Pacer::take_dropped`].
     dropped: u32,
@@ -194,7 +192,6 @@ impl Pacer {
                 is_retired: false,
             },
             limits: BTreeMap::new(),
-
             topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
@@ -203,9 +200,7 @@ impl Pacer {
         }
     }
 
-    /// Sets the limit that a peer has announced, if it has.
-    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: Option<RateLimit>, now: Time) {
-        let limit = limit.unwrap_or(self.usual);
+    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: RateLimit, now: Time) {
         if let Some(known) = self.limits.get_mut(&peer) {
             *known = limit;
         } else if limit != self.usual {
@@ -224,11 +219,6 @@ impl Pacer {
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
         self.backlogs.remove(&peer);
-    }
-
-    /// From now on, drops all that a retired `peer` must not get.
-    pub(super) fn set_retired(&mut self, peer: PeerIx) {
-        self.limits.entry(peer).or_insert(self.usual).is_retired = true;
     }
 
     fn cost(&self, peer: PeerIx, message: &Message) -> Duration {
@@ -283,8 +273,8 @@ impl Pacer {
         // Digests alone must not use up the tokens, or each frame would have to wait for them.
         let is_early_digest =
             matches!(message, Message::Digest(_)) && !self.backlogs.contains_key(&peer);
-        let of_unqueued = if is_early_digest { IDLE_DIGEST_BURST } else { DIGEST_BURST };
-        let has_tokens = bucket.has_tokens(now, class.map_or(of_unqueued, Class::burst));
+        let digest_burst = if is_early_digest { IDLE_DIGEST_BURST } else { DIGEST_BURST };
+        let has_tokens = bucket.has_tokens(now, class.map_or(digest_burst, Class::burst));
         if has_tokens && !self.backlogs.get(&peer).is_some_and(overtakes) {
             bucket.charge(now, cost);
             if let Some(backlog) = self.backlogs.get_mut(&peer).filter(|_| class.is_none()) {

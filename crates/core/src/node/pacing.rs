@@ -9,6 +9,7 @@ use super::{Node, NodeId, Now, Scope};
 use crate::crdt::ValueKind;
 use crate::error::WriteError;
 use crate::identity::PeerIx;
+use crate::membership::Announced;
 use crate::messages::sink::{Caller, WriteId};
 use crate::messages::{Call, Close, Lane, Message, Persist, Receipt, Sink};
 use crate::telemetry::{Event, Operation};
@@ -35,9 +36,6 @@ impl Node {
                 true => pacer.set_limit(peer, self.rate_limit_of(peer), now.mono),
                 false => pacer.forget(peer),
             }
-            if self.has_retired_link(peer) {
-                pacer.set_retired(peer);
-            }
         }
         self.counters.congested = self.counters.congested.saturating_add(pacer.take_dropped());
         self.pacer = Some(pacer);
@@ -45,10 +43,14 @@ impl Node {
 
     /// A release before protocol version 4 does not announce its limit, and is assumed to have that
     /// of this node.
-    fn rate_limit_of(&self, peer: PeerIx) -> Option<RateLimit> {
-        let announced = self.announced_by(&self.registry.get(peer)?.id)?;
-        let per_second = announced.rate_limit().unwrap_or(self.settings.rate_limit_per_peer);
-        Some(RateLimit { per_second, has_discounts: announced.protocol >= 3, is_retired: false })
+    fn rate_limit_of(&self, peer: PeerIx) -> RateLimit {
+        let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));
+        let per_second = announced.as_ref().and_then(Announced::rate_limit);
+        RateLimit {
+            per_second: per_second.unwrap_or(self.settings.rate_limit_per_peer),
+            has_discounts: announced.is_none_or(|it| it.protocol >= 3),
+            is_retired: self.has_retired_link(peer),
+        }
     }
 
     /// Sends the frames that wait for tokens, because the node stops.
