@@ -46,7 +46,7 @@ pub(crate) struct ScopeLoad {
     authors: Option<Box<Authors>>,
 }
 
-/// The authors whose frames came without repair, by the first bytes of their ids.
+/// The authors whose frames came without repair, by the prefixes of their ids.
 #[derive(Debug, Default)]
 struct Authors {
     current: BTreeSet<u64>,
@@ -60,10 +60,6 @@ pub(crate) struct Forwarding {
     pub(crate) rate_limit: Option<u32>,
     /// Whether the timers of this node are late, because it lacks CPU.
     pub(crate) is_overloaded: bool,
-}
-
-fn short(author: &NodeId) -> u64 {
-    author.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// The number of frames in which the records of `frame` would have left without batching.
@@ -91,7 +87,7 @@ impl ScopeLoad {
         if let Some(author) = author.filter(|_| is_recorded) {
             let current = &mut self.authors.get_or_insert_default().current;
             if current.len() < MAX_AUTHORS {
-                current.insert(short(author));
+                current.insert(author.prefix());
             }
         }
     }
@@ -127,7 +123,7 @@ impl ScopeLoad {
 
     /// Whether a frame of `author` has lately come without repair.
     pub(crate) fn has_heard(&self, author: &NodeId) -> bool {
-        let author = short(author);
+        let author = author.prefix();
         let has = |it: &Authors| it.current.contains(&author) || it.previous.contains(&author);
         self.authors.as_deref().is_some_and(has)
     }

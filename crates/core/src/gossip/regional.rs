@@ -30,8 +30,7 @@ const CROSS_REGION_DELAY: Duration = Duration::from_millis(500);
 
 /// The rendezvous hash: the leader with the greatest weight forwards the frames of `author`.
 fn weight(leader: &NodeId, author: &NodeId) -> u64 {
-    let start = |id: &NodeId| id.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
-    mix(start(leader) ^ mix(start(author)))
+    mix(leader.prefix() ^ mix(author.prefix()))
 }
 
 /// The author of a signed message. All other messages count as those of one unknown author.

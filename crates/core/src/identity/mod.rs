@@ -52,6 +52,11 @@ impl NodeId {
         text.truncate(8);
         text
     }
+
+    /// Its first eight bytes as a number.
+    pub(crate) fn prefix(&self) -> u64 {
+        self.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
 }
 
 impl fmt::Display for NodeId {

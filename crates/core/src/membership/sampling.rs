@@ -67,8 +67,7 @@ impl Membership {
             sampling.next_ranking = now + RANKING_INTERVAL;
             *first = context.counted_peers();
             first.sort_by_cached_key(|&peer| {
-                let id = context.registry.get(peer).and_then(|it| it.id.0.first_chunk().copied());
-                mix(sampling.key ^ id.map_or(0, u64::from_le_bytes))
+                mix(sampling.key ^ context.registry.get(peer).map_or(0, |it| it.id.prefix()))
             });
             first.truncate(detector.wanted());
             first.shrink_to_fit();
