@@ -155,9 +155,9 @@ impl Link {
         self.standing = Standing::Retired;
     }
 
-    /// The link has come up, or has carried a request, an answer or a direct message.
-    pub(crate) fn note_use(&mut self, now: Time) {
-        self.used_until = self.used_until.max(now);
+    /// Counts the link as in use until at least this time.
+    pub(crate) fn note_use(&mut self, until: Time) {
+        self.used_until = self.used_until.max(until);
     }
 
     /// Notes that the peer has records of this node's region. It may say so before this node knows

@@ -37,10 +37,14 @@ pub(super) struct Unsent {
 }
 
 impl Gossip {
+    /// Whether the scope has too many members for authors to send their frames to all of them.
+    fn needs_tree<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
+        self.peers(context) > MAX_BROADCAST
+    }
+
     fn forwarding<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> Forwarding {
-        let is_forwarded = self.peers(context) > MAX_BROADCAST;
         Forwarding {
-            rate_limit: is_forwarded.then_some(context.settings.rate_limit_per_peer),
+            rate_limit: self.needs_tree(context).then_some(context.settings.rate_limit_per_peer),
             is_overloaded: self.late_steps > 0,
         }
     }
@@ -95,8 +99,10 @@ impl Gossip {
         }
         // If repair has overtaken a frame, that arrives as a duplicate and goes no further, so each
         // node behind this one would need a session. On the bulk lane, duplicates prune nothing.
-        let has_tree = self.peers(context) > MAX_BROADCAST;
-        if has_tree && self.sessions.backlog.is_none() && message.tag() != Tag::Conviction {
+        if self.needs_tree(context)
+            && self.sessions.backlog.is_none()
+            && message.tag() != Tag::Conviction
+        {
             let signed = Message::Signed(message.bytes().clone());
             self.push_on(context, Lane::Bulk, &signed, Some(from));
         }

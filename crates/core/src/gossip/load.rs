@@ -133,13 +133,12 @@ impl ScopeLoad {
         let Some(authors) = &self.authors else { return Duration::ZERO };
         let authors = authors.current.len().max(authors.previous.len()) as u32;
         let rate = self.rate(now);
-        let mut interval = Duration::ZERO;
-        if rate >= BUSY_RATE && authors >= MANY_AUTHORS {
-            interval = MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors);
-        }
         // An overloaded node counts fewer frames than are sent.
-        if forwarding.is_overloaded && rate >= ACTIVE_RATE && authors >= MANY_AUTHORS {
-            interval = 2 * MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors);
+        let (busy_rate, factor) =
+            if forwarding.is_overloaded { (ACTIVE_RATE, 2) } else { (BUSY_RATE, 1) };
+        let mut interval = Duration::ZERO;
+        if rate >= busy_rate && authors >= MANY_AUTHORS {
+            interval = MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors) * factor;
         }
         let share = forwarding.rate_limit.map(|limit| (limit * LINK_SHARE).div_ceil(100));
         if let Some(share) = share.filter(|share| rate >= *share) {

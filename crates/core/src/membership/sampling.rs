@@ -131,7 +131,7 @@ impl Membership {
         {
             // The link is not replaced before the answer has had its time.
             if let Some(link) = context.links.get_mut(peer) {
-                link.used_until = link.used_until.max(context.now + sampler.link_time());
+                link.note_use(context.now + sampler.link_time());
             }
             self.ping(context, peer);
         }

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use super::frames::{Origin, Unsigned};
+use super::timekeeping::slow_clock_error;
 use super::writer::check_stamp;
 use super::{Node, Now, Replica, Restored, Scope};
 use crate::crdt::Key;
@@ -50,8 +51,7 @@ impl Node {
         if let Some(ahead) = self.stamps_ahead(now)
             && self.announced_by_members().next().is_some()
         {
-            let ahead_ms = -i64::try_from(ahead.as_millis()).unwrap_or(i64::MAX);
-            return Err(WriteError::WrongClock { ahead_ms });
+            return Err(slow_clock_error(ahead));
         }
         let wall = self.mesh_time(now);
         let mut clock = self.writer.clock.clone();

@@ -97,6 +97,11 @@ fn excess(time: WallMs, clock: WallMs) -> Option<Duration> {
     Some(Duration::from_millis(time.0.saturating_sub(clock.0))).filter(|it| *it > MAX_AHEAD)
 }
 
+/// The error for a write while the clock is `behind`.
+pub(super) fn slow_clock_error(behind: Duration) -> WriteError {
+    WriteError::WrongClock { ahead_ms: -i64::try_from(behind.as_millis()).unwrap_or(i64::MAX) }
+}
+
 impl Node {
     /// How far mesh time is behind a time that this node and another member have both seen. Writes
     /// are refused meanwhile: they could lose against older ones, and would expire early. A node
@@ -139,10 +144,7 @@ impl Node {
         if behind_ms.unsigned_abs() > TOLERANCE_MS {
             return Err(WriteError::WrongClock { ahead_ms: behind_ms.saturating_neg() });
         }
-        self.clock_behind(now).map_or(Ok(()), |behind| {
-            let ahead_ms = -i64::try_from(behind.as_millis()).unwrap_or(i64::MAX);
-            Err(WriteError::WrongClock { ahead_ms })
-        })
+        self.clock_behind(now).map(slow_clock_error).map_or(Ok(()), Err)
     }
 
     /// Reads from the records that were on disk which times the clocks have shown before.

@@ -54,8 +54,7 @@ impl Node {
         }
         for scope in Scope::ALL {
             let next = &self.replicas[scope as usize].writer.next;
-            let size: usize = self.deferred_in(scope).map(|it| it.bytes.len()).sum();
-            let fits = size + next.size <= MAX_BYTES
+            let fits = self.deferred_bytes(scope) + next.size <= MAX_BYTES
                 && self.deferred_in(scope).count() + next.records.len() < self.settings.batch_size;
             // Other records, such as a member record, may be referred to by their position.
             let are_writes = next.records.iter().all(|record| record.write.is_some());
@@ -82,6 +81,10 @@ impl Node {
 
     pub(super) fn deferred_in(&self, scope: Scope) -> impl Iterator<Item = &Unsigned> {
         self.outgoing.deferred.iter().filter(move |it| it.scope == scope).map(|it| &it.record)
+    }
+
+    pub(super) fn deferred_bytes(&self, scope: Scope) -> usize {
+        self.deferred_in(scope).map(|record| record.bytes.len()).sum()
     }
 
     /// Sends the writes that are acknowledged and not sent yet, unless they wait for their batch in

@@ -317,13 +317,12 @@ impl Node {
         }
         // Peers refuse what exceeds their rate limit.
         let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
-        let size_of = |scope: Scope| {
+        let unsent_bytes = |scope: Scope| {
             let replica = &self.replicas[scope as usize];
-            let deferred: usize = self.deferred_in(scope).map(|record| record.bytes.len()).sum();
-            deferred + replica.writer.next.size + replica.publisher.size
+            self.deferred_bytes(scope) + replica.writer.next.size + replica.publisher.size
         };
         let due = Scope::ALL.into_iter().filter(|scope| !self.batch_waits(*scope));
-        let size: usize = due.map(size_of).sum();
+        let size: usize = due.map(unsent_bytes).sum();
         let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * size as u32);
         if now < last + max_wait && (is_too_fast || sink.is_busy()) {
             self.outgoing.check_at = now + BUSY_POLL_INTERVAL;
