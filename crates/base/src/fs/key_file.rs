@@ -27,7 +27,7 @@ const MOUNTED_SECRET: u32 = 0o440;
 /// The mode that the kubelet gives a key at each mount of a volume with `fsGroup`. It also sets the
 /// setgid bit of the folders.
 #[cfg(unix)]
-const OF_FS_GROUP: u32 = 0o660;
+const FS_GROUP_MODE: u32 = 0o660;
 const SECRET_BYTES: usize = 32;
 /// The prefix of the comment line with the node id.
 const IDENTITY: &str = "# knhk-mesh identity of node ";
@@ -259,7 +259,7 @@ fn check_mode(path: &Path, file: &File) -> Result<(), KeyFileError> {
     let folder = path.parent().and_then(|folder| folder.join(".").metadata().ok());
     let is_of_volume =
         |folder: fs::Metadata| folder.mode() & 0o2000 != 0 && folder.gid() == metadata.gid();
-    if mode == OF_FS_GROUP
+    if mode == FS_GROUP_MODE
         && folder.is_some_and(is_of_volume)
         && file.set_permissions(fs::Permissions::from_mode(0o600)).is_ok()
     {

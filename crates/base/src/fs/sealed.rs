@@ -10,9 +10,9 @@ use std::io::{self, Read, Write};
 use sha2::{Digest as _, Sha256};
 
 const MAGIC: &[u8; 16] = b"knhk-mesh format";
-/// The bytes of an envelope before and after its content.
+/// The bytes of an envelope before its content.
 pub const HEAD_BYTES: usize = MAGIC.len() + 4;
-/// See [`HEAD_BYTES`].
+/// The bytes of the checksum after the content.
 pub const TAIL_BYTES: usize = 32;
 /// A long content is copied in pieces of this size.
 const PIECE_BYTES: u64 = 64 << 10;
@@ -77,7 +77,7 @@ pub fn open(bytes: &[u8], known: u32) -> Result<(u32, &[u8]), Unreadable> {
     if !is_framed {
         return if bytes.is_empty() { Err(Unreadable::Damaged) } else { Ok((UNFRAMED, bytes)) };
     }
-    let framed = bytes.split_last_chunk::<32>().and_then(|(framed, check)| {
+    let framed = bytes.split_last_chunk::<TAIL_BYTES>().and_then(|(framed, check)| {
         if Sha256::digest(framed)[..] != check[..] {
             return None;
         }

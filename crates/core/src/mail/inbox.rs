@@ -210,7 +210,7 @@ impl Inbox {
             return Taken::Wait;
         }
         let dropped = self.delete(self.overdue(now));
-        match self.take_allowed((now, now), from, batch, &|_| true, next) {
+        match self.take_allowed(now, now, from, batch, &|_| true, next) {
             Taken::Write(on_disk) => Taken::Write([dropped, on_disk].concat()),
             _ if !dropped.is_empty() => Taken::Write(dropped),
             taken => taken,
@@ -232,7 +232,8 @@ impl Inbox {
     /// senders expire by the `verified` time.
     pub(crate) fn take_allowed(
         &mut self,
-        (now, verified): (WallMs, WallMs),
+        now: WallMs,
+        verified: WallMs,
         from: NodeId,
         batch: &[Mail],
         is_allowed: &dyn Fn(&Mail) -> bool,
@@ -241,7 +242,7 @@ impl Inbox {
         if self.is_writing(&from) {
             return Taken::Wait;
         }
-        let mut on_disk = self.make_room(verified);
+        let mut on_disk = self.expire_held(verified);
         let sender = self.senders.entry(from).or_default();
         if core::mem::take(&mut sender.has_failed) {
             // Assign new places. Messages of other senders may have been stored meanwhile, and a
@@ -276,7 +277,7 @@ impl Inbox {
     }
 
     /// If the inbox is more than half full, removes the week-old messages of excluded senders.
-    fn make_room(&mut self, now: WallMs) -> Vec<OnDisk> {
+    fn expire_held(&mut self, now: WallMs) -> Vec<OnDisk> {
         if self.size <= CAPACITY / 2 {
             return Vec::new();
         }

@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::Denial;
-
 use crate::identity::Incarnation;
 use crate::messages::sink::Stored;
 use crate::messages::{Close, Message, Sink};

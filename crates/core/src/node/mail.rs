@@ -288,7 +288,8 @@ impl Node {
             self.mail.inbox = inbox;
             self.store_mail(forgotten, sink);
         }
-        let times = (self.stamping_time(now), self.verified_time(now));
+        let wall = self.stamping_time(now);
+        let verified = self.verified_time(now);
         let incarnation = self.writer_incarnation();
         let Mailbox { inbox, last_id, .. } = &mut self.mail;
         let next = reading::places(last_id, incarnation);
@@ -296,7 +297,7 @@ impl Node {
         let is_allowed = |mail: &Mail| require_send(&rights, &mail.to_agent, name).is_ok();
         let is_refused = |mail: &&Mail| !is_allowed(mail) && !inbox.acknowledges(&sender, mail);
         let mut refused = Vec::from_iter(batch.iter().filter(is_refused));
-        match inbox.take_allowed(times, sender, batch, &is_allowed, next) {
+        match inbox.take_allowed(wall, verified, sender, batch, &is_allowed, next) {
             Taken::Write(mut on_disk) => {
                 refused.retain(|mail| inbox.acknowledges(&sender, mail));
                 on_disk

@@ -26,7 +26,7 @@ pub(super) struct Lowering {
     pub(super) step: Option<(StepBack, Hlc)>,
     /// Values with stamps up to this one keep their expiry. For later ones, the time to live counts
     /// from the new stamp.
-    pub(super) keeps_expiry: Hlc,
+    pub(super) keep_expiry_up_to: Hlc,
 }
 
 impl Lowering {
@@ -36,7 +36,7 @@ impl Lowering {
 
     /// The latest time at which a record with this stamp can have been written.
     fn written_at(self, stamp: Hlc) -> WallMs {
-        let step = self.step.filter(|(_, last)| stamp <= *last && stamp > self.keeps_expiry);
+        let step = self.step.filter(|(_, last)| stamp <= *last && stamp > self.keep_expiry_up_to);
         step.map_or(self.time, |(StepBack { from, by_ms }, _)| {
             WallMs(stamp.wall().max(from).0.saturating_sub(by_ms)).min(self.time)
         })
@@ -75,7 +75,7 @@ impl Lowering {
         let (mut head, payload) =
             emptied.unwrap_or_else(|| (own.record.head, own.record.payload.to_vec()));
         head.hlc = clock.stamp(written_at, above);
-        if head.ttl_ds > 0 && old <= self.keeps_expiry {
+        if head.ttl_ds > 0 && old <= self.keep_expiry_up_to {
             let lowered_ds = old.ahead_of(head.hlc.wall()).as_millis().div_ceil(100);
             head.ttl_ds = head.ttl_ds.saturating_add(u32::try_from(lowered_ds).unwrap_or(u32::MAX));
         }

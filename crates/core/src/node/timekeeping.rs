@@ -252,8 +252,8 @@ impl Node {
     }
 
     /// Takes a clock that has gone back for right, and lowers the stamps that are ahead of it.
-    /// Values with stamps up to `keeps_expiry` expire when they would have.
-    fn accept_clock(&mut self, now: Now, keeps_expiry: Hlc, sink: &mut dyn Sink) {
+    /// Values with stamps up to `keep_expiry_up_to` expire when they would have.
+    fn accept_clock(&mut self, now: Now, keep_expiry_up_to: Hlc, sink: &mut dyn Sink) {
         let time = self.mesh_time(now);
         let were_stamps_ahead = self.stamps_ahead(now).is_some();
         let times = &mut self.timekeeping;
@@ -266,7 +266,7 @@ impl Node {
             .filter(|_| time.0.abs_diff(now.wall.0) <= TOLERANCE_MS);
         let step = step.map(|step| (step, times.steady_since.1));
         let (clock, is_blocked) =
-            self.lower_stamps(now, Lowering { time, step, keeps_expiry }, sink);
+            self.lower_stamps(now, Lowering { time, step, keep_expiry_up_to }, sink);
         self.timekeeping.gone_back().blocked_at = is_blocked.then_some(self.counters.merged);
         if were_stamps_ahead {
             // Peers have refused the latest messages on topics, so a new log has to begin.

@@ -55,7 +55,10 @@ impl Node {
     fn accepts_messages(&self, scope: Scope, fields: &Header) -> Result<(), Refused> {
         let (author, incarnation) = (&fields.author, fields.incarnation);
         self.check_not_void(author, incarnation)?;
-        if !self.is_admitted(author) || self.is_out(author) || self.lacks(author, Verb::Pub) {
+        if !self.is_admitted(author)
+            || self.drops_messages_of(author)
+            || self.lacks(author, Verb::Pub)
+        {
             return Err(Refused::NotAdmitted);
         }
         self.store(scope).refuses(author, incarnation).map_or(Ok(()), Err)
@@ -63,7 +66,7 @@ impl Node {
 
     /// Whether the messages of `author` were dropped. If a peer brought them back, they would be
     /// delivered a second time.
-    pub(super) fn is_out(&self, author: &NodeId) -> bool {
+    pub(super) fn drops_messages_of(&self, author: &NodeId) -> bool {
         let has_left = self.member(author).is_some_and(|member| member.left);
         has_left || self.is_frozen(author) || self.is_retired(author)
     }
