@@ -185,9 +185,9 @@ impl Invitations {
     }
 
     fn insert(&mut self, id: [u8; 32], grant: Grant, until: WallMs, standing: bool) {
-        let is_record = |open: &Open| open.standing && open.uses.is_none();
-        let has_many = self.0.values().filter(|open| is_record(open)).count() > MAX_OPEN / 2;
-        let rank = |open: &Open| (!(has_many && is_record(open)), open.standing, open.until);
+        let is_unlimited = |open: &Open| open.standing && open.uses.is_none();
+        let has_many = self.0.values().filter(|open| is_unlimited(open)).count() > MAX_OPEN / 2;
+        let rank = |open: &Open| (!(has_many && is_unlimited(open)), open.standing, open.until);
         let first = self.0.iter().min_by_key(|(_, open)| rank(open)).map(|(id, _)| *id);
         if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
             self.0.remove(&first);
@@ -300,7 +300,8 @@ impl Invitations {
     /// secret, so no secret redeems the entry.
     pub(crate) fn count_standing(
         &mut self,
-        (id, terms): (NodeId, &StandingTerms),
+        id: NodeId,
+        terms: &StandingTerms,
         node: NodeId,
         now: WallMs,
     ) -> Result<(), InvitationRefused> {
@@ -328,7 +329,11 @@ impl Invitations {
             if !open.admits(now) {
                 return Err(InvitationRefused::Used);
             }
-            open.knows_users &= open.used_by.len() < MAX_USES as usize && open.used_by.insert(node);
+            if open.used_by.len() < MAX_USES as usize {
+                open.used_by.insert(node);
+            } else {
+                open.knows_users = false;
+            }
         }
         let Open { region, inviter, may_lead, ephemeral, admin, rights, uses, .. } = open;
         Ok(Granted {
@@ -493,7 +498,7 @@ mod tests {
         (1..=3).for_each(|number| all.add(&[number; 16], Grant::default(), WallMs(NOW.0 + 10)));
         all.redeem(&[1; 16], node(5_000), NOW).unwrap();
         assert!((0..=1_000).all(|number| all.redeem(&[2; 16], node(number), NOW).is_ok()));
-        all.count_standing((node(9), &StandingTerms::default()), node(5_000), NOW).unwrap();
+        all.count_standing(node(9), &StandingTerms::default(), node(5_000), NOW).unwrap();
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
         assert_eq!(all.list(Some(&node(5_000)), NOW).len(), 3);
         assert!(all.end_used_by(&node(5_000), false) && !all.end_used_by(&node(5_000), false));
@@ -505,19 +510,19 @@ mod tests {
     #[test]
     fn the_uses_of_a_standing_invitation_outlast_a_restart() {
         let once = StandingTerms { uses: Some(1), ..StandingTerms::default() };
-        let (mut all, terms) = (Invitations::default(), (node(9), &once));
-        all.count_standing(terms, node(1), NOW).unwrap();
+        let mut all = Invitations::default();
+        all.count_standing(node(9), &once, node(1), NOW).unwrap();
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
-        assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
-        assert_eq!(all.count_standing(terms, node(1), NOW), Ok(()));
+        assert_eq!(all.count_standing(node(9), &once, node(2), NOW), Err(InvitationRefused::Used));
+        assert_eq!(all.count_standing(node(9), &once, node(1), NOW), Ok(()));
     }
 
     #[test]
     fn a_used_up_standing_invitation_stays_so_when_others_end_or_the_clock_is_set_back() {
         let once =
             StandingTerms { uses: Some(1), until: WallMs(NOW.0 + 5), ..StandingTerms::default() };
-        let (mut all, terms) = (Invitations::default(), (node(9), &once));
-        all.count_standing(terms, node(1), NOW).unwrap();
+        let mut all = Invitations::default();
+        all.count_standing(node(9), &once, node(1), NOW).unwrap();
         let (mut all, _) = Invitations::of_file(&all.to_file()).unwrap();
         assert!(!all.set_back(NOW, 5));
         for number in 0..MAX_OPEN as u128 {
@@ -525,7 +530,7 @@ mod tests {
         }
         assert!(all.end_all());
         assert!(!all.end_all());
-        assert_eq!(all.count_standing(terms, node(2), NOW), Err(InvitationRefused::Used));
+        assert_eq!(all.count_standing(node(9), &once, node(2), NOW), Err(InvitationRefused::Used));
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Trust {
             return Err(InvitationRefused::Busy);
         }
         let terms = &application.voucher.terms;
-        self.state.lock().invitations.count_standing((invitation, terms), node, self.now())?;
+        self.state.lock().invitations.count_standing(invitation, terms, node, self.now())?;
         let saved = self.save_invitations().await;
         if saved.or_debug("the use of an invitation cannot be stored").is_none() && uses.is_some() {
             return Err(InvitationRefused::Busy);

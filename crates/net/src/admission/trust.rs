@@ -3,14 +3,12 @@
 //! roots change.
 
 use std::collections::HashMap;
-
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-
 use knhk_mesh_core::admission::{Denial, NEVER, NotAdmitted, Pass, Rights};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::messages::Message;
@@ -23,7 +21,6 @@ use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
 use super::doubts::{Doubt, Doubts};
-
 use super::legacy::Gate;
 use super::{
     AdmissionError, Credentials, Invitations, Membership, Outlook, Proven, Unproven, certificates,
@@ -102,13 +99,21 @@ pub struct State {
 
 impl State {
     /// The denial of an inviter on whom `pass` depends.
-    pub(super) fn denial_of_inviter(&self, pass: &Pass) -> Option<&Denial> {
+    fn denial_of_inviter(&self, pass: &Pass) -> Option<&Denial> {
         let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
         denials.find(|denial| denial.voids(pass))
     }
 
     pub(super) fn has_denied_inviter(&self, pass: &Pass) -> bool {
         self.denial_of_inviter(pass).is_some()
+    }
+
+    /// The denial or freeze of `node`, or else the denial of its inviter.
+    fn denial_of(&self, node: &NodeId) -> Option<&Denial> {
+        let own = self.denials.get(node).filter(|it| it.is_for_ever());
+        own.or_else(|| self.frozen.get(node)).or_else(|| {
+            self.denial_of_inviter(self.peer_passes.get(node)?).filter(|it| it.is_exclusion())
+        })
     }
 }
 
@@ -347,16 +352,7 @@ impl Trust {
     /// inviter; empty if there is none.
     pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
-        let denial = node.and_then(|node| self.state.lock().denials.get(&node).cloned());
-        let denial = denial.filter(Denial::is_for_ever);
-        let denial = denial.or_else(|| self.state.lock().frozen.get(&node?).cloned());
-        let denial = denial.or_else(|| {
-            let state = self.state.lock();
-            state
-                .denial_of_inviter(state.peer_passes.get(&node?)?)
-                .filter(|it| it.is_exclusion())
-                .cloned()
-        });
+        let denial = node.and_then(|node| self.state.lock().denial_of(&node).cloned());
         denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
     }
 
