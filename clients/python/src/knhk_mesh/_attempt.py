@@ -31,7 +31,7 @@ from ._client import (
     logger,
     ms,
 )
-from ._endings import Ending, GiveUp
+from ._endings import Ending, GiveUp, tail
 from ._errors import Empty, Lost, MeshError
 from ._logs import LogWriter, Output
 from ._session import Session
@@ -111,8 +111,8 @@ class Attempt(Claim):
         if not self._queues or any("," in name for name in self._queues[1:]):
             raise MeshError("usage", f"{queue!r} is no list of queues", "pass 1 to 16 names")
         queue = self._queues[0]
-        # The attempts of a worker loop end with its process, so it has an id of its own.
-        self._is_loop, self._worker = is_loop, session.process.worker - is_loop
+        self._is_loop = is_loop
+        self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
         if isinstance(authors, str):
             raise TypeError(f"authors is a list, such as [{authors!r}]")
@@ -201,7 +201,7 @@ class Attempt(Claim):
                 waiting = max(wait, 1)
                 return await client.ask("POST", path, body, waiting=waiting, **query)
             except MeshError as error:
-                if error.code != "usage" or client.is_closed or await client.has_protocol_3():
+                if error.code != "usage" or client.is_closed or await client.has_protocol(3):
                     raise
         if self._authors is not None:
             raise MeshError("usage", "this node cannot check the authors of tasks", NEWER)
@@ -353,8 +353,7 @@ class Attempt(Claim):
                     self._result = await self._completion(client)
                 body |= self._result
             elif action == "release" and self._error is not None:
-                error = self._error[-1000:].encode(errors="replace").decode()
-                body |= {"action": "fail", "error": error}
+                body |= {"action": "fail", "error": tail(self._error)}
             if self._output and action != "renew":
                 await self._send_last_output(client, self._output)
             await client.ask("POST", self._path, to_json(body), patient=False)

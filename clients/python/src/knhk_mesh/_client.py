@@ -198,15 +198,12 @@ class Client:
 
     @property
     def lacks_protocol_3(self) -> bool:
-        """Whether `has_protocol_3` has returned False for this connection."""
+        """Whether `has_protocol(3)` has returned False for this connection."""
         connection = self._connection
         return connection is not None and connection.is_open and 0 < connection.protocol < 3
 
-    async def has_protocol_3(self) -> bool:
-        """False if the node is of release 0.1.1, which lacks workers, logs and payloads."""
-        return await self.has_protocol(3)
-
     async def has_protocol(self, version: int) -> bool:
+        """Version 3 adds workers, logs and payloads to release 0.1.1, and 4 functions as tasks."""
         if not (self._connection and self._connection.is_open and self._connection.protocol):
             status = await self.ask("GET", "status")
             assert self._connection is not None
@@ -340,9 +337,10 @@ class Client:
                 failed_at = failed_at or time.monotonic()
                 may_retry = patient and (is_safe or not may_have_run)
                 retry_time = self._retry_time(error) if may_retry else 0
-                if time.monotonic() - failed_at >= min(
-                    retry_time, (permits and waiting) or math.inf
-                ):
+                # A wait for tasks has no permits, and is repeated beyond the time of its poll.
+                if permits and waiting:
+                    retry_time = min(retry_time, waiting)
+                if time.monotonic() - failed_at >= retry_time:
                     raise error
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, 0.1)

@@ -7,7 +7,8 @@ MAX_DELAY_MS = 7 * 86_400_000
 MAX_QUESTION = 4_096
 
 
-def _tail(text: object) -> str:
+def tail(text: object) -> str:
+    """The end of a text, as a node accepts it."""
     return str(text)[-1000:].encode(errors="replace").decode()
 
 
@@ -43,14 +44,14 @@ class RetryLater(Ending):
 
     def fields(self) -> dict[str, object]:
         wait = {"delay_ms": self._delay_ms, "hold_queue": self.hold_queue}
-        return {"action": "retry_later", "error": _tail(self.reason), **wait}
+        return {"action": "retry_later", "error": tail(self.reason), **wait}
 
 
 class GiveUp(Ending):
     """Fails the task at once, whatever attempts it has left."""
 
     def fields(self) -> dict[str, object]:
-        return {"action": "give_up", "error": _tail(f"GiveUp: {str(self) or self.__cause__ or ''}")}
+        return {"action": "give_up", "error": tail(f"GiveUp: {str(self) or self.__cause__ or ''}")}
 
 
 class NeedsInput(Ending):

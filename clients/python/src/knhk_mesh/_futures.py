@@ -7,10 +7,9 @@ from typing import Any
 from . import _logs, _payloads, _queues, _stalls
 from ._client import NEWER, Client, Json, escape, logger, outlast
 from ._errors import MeshError, TaskFailed
+from ._queues import OPEN_STATES
 from ._time import Duration
 from ._values import Decoder
-
-OPEN = ("waiting", "held")
 
 
 async def require_functions(client: Client) -> None:
@@ -32,11 +31,16 @@ async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[
             help = "it was cleared, forgotten, or lost with the former leaders; add it again"
             raise MeshError("not_found", message, help) from None
         first = tasks[0]
-        if first["state"] not in OPEN:
+        if first["state"] not in OPEN_STATES:
             return tasks
         if "question" in first and first["fence"] != fence:
-            fence, what = first["fence"], (ids[0], first["question"], queue, ids[0])
-            logger.warning("%s asks %r; answer with `knhk-mesh task reply %s %s TEXT`", *what)
+            fence = first["fence"]
+            warn_of_question(queue, ids[0], first["question"])
+
+
+def warn_of_question(queue: str, id: str, question: str) -> None:
+    what = (id, question, queue, id)
+    logger.warning("%s asks %r; answer with `knhk-mesh task reply %s %s TEXT`", *what)
 
 
 async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:

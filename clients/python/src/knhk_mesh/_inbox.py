@@ -141,7 +141,7 @@ class Inbox(AsyncIterator[Letter]):
     async def _should_prefetch(self) -> bool:
         # A stream with a timeout could end while this reader holds letters.
         is_wanted = self._fast_letters >= FAST_LETTERS and self._wait == math.inf
-        return is_wanted and self._client.is_current and await self._client.has_protocol_3()
+        return is_wanted and self._client.is_current and await self._client.has_protocol(3)
 
     async def _finish(self, letter: Letter) -> None:
         if self._call is None:

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 from ._client import Client, Json, escape, insist, long_poll, outlast
 from ._payloads import decode, encode, to_bytes
+from ._queues import OPEN_STATES
 from .models import Log, LogChunk, Stream
 
 # The bytes that a node keeps of each stream, and that it accepts in one request.
@@ -134,7 +135,7 @@ class Follower(AsyncIterator[LogChunk]):
             fences = [it["fence"] for it in task.get("history") or []] + [task["fence"]]
             if later := [fence for fence in fences if fence > self._fence]:
                 self._begin(min(later))
-            elif task["state"] in ("waiting", "held"):
+            elif task["state"] in OPEN_STATES:
                 await long_poll(self._client, self._task_path, {}, fence=self._fence)
             else:
                 raise StopAsyncIteration

@@ -51,7 +51,7 @@ async def store(client: Client, queue: str, field: str, raw: bytes) -> dict[str,
     """Returns the field of a request for a body or a result."""
     if len(raw) <= MAX_INLINE:
         return {field: encode(raw)}
-    if await client.has_protocol_3():
+    if await client.has_protocol(3):
         name = await _upload(client, queue, field, raw)
     else:
         # With this name, a late attempt cannot replace the result of another.

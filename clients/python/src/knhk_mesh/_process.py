@@ -35,6 +35,8 @@ class Process:
 
     def __init__(self) -> None:
         self.worker = secrets.randbelow(2**53 - 2) + 2
+        # The attempts of a worker loop end with its process, so it has an id of its own.
+        self.loop_worker = self.worker - 1
         self.is_signalled = False
         self.sessions: set[Holder] = set()
         self._keeper: Keeper | None = None

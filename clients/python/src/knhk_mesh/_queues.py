@@ -36,7 +36,8 @@ MAX_GROUP_BYTES = 8 << 20
 PAGE = 500
 # How many long bodies or results are transferred at a time.
 PARALLEL_TRANSFERS = 8
-STATES = ("waiting", "held", "done", "failed", "cancelled")
+OPEN_STATES = ("waiting", "held")
+STATES = (*OPEN_STATES, "done", "failed", "cancelled")
 
 Fields = dict[str, object]
 
@@ -72,7 +73,7 @@ async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
         fields["weight"] = task.weight
     if task.media_type:
         fields["body_type"] = task.media_type
-    if (task.priority or task.delay) and not await client.has_protocol_3():
+    if (task.priority or task.delay) and not await client.has_protocol(3):
         raise MeshError("usage", "this node knows no priorities and delays", NEWER)
     return fields
 
@@ -133,7 +134,7 @@ async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
     (added,) = await _post(client, queue, [await _fields(client, queue, task)])
     differs = added.get("differs")
-    if not added["new"] and not await client.has_protocol_3():
+    if not added["new"] and not await client.has_protocol(3):
         differs = await _has_other_body(client, await _get(client, queue, added["id"]), task)
     if differs:
         logger.warning(
@@ -192,7 +193,7 @@ async def _refuse_conflicts(
             message = f"the list has the id {task.id} with two bodies, so nothing was added"
             raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
     differing: list[str] = []
-    if await client.has_protocol_3():
+    if await client.has_protocol(3):
         for part in parts:
             checked = await _post(client, queue, part, check=True)
             differing += [one["id"] for one in checked if one.get("differs")]
@@ -372,7 +373,7 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
     while True:
         members = await outlast(lambda: _batch(client, queue, batch))
         unseen -= {it["id"] for it in members}
-        if not (open := {it["number"]: it["id"] for it in members if it["state"] in STATES[:2]}):
+        if not (open := {it["number"]: it["id"] for it in members if it["state"] in OPEN_STATES}):
             break
         if (absent := await _follow_batch(client, queue, batch, set(open.values()))) is not None:
             unseen |= absent
@@ -383,7 +384,7 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
             states = {it["id"]: it["state"] for it in some}
             last = some[-1]["number"] if len(some) == PAGE else max(open)
             unseen |= {id for number, id in open.items() if number <= last and id not in states}
-            open = {n: id for n, id in open.items() if n > last or states.get(id) in STATES[:2]}
+            open = {n: id for n, id in open.items() if n > last or states.get(id) in OPEN_STATES}
             if open and min(open) <= last:
                 await asyncio.sleep(RETRY)
     counts = await outlast(lambda: _counts(client, queue))

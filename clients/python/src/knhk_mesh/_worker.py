@@ -22,6 +22,7 @@ from ._attempt import Attempt, running
 from ._client import logger
 from ._endings import GiveUp, RetryLater
 from ._errors import Empty
+from ._futures import warn_of_question
 from ._session import Session
 from ._values import Decoder, argument_type
 
@@ -149,8 +150,7 @@ class Worker:
             self.threads.stop()
             await asyncio.gather(*slots, *chunkers, return_exceptions=True)
         for it in self._questions:
-            what = (it["id"], it["question"], it["queue"], it["id"])
-            logger.warning("%s asks %r; answer with `knhk-mesh task reply %s %s TEXT`", *what)
+            warn_of_question(it["queue"], it["id"], it["question"])
         return self._finished
 
     async def _slot(self) -> None:
