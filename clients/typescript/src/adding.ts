@@ -17,7 +17,8 @@ import { store } from "./payloads.js";
 import { ms, type Abortable, type Duration } from "./time.js";
 
 /** The limits of one request, whose tasks are added atomically. */
-export const [MAX_BATCH_TASKS, MAX_BATCH_BYTES] = [256, 40_000];
+export const MAX_BATCH_TASKS = 256;
+const MAX_BATCH_BYTES = 40_000;
 
 export interface TaskOptions {
     /** The earlier tasks or batches that have to be done first. */

@@ -5,6 +5,7 @@ import type { Client } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { hasCode, MeshError, TaskFailed } from "./errors.js";
 import { taskPath, toLog } from "./logs.js";
+import { isOpen } from "./models.js";
 import { checkOptions } from "./options.js";
 import { load } from "./payloads.js";
 import { within, type WaitOptions } from "./stalls.js";
@@ -29,7 +30,7 @@ export async function nextFinished(
             throw new MeshError("not_found", summary, help);
         }
         const [first] = tasks;
-        if (first.state !== "waiting" && first.state !== "held") return tasks;
+        if (!isOpen(first.state)) return tasks;
         if (first.question && first.fence !== fence) {
             fence = first.fence;
             client.warn(describeQuestion({ queue, id: first.id, question: first.question }));

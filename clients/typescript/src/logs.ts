@@ -5,7 +5,7 @@ import { StringDecoder } from "node:string_decoder";
 import { perform, type Action } from "./actions.js";
 import type { Client } from "./client.js";
 import { asBytes, decode, encode, escape, type Wire } from "./data.js";
-import type { Fence } from "./models.js";
+import { isOpen, type Fence } from "./models.js";
 import { Reader } from "./streams.js";
 import { sleepInBackground } from "./time.js";
 
@@ -164,8 +164,7 @@ export class Follower extends Reader<LogChunk> {
             const task = await client.untilAnswered(get, signal);
             const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
             if (later) this.#attempt = begin(later.fence);
-            else if (task.state === "waiting" || task.state === "held")
-                await client.longPoll(path, {}, { fence }, signal);
+            else if (isOpen(task.state)) await client.longPoll(path, {}, { fence }, signal);
             else return undefined;
         }
         return this.#chunks.shift();

@@ -15,6 +15,7 @@ import { hasCode, TaskFailed } from "./errors.js";
 import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
 import { nextId } from "./keeper.js";
 import { taskPath } from "./logs.js";
+import { PARALLEL_LOADS } from "./payloads.js";
 import { QueueReader } from "./queues.js";
 import type { Held, Session } from "./session.js";
 import { within, type WaitOptions } from "./stalls.js";
@@ -23,8 +24,6 @@ import { encodeValue } from "./values.js";
 
 /** The most bytes of the bodies in the window. */
 const MAX_BYTES = 64 << 20;
-/** How many long results are downloaded at a time. */
-const PARALLEL_LOADS = 8;
 
 export interface MapOptions<I = Input>
     extends WaitOptions, Pick<TaskOptions, "attempts" | "limit" | "priority"> {
@@ -231,7 +230,8 @@ export class Mapper<I extends Input> implements Held {
     /** Cancels and forgets the tasks up to `last`. Those of a batch go on for its next run. */
     #withdrawals(last: number): Action[] {
         if (this.options.batch !== undefined) return [];
-        const [ids, actions] = [this.#ids(this.#forgotten, last), []] as [string[], Action[]];
+        const ids = this.#ids(this.#forgotten, last);
+        const actions: Action[] = [];
         while (ids.length > 0)
             actions.push(withdrawal(this.queue, ids.splice(0, MAX_BATCH_TASKS), true));
         return actions;

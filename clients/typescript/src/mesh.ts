@@ -67,6 +67,20 @@ export interface ThrottleOptions extends Abortable {
 
 type With<T> = T & Abortable;
 
+/** Makes the first request of a follower, and closes it if that fails. */
+async function started<F extends Follower | ResultFollower>(
+    follower: F,
+    signal: AbortSignal | undefined,
+): Promise<F> {
+    try {
+        await follower.start(signal);
+    } catch (error) {
+        await follower.close();
+        throw error;
+    }
+    return follower;
+}
+
 /** The mesh as one agent or node sees it. All methods reject with a `MeshError` if they fail. */
 export class Mesh implements AsyncDisposable {
     /** Where others send messages for this agent or node. */
@@ -587,14 +601,7 @@ export class Mesh implements AsyncDisposable {
      */
     async followResults(queue: string, options: ResultOptions = {}): Promise<Stream<FinishedTask>> {
         checkOptions(options, "batch", "asFinished", "after");
-        const follower = new ResultFollower(this.#client, queue, options);
-        try {
-            await follower.start(options.signal);
-        } catch (error) {
-            await follower.close();
-            throw error;
-        }
-        return follower;
+        return started(new ResultFollower(this.#client, queue, options), options.signal);
     }
 
     /** Returns the output of the last attempt, or of the one with a `fence` of `Task.history`. */
@@ -615,14 +622,7 @@ export class Mesh implements AsyncDisposable {
         options: Abortable = {},
     ): Promise<Stream<LogChunk>> {
         const { signal } = checkOptions(options);
-        const follower = new Follower(this.#client, queue, id, signal);
-        try {
-            await follower.start(signal);
-        } catch (error) {
-            await follower.close();
-            throw error;
-        }
-        return follower;
+        return started(new Follower(this.#client, queue, id, signal), signal);
     }
 
     /** Returns the workers of one queue or of all, with the tasks that they hold. */

@@ -67,3 +67,8 @@ export function toTask(task: Wire["Task"]): Task {
     const [body, result] = [task.body, task.result].map((it) => (it === null ? null : decode(it)));
     return { ...task, body: body ?? null, result: result ?? null };
 }
+
+/** @internal Whether a task in this state is unfinished. */
+export function isOpen(state: string | undefined): boolean {
+    return state === "waiting" || state === "held";
+}

@@ -14,6 +14,8 @@ type Field = "body" | "result" | "checkpoint";
 const MAX_INLINE = 32 << 10;
 /** For so long, a file with another hash than the signed one may still be an earlier one. */
 const HASH_TIMEOUT = 3000;
+/** How many long results are downloaded at a time. */
+export const PARALLEL_LOADS = 8;
 
 /** Returns the field of a request for a body or a result. */
 export async function store(

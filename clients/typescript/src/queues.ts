@@ -5,17 +5,14 @@ import type { Client } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
 import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
-import { toTask, type Queue, type Task, type TaskState } from "./models.js";
-import { load } from "./payloads.js";
+import { isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
+import { load, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
 import { now, RETRY, sleep, TIMEOUT } from "./time.js";
 
 const PAGE = 500;
-/** How many long results are downloaded at a time. */
-const PARALLEL_LOADS = 8;
 const STATES = ["waiting", "held", "done", "failed", "cancelled"] as const;
 
-const isOpen = (state: string | undefined): boolean => state === "waiting" || state === "held";
 const total = (counts: Queue): number => STATES.reduce((sum, state) => sum + counts[state], 0);
 const forgottenSince = (before: Queue, after: Queue): number =>
     Math.max(0, (after.forgotten ?? 0) - (before.forgotten ?? 0));
