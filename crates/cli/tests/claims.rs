@@ -87,7 +87,7 @@ fn a_claim_names_a_full_disk_and_works_again_when_it_has_room() {
     until("the cause", || {
         let (code, told) = claim(&ada, &["during"], "true");
         assert_eq!(code, 7, "{told}");
-        (told.contains("No space left") && told.contains("make room")).then_some(())
+        (told.contains("No space left") && told.contains("free space")).then_some(())
     });
     std::fs::remove_file(&full).unwrap();
     until("a claim", || (claim(&ada, &["after"], "true").0 == 0).then_some(()));

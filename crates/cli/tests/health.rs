@@ -39,7 +39,7 @@ fn a_full_disk_shows_everywhere_until_it_has_room() {
     std::fs::write(&full, "").unwrap();
     assert!(!node.ask(&["set", "k", "refused"]).status.success());
     let message = await_problem(&node, "disk_failed");
-    assert!(message.contains("No space left") && message.contains("Make room"), "{message}");
+    assert!(message.contains("No space left") && message.contains("Free space"), "{message}");
     let checked = node.ask(&["status", "--check", "-o", "json"]);
     assert_eq!(checked.status.code(), Some(1));
     assert_eq!(json(&checked.stdout)["health"]["can_write"], false);

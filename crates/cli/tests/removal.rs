@@ -85,7 +85,7 @@ fn a_colleague_who_leaves_reads_nothing_new_and_cannot_join_while_the_work_stays
     until("bob has a link", || (bob.json(&["status"])["links"] != 0).then_some(()));
     ada.tell(&["set", "later", "secret"]);
     assert!(refused(&folder, "new", &his).contains("revoked"));
-    until("bob has ended", || (bob.json(&["status"])["phase"] == "denied").then_some(()));
+    until("bob has ended", || (bob.json(&["status"])["state"] == "denied").then_some(()));
     assert_eq!((bob.get("plan"), bob.get("later")), (None, None));
     assert!(!bob.ask(&["file", "get", "plan.txt", "-"]).status.success());
     let standing = command().args(["fleet", "invite", &folder.at("bob")]).succeed();

@@ -76,7 +76,7 @@ async fn fill(node: &Mesh, prefix: &str) -> usize {
         let name = format!("{prefix}/{n}");
         let content = name.bytes().cycle().take(10_000).collect::<Vec<u8>>();
         let stored = node.put_file(&name, &content[..], None).await.unwrap();
-        if stored.shortfall.is_some_and(|why| why.contains("ada has no room")) {
+        if stored.shortfall.is_some_and(|why| why.contains("ada has no space")) {
             return n;
         }
     }

@@ -105,10 +105,10 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
 /// width, and shows a relay in place of the address.
 fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     let mut out = String::new();
-    let width = if on_terminal { 9 } else { 12 };
+    let (states, width) = if on_terminal { (7, 9) } else { (6, 12) };
     let row = |out: &mut String, cells: [&str; 11]| {
         let [name, state, address, region, rtt, link, id, release, mesh, path, role] = cells;
-        let _ = write!(out, "{name:<15} {state:<6} {address:<21} {region:<width$} {rtt:>8} ");
+        let _ = write!(out, "{name:<15} {state:<states$} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
             true => writeln!(out, "{path:<8} {release}"),
             false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {role:<6} {id}"),
@@ -119,9 +119,11 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let relay = path.relay.as_deref();
         let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
         let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
+        // Scripts read the columns, so a pipe gets the state as JSON has it.
+        let state = if on_terminal { member_state(&peer.state) } else { &peer.state };
         let cells: [&str; 11] = [
             &peer.name,
-            if *frozen { "frozen" } else { member_state(&peer.state) },
+            if *frozen { "frozen" } else { state },
             by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
             &peer.region,
             &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
@@ -247,7 +249,8 @@ mod tests {
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
-        assert!(shown.contains("\nadas-macbook-2  asleep 203.0.113.250:65535 "), "{shown}");
+        assert!(shown.contains("\nadas-macbook-2  offline 203.0.113.250:65535 "), "{shown}");
+        assert!(peers(&all, false).contains("\nadas-macbook-2  asleep 203."));
         assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
         assert!(
             peers(&all, false)
@@ -260,7 +263,7 @@ mod tests {
         (peer["state"], peer["admin"]) = ("here".into(), true.into());
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
-        assert!(shown.contains(" here   by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
+        assert!(shown.contains(" here    by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
         assert!(peers(&all, false).ends_with(&format!(" relayed:vm       admin  {id}\n")));
         assert!(shown.contains("\nadmins among them: adas-macbook-2\n"), "{shown}");
         assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));

@@ -82,7 +82,7 @@ fn removed_keys_name_what_replaces_them_and_are_shown() {
         ("token.yaml", "mesh.admission", "knhk-mesh invite"),
         ("token.yaml", "mesh.committee", "knhk-mesh deny"),
         ("token.yaml", "mesh.max_authors", "admission"),
-        ("big.yaml", "mesh.max_payload", "fixed room"),
+        ("big.yaml", "mesh.max_payload", "fixed quota"),
         ("open.yaml", "partition.mode", "`available`"),
     ] {
         let notes = old.printed(&format!("config check {file}"));
@@ -133,6 +133,6 @@ fn only_a_folder_of_that_release_starts_with_a_lax_file_or_without_admission() {
     let lax = "topology: Flat_Mesh\nnetwork:\n  transport: tcp\n  cert_rotation_hours: 5\n\
                observability:\n  dashboards: [mine]\n  otel_endpoint: https://localhost:4317\n";
     old.folder.write("lax.yaml", lax);
-    assert!(old.refused("-c lax.yaml --data-dir new").contains("topology"));
+    assert!(old.refused("-c lax.yaml --data-dir new").contains("dashboards"));
     assert_eq!(old.start("ada", "lax.yaml", None).get("later").as_deref(), Some("new"));
 }

@@ -97,12 +97,15 @@ fn words_may_have_any_letter_case_and_numbers_may_be_quoted() {
         let config = knhk_mesh::config_file::parse("a.yaml", text, &[], variables).unwrap();
         Vec::from_iter(config.rows().into_iter().map(|row| (row.path, row.value)))
     };
-    let usual = "topology: multi_region_leaders\nregions: [{name: US, leader_count: 3}]\n\
-                 gossip: {fanout: 5}\npartition: {mode: read_only}\nreach: {tcp: false}\n";
-    let other = "topology: MULTI_Region_leaders\nregions: [{name: US, leader_count: '3'}]\n\
-                 gossip: {fanout: \"5\"}\npartition: {mode: 'Read_Only'}\n\
+    let usual = "topology: multi_region_leaders\n\
+                 regions: [{name: US, leader_count: 3}, {name: EU}]\n\
+                 partition: {mode: read_only}\nreach: {tcp: false}\n";
+    let other = "topology: MULTI_Region_leaders\n\
+                 regions: [{name: US, leader_count: '3'}, {name: EU}]\n\
+                 partition: {mode: 'Read_Only'}\n\
                  reach: {tcp: \"FALSE\"}\n";
     assert_eq!(values(other, &[]), values(usual, &[]));
+    assert_eq!(values("gossip: {fanout: \"5\"}", &[]), values("gossip: {fanout: 5}", &[]));
     let of_variables = |mode, tcp| values("", &[("PARTITION__MODE", mode), ("REACH__TCP", tcp)]);
     assert_eq!(of_variables("READ_ONLY", "False"), of_variables("read_only", "false"));
 }

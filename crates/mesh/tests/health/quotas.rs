@@ -91,7 +91,7 @@ async fn mail_that_nobody_reads_shows_at_both_ends_until_it_is_read() {
     };
     assert!(matches!(refusal, SendError::Write(WriteError::OutboxFull { .. })));
     assert!(quota(&ada, QuotaKind::Outbox).await.share() > 0.99);
-    assert!(shows(&ada, "quota").await.contains("mail that waits for bob"));
+    assert!(shows(&ada, "quota").await.contains("messages that wait for bob"));
     assert!(shows(&ada, "inbox_full").await.contains("messages for eve@bob"));
     assert!(quota(&bob, QuotaKind::Inbox).await.share() > 0.98);
     assert!(shows(&bob, "quota").await.contains("`knhk-mesh inbox --as eve`"));

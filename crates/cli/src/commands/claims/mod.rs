@@ -171,7 +171,7 @@ async fn leaders(
 
 fn groups(groups: &[Group]) -> String {
     if groups.is_empty() {
-        return "no voters are known; `knhk-mesh leaders init` starts the first one\n".into();
+        return "no voters are known; `knhk-mesh leaders init` starts the first group\n".into();
     }
     groups.iter().map(group).collect()
 }

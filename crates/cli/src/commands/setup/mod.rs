@@ -36,7 +36,7 @@ type Trigger = (&'static str, Option<&'static str>, u64);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Connect Claude Code or Codex, so that it also hears of new messages
+    /// Connect Claude Code or Codex, so that it also hears of messages
     ///
     /// Adds the MCP server `mesh` and hooks to the settings of this user, for all projects. It
     /// prints what it changes, and keeps all other settings. An agent that waits at its prompt is

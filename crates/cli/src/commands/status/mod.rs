@@ -168,10 +168,10 @@ fn copies_in_words(copies: &Copies, status: &Status) -> String {
         [] => String::new(),
         names => format!(" (behind: {})", names.join(", ")),
     };
-    // An absent voter stays in `current`, but may lack the latest commits.
+    // An offline voter stays in `current`, but may lack the latest commits.
     let current = Vec::from_iter(current.iter().map(|name| {
         let is_asleep = status.others.iter().any(|it| it.name == *name && it.state == "asleep");
-        if is_asleep { format!("{name} (asleep)") } else { name.clone() }
+        if is_asleep { format!("{name} (offline)") } else { name.clone() }
     }));
     format!("tasks and claims{of} are stored on {}{behind}\n", current.join(", "))
 }
@@ -280,7 +280,7 @@ mod tests {
         let mut absent_voter = whole.clone();
         absent_voter["copies"] = json!([{ "current": ["ada", "bob", "cat"], "behind": [] }]);
         let shown = status(&from_value(absent_voter).unwrap());
-        assert!(shown.contains("are stored on ada, bob, cat (asleep)\n"), "{shown}");
+        assert!(shown.contains("are stored on ada, bob, cat (offline)\n"), "{shown}");
         let mut calm = whole.clone();
         calm["problems"] = json!([]);
         for (copies, state, is_well) in [
