@@ -110,7 +110,7 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         let [name, state, address, region, rtt, link, id, release, mesh, path, role] = cells;
         let _ = write!(out, "{name:<15} {state:<states$} {address:<21} {region:<width$} {rtt:>8} ");
         let _ = match on_terminal {
-            true => writeln!(out, "{path:<8} {release}"),
+            true => writeln!(out, "{path:<7} {release}"),
             false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {role:<6} {id}"),
         };
     };
@@ -263,7 +263,7 @@ mod tests {
         (peer["state"], peer["admin"]) = ("here".into(), true.into());
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
-        assert!(shown.contains(" here    by vm ") && shown.contains(" relayed  0.1.1"), "{shown}");
+        assert!(shown.contains(" here    by vm ") && shown.contains(" relayed 0.1.1"), "{shown}");
         assert!(peers(&all, false).ends_with(&format!(" relayed:vm       admin  {id}\n")));
         assert!(shown.contains("\nadmins among them: adas-macbook-2\n"), "{shown}");
         assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));

@@ -46,7 +46,6 @@ mod restamping;
 mod restore;
 mod retention;
 mod retirement;
-mod returning;
 mod rights;
 mod saved_topics;
 mod send_budget;
@@ -59,6 +58,7 @@ mod timekeeping;
 mod topics;
 mod topology;
 mod twin;
+mod undeliverable;
 mod version;
 mod writer;
 

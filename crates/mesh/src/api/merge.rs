@@ -203,13 +203,14 @@ impl Mesh {
         self.inner.leaders.context.may_lead().await?.then_some(()).ok_or(MergeError::NotAllowed)
     }
 
-    /// Stores the long contents of `record` from `folder`. Returns whether the mesh has them now.
+    /// Stores the long contents of `record` from `folder`. Returns whether the mesh has the
+    /// required ones now.
     async fn import_contents(&self, folder: &Path, record: &Record) -> Result<bool, MergeError> {
         for stored in record.stored() {
             let path = folder.join(unmerged::path_of(&stored));
             let is_imported = self.import_content(&record.queue.text, path, &stored).await?;
             let name = content_of(&stored, self.scope).stored_name("tasks/q/body", stored.node);
-            if !is_imported && !self.can_read(&name).await {
+            if !is_imported && record.required().contains(&stored) && !self.can_read(&name).await {
                 return Ok(false);
             }
         }

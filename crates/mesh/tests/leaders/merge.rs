@@ -91,6 +91,9 @@ async fn lose_the_founder() -> Lost {
     net.cut([address(0)], false);
     until_copies(&cloud, &["n0"]).await;
     work(&cloud, "night").await;
+    let attempt = cloud.queue("night").take().in_time().await.unwrap();
+    attempt.save_checkpoint(vec![7; 20_000]).await.unwrap();
+    attempt.fail("later").await.unwrap();
     cloud.vanish().await;
     net.heal();
     ada.recover_leaders(None).await.unwrap();
@@ -127,6 +130,8 @@ async fn a_retired_machine_lists_all_that_it_has_and_an_admin_merges_that() {
     let merged = ada.merge_unmerged(&root.path().join("0"), None).await.unwrap();
     assert_eq!((merged.merged, merged.known, merged.left), (3, 3, 0));
     assert!(has_work(&bob, "night").await);
+    let checkpoint = bob.queue("night").get("waits").await.unwrap().checkpoint.unwrap();
+    assert_eq!(bob.queue("night").read(&checkpoint).await.unwrap(), vec![7; 20_000]);
     assert_eq!(ada.queue("shared").counts().await.unwrap().done, 0);
 }
 

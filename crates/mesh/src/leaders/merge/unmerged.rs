@@ -164,8 +164,14 @@ impl Record {
         postcard::from_bytes(&BASE64.decode(text.as_bytes()).ok()?).ok()
     }
 
-    /// Its long body and result.
+    /// Its long body, result, checkpoint and output.
     pub(crate) fn stored(&self) -> Vec<StoredName> {
+        let MergeItem::Task { task, .. } = &self.item else { return Vec::new() };
+        task.stored().collect()
+    }
+
+    /// Its long body and result, without which it is not merged.
+    pub(crate) fn required(&self) -> Vec<StoredName> {
         let MergeItem::Task { task, .. } = &self.item else { return Vec::new() };
         task.result.iter().chain([&task.spec.body]).filter_map(Payload::stored).collect()
     }
