@@ -40,7 +40,7 @@ def restart_node(space: Namespace, kind: str, signal: str) -> None:
 
     def node() -> Object:
         status = space.pods(kind)[0]["status"]
-        both = status.get("initContainerStatuses", []) + status["containerStatuses"]
+        both: list[Object] = status.get("initContainerStatuses", []) + status["containerStatuses"]
         return next(it for it in both if it["name"] == "node")
 
     before = node()
@@ -104,7 +104,7 @@ class Producer:
 
 def with_agents(version: str) -> Object:
     work = ["knhk-mesh", "work", "jobs", "--", "sh", "-c", JOB]
-    agents = [
+    agents: list[Object] = [
         {"name": "worker", "command": work},
         {"name": "linter", "command": ["watch", "true"], "token": {"allow": ["pub:lint"]}},
     ]
@@ -230,12 +230,17 @@ def _regions(space: Namespace, file: str, releases: dict[str, Object]) -> None:
 
 def multi_region(space: Namespace) -> None:
     """Two releases of multi-region.yaml."""
-    _regions(space, "multi-region.yaml", {"us": {"region": "us-east-1"}, "eu": {"region": "eu-west-1"}})
+    _regions(
+        space, "multi-region.yaml", {"us": {"region": "us-east-1"}, "eu": {"region": "eu-west-1"}}
+    )
 
 
 def hierarchical(space: Namespace) -> None:
     """Two releases of hierarchical.yaml: coordinators and aggregators."""
-    releases: dict[str, Object] = {"top": {"lasting": {"level": "coordinator"}}, "r2": {"region": "region-2"}}
+    releases: dict[str, Object] = {
+        "top": {"lasting": {"level": "coordinator"}},
+        "r2": {"region": "region-2"},
+    }
     _regions(space, "hierarchical.yaml", releases)
 
 

@@ -273,7 +273,7 @@ export interface components {
         Health: {
             /** @description Whether writes are acknowledged, as far as there is room for them. */
             can_write: boolean;
-            /** @description `work`, `fail`, or `off` in a mesh without leaders. */
+            /** @description `work`, `fail`, or `off` in a mesh without voters. */
             claims: string;
             /** @description The pass and the certificates of the node, unless they never end. */
             credentials: components["schemas"]["Credential"][];
@@ -306,6 +306,11 @@ export interface components {
              * @default null
              */
             advice: string | null;
+            /**
+             * @description The id under which it is listed and revoked. It is not secret.
+             * @default
+             */
+            id: string;
             /** @description The line of text. It is a secret. */
             invitation: string;
             /**
@@ -432,11 +437,11 @@ export interface components {
         MadeChanges: {
             /** @description The oldest first, after the claims that have no time. */
             changes: components["schemas"]["MadeChange"][];
-            /** @description Why tasks and claims are missing, if the leaders could not be asked. */
+            /** @description Why tasks and claims are missing, if the voters could not be asked. */
             leaders_error: string | null;
             /** @description The id of the node. */
             node: string;
-            /** @description Whether older ones are left out, because of `limit` or because the leaders dropped them. */
+            /** @description Whether older ones are left out, because of `limit` or because the voters dropped them. */
             truncated: boolean;
         };
         /** @description Another member. */
@@ -552,7 +557,7 @@ export interface components {
             done: number;
             /**
              * Format: uint16
-             * @description The epoch of the leaders. If it changes and the queue has fewer tasks, a recovery has lost
+             * @description The epoch of the voters. If it changes and the queue has fewer tasks, a recovery has lost
              *     them. Only the request for one queue has this, and only after a recovery.
              */
             epoch?: number;
@@ -1049,7 +1054,7 @@ export interface components {
         /** @description What a worker gets. */
         Taken: {
             /**
-             * @description Whether no task waits or is held. With `until_empty`, those that depend on a reply do not
+             * @description Whether no task waits or is running. With `until_empty`, those that depend on a reply do not
              *     count.
              */
             empty: boolean;
