@@ -114,7 +114,7 @@ def test_a_node_shows_the_work_of_others_as_text_and_keeps_its_inbox(ada, bob, p
     go(page, "/network")
     bob.run("down")
     shows_verdict(page, time.monotonic(), "1 of 2 nodes converged", 2)
-    shows(page, "#problems", "Silent: bob.")
+    shows(page, "#problems", "Offline: bob.")
 
 
 def test_a_page_asks_nothing_without_a_token_or_while_it_is_hidden(ada, page):

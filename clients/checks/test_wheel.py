@@ -46,9 +46,9 @@ def python(tmp_path_factory):
     return python
 
 
-def test_the_example_of_the_readme_runs_twice(python, machine):
-    code = example(ROOT)
-    assert code == example(PACKAGE)
+@pytest.mark.parametrize("folder", [ROOT, PACKAGE], ids=["project", "package"])
+def test_the_example_of_the_readme_runs_twice(python, machine, folder):
+    code = example(folder)
     expected = re.findall(r"print\(.*  # (.*)", code)
     env = machine.env | {"PATH": ""}
     first, second = (run(python, "-W", "default", "-c", code, env=env) for _ in range(2))

@@ -113,7 +113,7 @@ impl Node {
         match output.status.code() {
             Some(0) => Some(text(&output.stdout).trim_end_matches('\n').to_owned()),
             Some(NOT_FOUND) => None,
-            code => panic!("get {key}: {code:?} {}", text(&output.stderr)),
+            code => panic!("get {key}: {code:?} {}{}", text(&output.stderr), self.log.so_far()),
         }
     }
 

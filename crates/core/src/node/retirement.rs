@@ -288,7 +288,7 @@ impl Node {
         true
     }
 
-    /// Keeps the links of this node, if it is retired, for another [`RETIRED_LINGER`].
+    /// Keeps the links of this node, if it is retired, for another `RETIRED_LINGER`.
     #[doc(hidden)]
     pub const fn prolong_handover(&mut self) {
         self.retirements.ends = None;
