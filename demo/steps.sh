@@ -42,7 +42,7 @@ show knhk-mesh work squares --node 1 --ttl 5s --timeout 30s -- sh -c "$stall" '&
 knhk-mesh work squares --node 1 --ttl 5s --timeout 30s -- sh -c "$stall" &
 worker=$!
 expect "begun = n-1" knhk-mesh watch begun --existing --count 1
-eventually "*held by node-001*" knhk-mesh task show squares n-1
+eventually "*running at node-001*" knhk-mesh task show squares n-1
 ok "the worker at node 1 holds task n-1"
 show kill -9 '$!'
 { kill -9 $worker && wait $worker || (($? == 137)); } 2>/dev/null || fail "the worker had ended"
