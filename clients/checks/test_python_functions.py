@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -155,6 +156,46 @@ def test_a_second_run_of_a_batch_does_only_what_is_missing(ada, mesh):
     assert [it.state for it in mesh.tasks("q")] == ["done"] * 5
 
 
+def test_a_corrected_item_replaces_only_a_task_without_a_result(ada, mesh):
+    calls = []
+
+    def shout(text):
+        calls.append(text)
+        if text == "bad":
+            raise GiveUp("too long")
+        return text.upper()
+
+    with worker(ada, "q", shout):
+        list(mesh.map("q", ["7", "bad", "c"], batch="b", return_exceptions=True))
+        with pytest.raises(knhk_mesh.MeshError, match="b-3 with another item"):
+            list(mesh.map("q", ["7", "c", "d"], batch="b"))
+        assert [it.state for it in mesh.tasks("q")] == ["done", "failed", "done"]
+        assert list(mesh.map("q", ["7", "good", "c"], batch="b")) == ["7", "GOOD", "C"]
+        with fails("conflict"):
+            list(mesh.map("q", [7], batch="b"))
+    assert sorted(calls) == ["7", "bad", "c", "good"]
+    assert ada.run("task", "results", "q").stdout.split() == ["7", "C", "GOOD"]
+
+
+def test_common_mistakes_are_named(mesh):
+    for call in (lambda: mesh.map(len, ["a"]), lambda: mesh.submit(len, "a")):
+        with pytest.raises(TypeError, match="the name of a queue"):
+            call()
+    with pytest.raises(TypeError, match="pass queues and a function"):
+        mesh.work(len, "q")
+    with pytest.raises(TypeError, match="base64"):
+        mesh.submit("q", {"image": b"\xff"})
+
+    def lengths(texts: list[str]):
+        return list(map(len, texts))
+
+    future = mesh.submit("q", "a", weight=1.25)
+    assert mesh.task("q", future.id).weight == 2
+    mesh.work("q", lengths, until_empty=True)
+    with pytest.raises(TaskFailed, match="without chunk_size"):
+        future.result(PATIENCE)
+
+
 def test_one_bad_input_fails_no_other_of_its_chunk(mesh):
     sizes = []
 
@@ -181,9 +222,10 @@ def test_a_chunk_is_repeated_with_unchanged_inputs_and_has_to_give_a_list(mesh):
     assert mesh.work("sets", set, chunk_size=4, until_empty=True) == 0
 
 
-def test_a_batch_goes_on_when_its_map_ends(mesh):
+def test_a_batch_goes_on_when_its_map_ends(mesh, caplog):
     with pytest.raises(WaitTimeout):
         list(mesh.map("q", [1], batch="b", timeout=0.5))
+    assert "task cancel q --batch b" in caplog.text
     assert mesh.work("q", str, until_empty=True) == len(mesh.tasks("q"))
 
 
@@ -201,6 +243,21 @@ def test_a_timeout_names_its_cause(mesh):
         future.result()
 
 
+def test_a_timeout_names_the_voter_that_is_offline(machines):
+    ada, bob, options = machines(), machines(), ["--detach", "--bind", "127.0.0.1:0"]
+    ada.run("up", "--always-on", "--name", "ada", *options)
+    bob.run("join", ada.json("invite")["invitation"], *options)
+    with sync.connect(data_dir=bob.data_dir) as mesh:
+        future = mesh.submit("q", 1)
+        ada.run("down")
+        deadline = time.monotonic() + PATIENCE
+        while "no_majority" not in str(mesh.status()):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        with pytest.raises(WaitTimeout, match="ada"):
+            future.result(0)
+
+
 def test_retry_later_costs_no_attempt_and_can_hold_the_queue(mesh):
     def count(_):
         if (seen := current_task().checkpoint or 0) < 3:
@@ -212,7 +269,10 @@ def test_retry_later_costs_no_attempt_and_can_hold_the_queue(mesh):
     assert future.result(PATIENCE) == 3
     mesh.add_tasks("held", ["a", "b"])
     with mesh.take("held"):
-        raise RetryLater("5m", hold_queue=True)
+        raise RetryLater("5m", hold_queue=True) from OSError("rate limit")
+    assert mesh.tasks("held")[0].error == "rate limit"
+    with pytest.raises(WaitTimeout, match="has told the queue held to retry later"):
+        mesh.wait_for_tasks("held", timeout=0)
     with pytest.raises(knhk_mesh.Empty), mesh.take("held", wait=0):
         pass
     assert mesh.throttle("held", lift_hold=True).hold is None
@@ -289,3 +349,13 @@ print(next(results))
             task.result = {"got": task.value}
         assert process.stdout.read() == b"{'got': 0}\n"
     assert mesh.tasks("q") == []
+
+
+def test_a_repeated_signal_does_not_keep_a_map_from_cancelling(ada, mesh):
+    with program(ada, 'list(sync.connect().map("q", range(100)))') as process:
+        with mesh.take("q"):
+            pass
+        while process.poll() is None:
+            process.send_signal(signal.SIGHUP)
+            time.sleep(0.001)
+    assert (process.returncode, mesh.tasks("q")) == (-signal.SIGHUP, [])

@@ -90,7 +90,7 @@ async function toFields(
         limit_ms: ms(task.limit),
         priority: task.priority || undefined,
         delay_ms: ms(task.delay) || undefined,
-        weight: task.weight,
+        weight: task.weight && Math.ceil(task.weight),
         body_type: task.type,
         ...(await store(client, queue, "body", task.body, signal)),
     };
@@ -163,6 +163,12 @@ export async function addMany(
         throw error;
     }
     return added;
+}
+
+/** The ids of `tasks` that the queue has with another body. */
+export async function differing(client: Client, queue: string, tasks: object[]): Promise<string[]> {
+    const answers = await post(client, queue, { tasks, check: true });
+    return answers.filter((it) => it.differs).map((it) => it.id);
 }
 
 function refuseDiffering(queue: string, answers: Wire["Added"][]): void {

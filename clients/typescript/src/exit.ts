@@ -2,7 +2,7 @@
 
 import { constants } from "node:os";
 import { STOP_TIMEOUT } from "./keeper-messages.js";
-import { now } from "./time.js";
+import { ignore, now } from "./time.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
@@ -50,7 +50,10 @@ function onSignal(signal: NodeJS.Signals): void {
         process.nextTick(() => isListening && process.prependListener(signal, onSignal));
         return;
     }
+    // A terminal that closes, and `timeout`, send their signal twice. A second Ctrl-C is meant.
+    if (signal !== "SIGINT") process.on(signal, ignore);
     stopAll({ keepsClaims: process.getActiveResourcesInfo().includes("ProcessWrap") });
+    process.off(signal, ignore);
     process.kill(process.pid, signal);
     // Process 1 ignores a signal that has no handler.
     process.exit(128 + constants.signals[signal]);

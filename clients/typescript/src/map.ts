@@ -8,10 +8,17 @@ import { randomBytes } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 
 import type { Action } from "./actions.js";
-import { addPart, MAX_BATCH_TASKS, toParts, type Prepared, type TaskOptions } from "./adding.js";
+import {
+    addPart,
+    differing,
+    MAX_BATCH_TASKS,
+    toParts,
+    type Prepared,
+    type TaskOptions,
+} from "./adding.js";
 import type { Client } from "./client.js";
 import { requireList, type Input } from "./data.js";
-import { hasCode, TaskFailed } from "./errors.js";
+import { hasCode, MeshError, TaskFailed } from "./errors.js";
 import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
 import { nextId } from "./keeper.js";
 import { taskPath } from "./logs.js";
@@ -24,6 +31,9 @@ import { encodeValue } from "./values.js";
 
 /** The most bytes of the bodies in the window. */
 const MAX_BYTES = 64 << 20;
+const CHANGED_BATCH =
+    "keep each item at its position, and add new ones at the end. The agent that has added a " +
+    "failed or cancelled item may change it. Under another batch name, all items run again";
 
 export interface MapOptions<I = Input>
     extends WaitOptions, Pick<TaskOptions, "attempts" | "limit" | "priority"> {
@@ -158,10 +168,7 @@ export class Mapper<I extends Input> implements Held {
                 signal.throwIfAborted();
                 this.#sent += part.length;
                 try {
-                    const ids = await client.untilAnswered(
-                        () => addPart(client, queue, part),
-                        signal,
-                    );
+                    const ids = await this.#add(part, retried);
                     await Promise.all(
                         ids.filter((id) => retried.has(id)).map((id) => this.#retry(id)),
                     );
@@ -172,6 +179,32 @@ export class Mapper<I extends Input> implements Held {
                 }
                 this.#change(() => (this.#added = this.#sent));
             }
+        }
+    }
+
+    /** Adds tasks. In a batch, a changed item replaces a task that has no result. */
+    async #add(part: object[], unsuccessful: Set<string>): Promise<string[]> {
+        const [client, { queue, options }, { signal }] = [this.#client, this, this.#closing];
+        const add = (): Promise<string[]> =>
+            client.untilAnswered(() => addPart(client, queue, part), signal);
+        try {
+            return await add();
+        } catch (error) {
+            if (!hasCode(error, "conflict") || options.batch === undefined) throw error;
+            const ids = await differing(client, queue, part);
+            if (ids.length === 0) throw error;
+            const kept = ids.find((id) => !unsuccessful.has(id));
+            if (kept === undefined) {
+                const { method, path, json } = withdrawal(queue, ids, true);
+                await client.askRetrying(method, path, { json });
+                // The tasks of another node or agent stay.
+                if ((await differing(client, queue, part)).length === 0) {
+                    for (const id of ids) unsuccessful.delete(id);
+                    return add();
+                }
+            }
+            const summary = `the batch ${options.batch} of ${queue} has ${kept ?? ids[0]} with another item`;
+            throw new MeshError("conflict", summary, CHANGED_BATCH, { ids });
         }
     }
 

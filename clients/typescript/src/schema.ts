@@ -786,7 +786,10 @@ export interface components {
             last: boolean;
             /** @description The `after` of the next request. */
             next: string;
-            /** @description The whole queue. If it has `forgotten`, results may be missing. */
+            /**
+             * @description The counts of the whole queue, without `questions`, `throttle` and `hold`. If it has
+             *     `forgotten`, results may be missing.
+             */
             queue: components["schemas"]["Queue"];
             /** @description There may be none although more follow. */
             results: components["schemas"]["Finished"][];

@@ -3,7 +3,7 @@
 import type { Client } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { MeshError } from "./errors.js";
-import { MAX_TIMER, ms, now, onAbort, type Abortable, type Duration } from "./time.js";
+import { ignore, MAX_TIMER, ms, now, onAbort, type Abortable, type Duration } from "./time.js";
 
 /** A wait looks for a cause after the first of these times, and then at the second as an interval. */
 const [FIRST_CHECK, CHECK_INTERVAL] = [3000, 30_000];
@@ -28,6 +28,8 @@ async function causeOf(client: Client, queue: string): Promise<string | undefine
         const counts = await client.ask<Wire["Queue"]>("GET", `queues/${escape(queue)}`, request);
         if (counts.throttle?.concurrency === 0)
             return `the queue ${queue} is paused: see \`knhk-mesh task throttle ${queue}\``;
+        if (counts.hold)
+            return `${counts.hold.worker} has told the queue ${queue} to retry later: see \`knhk-mesh task list ${queue} --state waiting\``;
         if (counts.questions)
             return `${counts.questions} of the tasks of ${queue} need a reply: see \`knhk-mesh task list ${queue}\``;
         if (!counts.waiting) return undefined;
@@ -39,6 +41,14 @@ async function causeOf(client: Client, queue: string): Promise<string | undefine
     } catch {
         return undefined;
     }
+}
+
+/** Why no voter answers. The node knows that without asking one. */
+async function outageOf(client: Client): Promise<string | undefined> {
+    const request = { once: true, signal: AbortSignal.timeout(EXPLAIN_WITHIN) };
+    const status = await client.ask<Wire["Status"]>("GET", "status", request).catch(ignore);
+    const outages = ["no_majority", "no_leaders"];
+    return status?.problems.find((it) => outages.includes(it.code))?.message;
 }
 
 /** All waits for one queue share their checks. */
@@ -79,7 +89,7 @@ export async function within<T>(
         clearTimeout(timer);
         stopListening();
     }
-    const cause = await causeOf(client, queue);
+    const cause = (await causeOf(client, queue)) ?? (await outageOf(client));
     const summary = `the wait for ${queue} has timed out after ${limit / 1000} s${cause ? `: ${cause}` : ""}`;
     throw new MeshError(
         "timeout",

@@ -51,6 +51,20 @@ scenario("a second run of a batch does only what has failed", 1, async ({ mesh }
     assert.deepEqual(calls.sort(), [0, 1, 1, 2]);
 });
 
+scenario("a corrected item replaces only a task without a result", 1, async ({ mesh }) => {
+    const calls = [];
+    serve(mesh, "q", ({ value }) => {
+        calls.push(value);
+        if (value === "bad") throw new GiveUp("too long");
+        return value;
+    });
+    await all(mesh.map("q", ["a", "bad", "c"], { batch: "b", returnErrors: true }));
+    await fails(all(mesh.map("q", ["a", "c", "d"], { batch: "b" })), /b-3 with another item/);
+    const corrected = ["a", "good", "c"];
+    assert.deepEqual(await all(mesh.map("q", corrected, { batch: "b" })), corrected);
+    assert.deepEqual(calls.sort(), ["a", "bad", "c", "good"]);
+});
+
 scenario("a timeout names its cause", 1, async ({ mesh }) => {
     const future = await mesh.submit("q", 1);
     await fails(future.result({ timeout: 1000 }), /no worker serves the queue q/);

@@ -68,11 +68,12 @@ fn a_run_prints_its_own_results_in_order_and_names_the_lines_that_failed() {
 fn a_run_warns_of_a_checker_that_crashes_with_an_accepted_exit_code() {
     let folder = Folder::new();
     let ada = leader(&folder);
-    let _worker = worker(&ada, &["--ok-exit", "0,1"], "echo 'no such module' >&2; exit 1");
-    let output = run(&ada, &["--id", "a"], "x\ny\n").finish();
+    let script = "test $(cat) -le 10 || { echo 'no such module' >&2; exit 1; }";
+    let _worker = worker(&ada, &["--ok-exit", "0,1"], script);
+    let output = run(&ada, &["--id", "a"], &numbers(12)).finish();
     let said = text(&output.stderr);
     assert_eq!(said.matches("standard error ends with: no such module").count(), 1, "{said}");
-    assert_eq!(ada.tell(&["task", "wait", "q", "--batch", "a"]), "2 done\n");
+    assert_eq!(ada.tell(&["task", "wait", "q", "--batch", "a"]), "12 done\n");
     for command in ["wait", "retry", "cancel"] {
         assert_eq!(ada.ask(&["task", command, "q", "--batch", "typo"]).status.code(), Some(5));
     }
@@ -237,6 +238,9 @@ fn a_worker_takes_from_its_next_queue_while_the_first_is_paused() {
     let folder = Folder::new();
     let ada = leader(&folder);
     assert_eq!(ada.tell(&["task", "throttle", "gpu", "--concurrency", "0"]), "gpu: paused\n");
+    let mistyped = ada.ask(&["task", "throttle", "gup", "--rate", "1/s"]);
+    assert!(text(&mistyped.stderr).contains("gup has no tasks yet"));
+    ada.tell(&["task", "throttle", "gup", "--off"]);
     for queue in ["gpu", "cpu"] {
         ada.tell(&["task", "add", queue, "x", "--id", "t"]);
     }

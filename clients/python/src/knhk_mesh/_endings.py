@@ -26,7 +26,8 @@ class RetryLater(Ending):
     """Runs the task again after `seconds`, at no cost of an attempt.
 
     Without `seconds`, the wait begins at one second and doubles each time. With `hold_queue`, the
-    whole queue waits as long, up to ten minutes. A `checkpoint` is saved first.
+    whole queue waits as long, up to ten minutes. A `checkpoint` is saved first. Without a `reason`,
+    the task shows the exception that was being handled.
     """
 
     def __init__(
@@ -44,7 +45,8 @@ class RetryLater(Ending):
 
     def fields(self) -> dict[str, object]:
         wait = {"delay_ms": self._delay_ms, "hold_queue": self.hold_queue}
-        return {"action": "retry_later", "error": tail(self.reason), **wait}
+        reason = self.reason or self.__cause__ or self.__context__ or ""
+        return {"action": "retry_later", "error": tail(reason), **wait}
 
 
 class GiveUp(Ending):

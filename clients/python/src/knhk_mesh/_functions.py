@@ -152,6 +152,7 @@ class Functions:
         weight: int = 1,
     ) -> Future:
         """Adds one task as `map` does, with the options of `add_task`, and returns its future."""
+        _queues.check_name(queue)
         body, media_type = _values.encode(item)
         await _futures.require_functions(self._client)
         task = NewTask(body, id, after, attempts, limit, priority, delay, weight, media_type)

@@ -29,9 +29,9 @@ from functools import partial
 from typing import Any
 
 from . import _futures, _payloads, _progress, _queues, _stalls
-from ._client import RETRY, Client, Json, escape, insist, outlast
+from ._client import RETRY, Client, Json, escape, insist, logger, outlast
 from ._errors import MeshError, TaskFailed
-from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, NewTask
+from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, Fields, NewTask
 from ._session import Session
 from ._time import Duration, seconds
 from ._values import Decoder, encode
@@ -45,6 +45,10 @@ FORGET_DELAY = 0.05
 CLOSE_TIMEOUT = 5.0
 # For how long items are taken from the iterable while results wait.
 FILL_TIME = 0.01
+CHANGED_BATCH = (
+    "keep each item at its position, and add new ones at the end. The agent that has added a "
+    "failed or cancelled item may change it. Under another batch name, all items run again"
+)
 
 
 @dataclass
@@ -85,6 +89,7 @@ class Mapper:
     _is_granted, _promises_exclusion = True, False
 
     def __init__(self, session: Session, queue: str, items: object, options: Options) -> None:
+        _queues.check_name(queue)
         if isinstance(items, str | bytes):
             raise TypeError("items is a list; `submit` takes a single one")
         if isinstance(items, Mapping):
@@ -210,7 +215,7 @@ class Mapper:
             for part in _queues.parts(await _queues.all_fields(client, queue, group)):
                 self._sent += len(part)
                 try:
-                    await outlast(partial(_queues.add_part, client, queue, part))
+                    await self._add(part, retried)
                 except MeshError as error:
                     # Tasks with other bodies under these ids are not this map's to cancel.
                     self._sent = self._added if error.code == "conflict" else self._sent
@@ -219,6 +224,27 @@ class Mapper:
                 await asyncio.gather(*map(self._retry, again))
                 self._added = self._sent
                 self._on_add.set()
+
+    async def _add(self, part: list[Fields], unsuccessful: set[str]) -> None:
+        """Adds tasks. In a batch, a changed item replaces a task that has no result."""
+        client, queue, batch = self._client, self._queue, self._options.batch
+        add = partial(_queues.add_part, client, queue, part)
+        compare = partial(_queues.differing, client, queue, part)
+        try:
+            await outlast(add)
+        except MeshError as error:
+            if error.code != "conflict" or batch is None or not (ids := await outlast(compare)):
+                raise
+            if unsuccessful.issuperset(ids):
+                await outlast(partial(_queues.withdraw, client, queue, ids, forget=True))
+                # The tasks of another node or agent stay.
+                if not await outlast(compare):
+                    unsuccessful.difference_update(ids)
+                    await outlast(add)
+                    return
+            first = next((it for it in ids if it not in unsuccessful), ids[0])
+            message = f"the batch {batch} of {queue} has {first} with another item"
+            raise MeshError("conflict", message, CHANGED_BATCH, ids=ids) from None
 
     async def _unsuccessful(self) -> set[str]:
         """The ids of the batch that have failed or were cancelled in an earlier run."""
@@ -292,7 +318,7 @@ class Mapper:
             self._progress.close()
         if self not in self._session.leases or self._client.is_inherited:
             return
-        self._is_closing = True
+        self._begin_closing()
         self._on_push.set()
         sender, *others = self._running
         try:
@@ -317,6 +343,15 @@ class Mapper:
         self._notify()
 
     def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
+        self._begin_closing()
+
+    def _begin_closing(self) -> None:
+        if (batch := self._options.batch) and self._read < self._sent and not self._is_closing:
+            logger.warning(
+                "the batch %s goes on: a second run reads its results, and "
+                "`knhk-mesh task cancel %s --batch %s` stops it",
+                *(batch, self._queue, batch),
+            )
         self._is_closing = True
 
     def _hand_over(self) -> asyncio.Task[None]:

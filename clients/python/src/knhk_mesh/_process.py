@@ -141,12 +141,13 @@ def _on_signal(number: int, _frame: object) -> None:
     # A handler that the program installed later may call the one that it replaced.
     if signal.getsignal(number) is not _on_signal:
         return
-    # A second signal ends the process at once.
-    signal.signal(number, signal.SIG_DFL)
+    # A terminal that closes, and `timeout`, send their signal twice.
+    signal.signal(number, lambda _number, _frame: None)
     current.is_signalled = True
     try:
         current.stop()
     finally:
+        signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
         # Process 1 ignores a signal that has no handler.
         os._exit(128 + number)

@@ -1,6 +1,7 @@
 """Adds tasks to queues, and reads them and their results."""
 
 import asyncio
+import math
 import re
 import secrets
 import time
@@ -70,7 +71,7 @@ async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
     if task.delay:
         fields["delay_ms"] = ms(task.delay)
     if task.weight != 1:
-        fields["weight"] = task.weight
+        fields["weight"] = math.ceil(task.weight)
     if task.media_type:
         fields["body_type"] = task.media_type
     if (task.priority or task.delay) and not await client.has_protocol(3):
@@ -125,6 +126,11 @@ async def add_part(client: Client, queue: str, part: list[Fields]) -> list[str]:
     added = await _post(client, queue, part)
     _refuse(queue, [one["id"] for one in added if one.get("differs")])
     return [one["id"] for one in added]
+
+
+async def differing(client: Client, queue: str, part: list[Fields]) -> list[str]:
+    """The ids of `part` that the queue has with another body."""
+    return [it["id"] for it in await _post(client, queue, part, check=True) if it.get("differs")]
 
 
 async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) -> None:
@@ -192,16 +198,15 @@ async def _refuse_conflicts(
         if first is not task and _payloads.to_bytes(first.body) != _payloads.to_bytes(task.body):
             message = f"the list has the id {task.id} with two bodies, so nothing was added"
             raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
-    differing: list[str] = []
+    ids: list[str] = []
     if await client.has_protocol(3):
         for part in parts:
-            checked = await _post(client, queue, part, check=True)
-            differing += [one["id"] for one in checked if one.get("differs")]
+            ids += await differing(client, queue, part)
     else:
         for known in await _list(client, queue):
             if known["id"] in by_id and await _has_other_body(client, known, by_id[known["id"]]):
-                differing.append(known["id"])
-    _refuse(queue, differing)
+                ids.append(known["id"])
+    _refuse(queue, ids)
 
 
 async def _has_other_body(client: Client, known: Json, task: NewTask) -> bool:
@@ -214,6 +219,11 @@ def _refuse(queue: str, ids: list[str]) -> None:
     if ids:
         message = f"the list is refused, because {queue} has other bodies under {_abbreviate(ids)}"
         raise MeshError("conflict", message, "choose new ids, or clear the queue", ids=ids)
+
+
+def check_name(queue: object) -> None:
+    if not isinstance(queue, str):
+        raise TypeError(f"the first argument is the name of a queue, and not {queue!r:.60}")
 
 
 def _abbreviate(ids: Sequence[str]) -> str:

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from ._client import Client, escape, logger
@@ -15,6 +15,7 @@ FIRST_CHECK, CHECK_INTERVAL = 3.0, 30.0
 # How long a timeout waits for its cause.
 EXPLAIN_WITHIN = 2.0
 MAX_REMEMBERED = 1_024
+OUTAGES = ("no_majority", "no_leaders")
 
 T = TypeVar("T")
 
@@ -25,6 +26,9 @@ async def _cause(client: Client, queue: str) -> str | None:
         counts = await client.ask("GET", f"queues/{escape(queue)}", patient=False)
         if (counts.get("throttle") or {}).get("concurrency") == 0:
             return f"the queue {queue} is paused: see `knhk-mesh task throttle {queue}`"
+        if hold := counts.get("hold"):
+            see = f"see `knhk-mesh task list {queue} --state waiting`"
+            return f"{hold['worker']} has told the queue {queue} to retry later: {see}"
         if count := counts.get("questions"):
             return (
                 f"{count} of the tasks of {queue} need a reply: see `knhk-mesh task list {queue}`"
@@ -66,11 +70,19 @@ def watching(client: Client, queue: str) -> Iterator[None]:
         timer.cancel()
 
 
+async def _outage(client: Client, _queue: str) -> str | None:
+    """Why no voter answers. The node knows that without asking one."""
+    with suppress(MeshError):
+        problems = (await client.ask("GET", "status", patient=False))["problems"]
+        return next((it["message"] for it in problems if it["code"] in OUTAGES), None)
+    return None
+
+
 async def timed_out(client: Client, queue: str, timeout: float) -> WaitTimeout:
-    try:
-        cause = await asyncio.wait_for(_cause(client, queue), EXPLAIN_WITHIN)
-    except asyncio.TimeoutError:
-        cause = None
+    cause: str | None = None
+    for find in (_cause, _outage):
+        with suppress(asyncio.TimeoutError):
+            cause = cause or await asyncio.wait_for(find(client, queue), EXPLAIN_WITHIN)
     message = f"the wait for {queue} has timed out after {timeout:g} s"
     help = f"wait longer, or see `knhk-mesh task workers {queue}`"
     return WaitTimeout("timeout", f"{message}: {cause}" if cause else message, help)

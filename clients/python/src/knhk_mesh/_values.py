@@ -28,7 +28,8 @@ def encode(value: object) -> tuple[bytes, str]:
     try:
         return to_json(value, fallback=_as_list), JSON
     except PydanticSerializationError as error:
-        raise TypeError(str(error)) from None
+        hint = "; JSON has no bytes: pass them alone, or as base64" if "utf-8" in str(error) else ""
+        raise TypeError(f"{error}{hint}") from None
 
 
 def decode(data: Data, media_type: str | None) -> Any:  # noqa: ANN401

@@ -21,7 +21,7 @@ from . import _faults
 from ._attempt import Attempt, running
 from ._client import logger
 from ._endings import GiveUp, RetryLater
-from ._errors import Empty
+from ._errors import Empty, Lost
 from ._futures import warn_of_question
 from ._session import Session
 from ._values import Decoder, argument_type
@@ -108,7 +108,7 @@ class Worker:
         chunk_size: int | None,
         attempt: Callable[[Sequence[str]], Attempt],
     ) -> None:
-        if isinstance(queues, Mapping) == (function is not None):
+        if callable(queues) or isinstance(queues, Mapping) == (function is not None):
             raise TypeError("pass queues and a function, or a mapping from queues to functions")
         self._functions: dict[str, Function] = dict(queues) if isinstance(queues, Mapping) else {}
         if function is not None:
@@ -183,6 +183,9 @@ class Worker:
                 await asyncio.shield(ended)
 
     def _report(self, attempt: Attempt, error: Exception) -> None:
+        if isinstance(error, Lost):
+            logger.warning("%s", error.message)
+            return
         what = (attempt.id, attempt.queue, attempt.number, _faults.describe(error))
         logger.warning("the task %s of %s has failed in attempt %d: %s", *what)
 
@@ -190,7 +193,9 @@ class Worker:
         try:
             return self._decoders[attempt.queue](attempt.body, attempt.media_type)
         except ValueError as error:
-            raise GiveUp(f"the body does not fit the function: {error}") from None
+            wants_list = self._chunk_size is None and "should be a valid list" in str(error)
+            hint = " (without chunk_size, it gets one body)" if wants_list else ""
+            raise GiveUp(f"the body does not fit the function{hint}: {error}") from None
 
     def _start(self, attempt: Attempt, value: object) -> asyncio.Future[Outcome]:
         if self._chunk_size is None:

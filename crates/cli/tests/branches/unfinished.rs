@@ -12,6 +12,8 @@ fn an_agent_goes_on_in_another_clone_and_is_told_why_the_check_failed() {
     let work = format!("{CLAUDE} --check 'test $(wc -l <x) = 2 || {{ echo too short; false; }}'");
     has(&site.ok("bob", &work), "x failed");
     has(&site.ok("ada", "task fetch q"), "--failed fetches unfinished work");
+    let shown = site.ok("ada", "task show q x");
+    assert!(shown.contains("unfinished work") && !shown.contains("bundle"), "{shown}");
     has(&site.ok("ada", "task fetch q --failed"), "1 file, +1 -0, unfinished");
 
     site.ok("ada", "task retry q x");
@@ -70,8 +72,10 @@ fn only_a_task_that_may_ask_waits_for_a_reply() {
                   else touch x; echo With tax? >MESH_QUESTION.md; fi; exit";
     site.add("asks", script, "--may-ask");
     site.add("mute", script, "");
+    site.add("blank", ":; answer; touch x MESH_QUESTION.md; exit", "--may-ask");
     has(&site.ok("bob", CLAUDE), "With tax?");
-    assert_eq!(["asks", "mute"].map(|id| site.show(id)["state"].clone()), ["waiting", "done"]);
+    let states = ["asks", "mute", "blank"].map(|id| site.show(id)["state"].clone());
+    assert_eq!(states, ["waiting", "done", "done"]);
     site.ok("ada", "task reply q asks 'Yes, gross.'");
     site.ok("bob", CLAUDE);
     site.ok("ada", "task fetch q");

@@ -36,7 +36,8 @@ pub struct Results {
     pub next: String,
     /// Whether no task of the queue or the batch is unfinished, and all others have been read.
     pub last: bool,
-    /// The whole queue. If it has `forgotten`, results may be missing.
+    /// The counts of the whole queue, without `questions`, `throttle` and `hold`. If it has
+    /// `forgotten`, results may be missing.
     pub queue: Queue,
 }
 

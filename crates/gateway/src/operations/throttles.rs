@@ -105,8 +105,10 @@ fn parse_rate(text: &str) -> Result<Option<Rate>, Error> {
         let period = parse_duration(&format!("{one}{}", period.trim())).ok()?;
         Some(Rate::new(tokens.trim().parse().ok()?, period))
     };
-    let malformed =
-        || Error::usage("a rate is a whole number for a time, as in 60/m, 5/s or 1/10s, or `off`");
+    let malformed = || {
+        let message = "a rate is a whole number for a time, or `off`";
+        Error::with_code(crate::Code::Usage, message, "write it like 60/m, 5/s or 1/10s")
+    };
     if text.trim().eq_ignore_ascii_case("off") {
         Ok(None)
     } else {

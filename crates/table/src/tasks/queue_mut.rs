@@ -19,7 +19,9 @@ use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals};
 use crate::protocol::attempts::{Author, Details, Novelty, Submission};
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::TaskState::{Failed, Held, Waiting};
-use crate::protocol::tasks::{Status, Task, TaskOutcome, TaskSpec, TaskState, fingerprint};
+use crate::protocol::tasks::{
+    Payload, Status, Task, TaskOutcome, TaskSpec, TaskState, fingerprint,
+};
 use crate::protocol::{Holder, Name, NodeKey, Outcome};
 
 /// The bytes that are charged for a task besides its strings.
@@ -209,9 +211,7 @@ impl QueueMut<'_> {
                     .or_else(|| earlier.get(id).copied())
                 {
                     None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
-                    Some(known) if version < 3 || known.fingerprint() == body.fingerprint() => {
-                        Novelty::SameBody
-                    }
+                    Some(known) if version < 3 || is_same_body(known, body) => Novelty::SameBody,
                     Some(_) => Novelty::OtherBody,
                 }
             });
@@ -356,4 +356,10 @@ fn block(task: &mut Task, obstacle: String, clock: Duration) {
     task.details.blocked_by = Some(obstacle);
     task.details.change_progress(|progress| progress.question = None);
     task.status = Status::Failed { kept_until: Some(clock.saturating_add(RETENTION)) };
+}
+
+/// The text `7` and the number 7 have the same bytes. A body without a media type fits both.
+fn is_same_body(known: &Payload, new: &Payload) -> bool {
+    let types = known.media_type().zip(new.media_type());
+    known.fingerprint() == new.fingerprint() && types.is_none_or(|(known, new)| known == new)
 }

@@ -113,6 +113,13 @@ impl Outcome {
         let what = match end {
             End::Done => {
                 let mut output = result.unwrap_or_default();
+                // The text or JSON that a function returns is a line, unlike a command's output.
+                let kind = task.result_type.as_deref();
+                if matches!(kind, Some("text/plain" | "application/json"))
+                    && !output.ends_with(b"\n")
+                {
+                    output.push(b'\n');
+                }
                 if !output.is_empty() && stdout::is_terminal() {
                     output = standalone_value(&output[..].into(), true);
                 }

@@ -10,6 +10,7 @@ use knhk_mesh_gateway::tasks::{PastAttempt, Task};
 use knhk_mesh_gateway::workers::Worker;
 use serde_json::json;
 
+use super::git::has_unfinished_work;
 use super::git::view::{self, View};
 use super::read::OneTask;
 use super::table::{author, payload, worker};
@@ -119,11 +120,17 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     if json {
         return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
     }
-    if git.is_none() {
+    let has_work = git.is_some() && has_unfinished_work(&task);
+    if git.is_some() {
+        // It is a bundle.
+        (task.checkpoint, task.checkpoint_file) = (None, None);
+    } else {
         previews::load(&link, std::slice::from_mut(&mut task), PREVIEW_BYTES).await;
     }
     let mut rows = facts(&task);
     rows.extend(git.iter().flat_map(|git| git.facts(&queue, &id)));
+    let fetch = format!("is saved; `knhk-mesh task fetch {queue} --failed` makes it a branch");
+    rows.extend(has_work.then(|| ["unfinished work".into(), fetch]));
     let mut text = aligned(&rows);
     if !task.history.is_empty() {
         // Writing into a text cannot fail.

@@ -6,10 +6,12 @@ use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::throttles::{Concurrency, Off, Throttle, ThrottleChange};
 
 use super::SCOPE;
+use super::read::total;
 use crate::commands::show;
 use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::InScope;
+use crate::output::eprint;
 use crate::output::formatting::counted;
 use crate::output::terminal::escaped;
 
@@ -82,5 +84,12 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
     change.rate = rate.or(off.then(|| "off".into()));
     change.concurrency = concurrency.or(off.then_some(Concurrency::Off(Off::Off)));
     (change.burst, change.lift_hold) = (burst, lift_hold || off);
-    show(&link, SetThrottle::new(queue, change), json, in_words).await
+    let with_note = |queue: Queue| {
+        // A mistyped name would leave the real queue unlimited.
+        if queue.throttle.is_some() && total(&queue) == 0 {
+            eprint(&format!("note: the queue {} has no tasks yet\n", queue.name));
+        }
+        in_words(queue)
+    };
+    show(&link, SetThrottle::new(queue, change), json, with_note).await
 }

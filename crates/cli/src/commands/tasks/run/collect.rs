@@ -4,7 +4,7 @@
 //! scans the queue once, by task number. The unfinished tasks behind it are polled, by pages where
 //! their numbers are close. The cursor pauses while a window of them is open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListResults, ListTasks};
@@ -20,6 +20,7 @@ use super::progress::Progress;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::output::formatting::bytes;
+use crate::process::spawn;
 
 /// The cursor pauses at this many unfinished tasks, not counting held ones.
 const WINDOW: usize = 128;
@@ -28,8 +29,8 @@ const WINDOW: usize = 128;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to retry a long result whose node is unavailable.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How many of each worker's first empty results are checked for error messages.
-const EMPTY_CHECKS_PER_WORKER: u8 = 5;
+/// How many logs of tasks with empty results are read at a time.
+const MAX_CONCURRENT_LOGS: usize = 64;
 
 /// A task whose outcome is not known yet.
 struct OpenTask {
@@ -51,8 +52,8 @@ pub(super) struct Collector<'a> {
     open: BTreeMap<u64, OpenTask>,
     finished: usize,
     failed: u64,
-    /// For each worker, how many of its empty results were checked for error messages.
-    checked: BTreeMap<String, u8>,
+    /// The workers that have given an empty result with an error message.
+    warned_of: BTreeSet<String>,
 }
 
 impl<'a> Collector<'a> {
@@ -67,7 +68,7 @@ impl<'a> Collector<'a> {
             open: BTreeMap::new(),
             finished: skipped,
             failed: 0,
-            checked: BTreeMap::new(),
+            warned_of: BTreeSet::new(),
         }
     }
 
@@ -242,6 +243,7 @@ impl<'a> Collector<'a> {
     /// Finishes those of these open tasks that have ended, and whose results can be fetched.
     async fn collect_finished(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
         tasks.retain(|task| End::of(task) != End::Unfinished);
+        self.check_empty(&tasks).await;
         for part in tasks.chunks(MAX_CONCURRENT_FETCHES) {
             let fetching: Vec<_> = part.iter().map(|task| fetch(&self.job.link, task)).collect();
             for (task, fetching) in part.iter().zip(fetching) {
@@ -257,9 +259,7 @@ impl<'a> Collector<'a> {
                 }
                 let index = open.index;
                 self.open.remove(&task.number);
-                if End::of(task) == End::Done && result.as_ref().is_ok_and(Vec::is_empty) {
-                    self.check_empty(task).await;
-                }
+
                 self.finish(index, Outcome::new(task.clone(), result, self.job.json))?;
             }
         }
@@ -269,27 +269,36 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    /// Warns if a task has printed only to standard error. With `--ok-exit 1`, a worker whose
-    /// checker crashes would otherwise make every file look clean.
-    async fn check_empty(&mut self, task: &Task) {
+    /// Warns, once for each worker, of a task that has printed only to standard error. With
+    /// `--ok-exit 1`, a checker that crashes or lacks a file would otherwise make it look clean.
+    async fn check_empty(&mut self, tasks: &[Task]) {
         let Job { link, bar, queue, json, .. } = self.job;
-        let worker = task.holder.clone().unwrap_or_default();
-        let checked = self.checked.entry(worker.clone()).or_default();
-        if *checked >= EMPTY_CHECKS_PER_WORKER {
-            return;
-        }
-        *checked += 1;
-        // An older node keeps no logs.
-        let Ok(log) = link.call(GetLog::new(format!("{queue}/{}", task.id))).await else { return };
-        let errors = bytes(&log.stderr.data);
-        if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last() {
-            *checked = EMPTY_CHECKS_PER_WORKER;
-            let text = format!(
-                "warning: {} is done at {worker} with an empty result, but its standard error ends \
-                 with: {last:.200}",
-                task.id
-            );
-            bar.suspend(|| warn(&text, *json));
+        let worker_of = |task: &Task| task.holder.clone().unwrap_or_default();
+        let is_empty = |task: &&Task| {
+            let has_bytes = task.result.as_ref().is_some_and(|it| !bytes(it).is_empty());
+            End::of(task) == End::Done && !has_bytes && task.result_file.is_none()
+        };
+        for part in Vec::from_iter(tasks.iter().filter(is_empty)).chunks(MAX_CONCURRENT_LOGS) {
+            let wanted = part.iter().filter(|task| !self.warned_of.contains(&worker_of(task)));
+            let logs = Vec::from_iter(wanted.map(|task| {
+                let (link, request) = (link.clone(), GetLog::new(format!("{queue}/{}", task.id)));
+                (task, spawn(async move { link.call(request).await }))
+            }));
+            for (task, log) in logs {
+                // An older node keeps no logs.
+                let Ok(Ok(log)) = log.await else { continue };
+                let (errors, worker) = (bytes(&log.stderr.data), worker_of(task));
+                if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last()
+                    && self.warned_of.insert(worker.clone())
+                {
+                    let text = format!(
+                        "warning: {} is done at {worker} with an empty result, but its standard \
+                         error ends with: {last:.200}",
+                        task.id
+                    );
+                    bar.suspend(|| warn(&text, *json));
+                }
+            }
         }
     }
 
