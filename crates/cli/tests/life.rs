@@ -70,6 +70,7 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     old.logged("this node was retired");
     assert_eq!(old.ask(&["set", "k", "v"]).status.code(), Some(8));
     assert_eq!(old.json(&["status"])["problems"][0]["code"], "retired");
+    assert!(old.tell(&["status"]).lines().next().unwrap().ends_with(": retired"));
     old.stop();
     let (again, _) = joined(&folder, "old", "cy", &ada);
     again.await_members(3);

@@ -85,6 +85,28 @@ fn a_port_that_somebody_has_chosen_is_not_given_up() {
 }
 
 #[test]
+fn a_restore_beside_its_running_original_names_that_node() {
+    let home = Home::new();
+    home.tell(&format!("{UP} --data-dir first"));
+    let stop = format!("--data-dir {}", home.folder.at("first"));
+    let refused = home.run("down");
+    assert!(text(&refused.stderr).contains(&stop) && !refused.status.success());
+    home.tell("backup copy --with-keys");
+    let (_, said) = home.tell("restore copy --data-dir again");
+    assert!(said.contains(&format!("`knhk-mesh down {stop}` stops it")), "{said}");
+    home.tell(&format!("down {stop}"));
+    assert!(!home.tell("restore copy --data-dir third").1.contains("the same key"));
+}
+
+#[test]
+fn a_missing_key_is_not_to_be_made_anew() {
+    let home = Home::new();
+    home.tell(UP);
+    let said = text(&home.run("deny bob --key operator.key").stderr);
+    assert!(said.contains("name a copy of that key"), "{said}");
+}
+
+#[test]
 fn commands_find_a_node_whose_socket_is_elsewhere() {
     let home = Home::new();
     home.tell(&format!("{UP} --control-socket elsewhere.sock"));

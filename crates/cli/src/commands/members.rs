@@ -29,6 +29,8 @@ use crate::process::block_on_current_thread;
 
 /// How long a node may take to hand everything over, or to look for a member.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
+const WITHHELD_RESULTS: &str =
+    "The tasks that it has finished count as failed, and their results cannot be read.\n";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -303,10 +305,11 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
         for_ever && link.call(GetNode::new(node.to_string())).await.is_ok_and(|peer| peer.admin);
     let invited =
         if is_of_admin { " The machines that this admin invited are excluded too." } else { "" };
+    let tasks = if for_ever { WITHHELD_RESULTS } else { "" };
     let question = format!(
         "This deletes {what} on all machines, and cannot be undone. Values that they replaced or \
-         deleted can come back.{invited}\n`knhk-mesh retire` removes a machine that is gone, and \
-         keeps what it wrote.\nDelete them?"
+         deleted can come back.{invited}\n{tasks}`knhk-mesh retire` removes a machine that is \
+         gone, and keeps what it wrote.\nDelete them?"
     );
     // The node refuses to remove itself, so there is nothing to confirm.
     confirm(&question, options.yes || own == node.to_string())?;
@@ -328,7 +331,8 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     eprint(&format!("Deleted {what}.\n{}", side_effects(&without_controls(&answer)?)));
     if for_ever {
         eprint(&format!(
-            "It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n",
+            "It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n\
+             {WITHHELD_RESULTS}",
             node.short()
         ));
     }

@@ -75,7 +75,12 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
         _ => {
             let message = format!("no node answers at {at}: {error}");
             let start = how_to_start(path, &running::selecting_flag(path));
-            let help = format!("{start}, or name the folder of a node that runs: --data-dir DIR");
+            let help = match &running::flags_of_all()[..] {
+                [only] => format!(
+                    "another node runs, which {only} selects. If you mean this one, {start}"
+                ),
+                _ => format!("{start}, or name the folder of a node that runs: --data-dir DIR"),
+            };
             Failure::new(Code::Unreachable, &message, &help)
         }
     }

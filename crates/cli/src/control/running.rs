@@ -11,6 +11,7 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use knhk_mesh::key_file::KEY_FILE;
 use knhk_mesh_gateway::ShortPath;
 use serde_json::json;
 
@@ -113,6 +114,26 @@ pub(super) fn listed_in(folder: &Path) -> Result<Vec<Running>, SocketError> {
         .collect();
     found.sort_unstable();
     Ok(found)
+}
+
+/// A warning if a node in another folder of this machine runs with the key that `folder` has. The
+/// two may never meet, and then neither stops.
+pub(crate) fn twin_of(folder: &Path) -> Option<String> {
+    let key_in = |folder: &Path| fs::read(folder.join(KEY_FILE)).ok();
+    let (key, own) = (key_in(folder)?, folder.canonicalize().ok());
+    let is_twin =
+        |other: &Path| other.canonicalize().ok() != own && key_in(other).as_ref() == Some(&key);
+    let twin = all().ok()?.into_iter().find(|one| one.socket.parent().is_some_and(is_twin))?;
+    Some(format!(
+        "another node with the same key runs on this machine, and writes can be lost while both \
+         run. `knhk-mesh down {}` stops it",
+        flag_of(&twin.socket)
+    ))
+}
+
+/// The flags that select the nodes that run, for a command that has found none where it looked.
+pub(super) fn flags_of_all() -> Vec<String> {
+    all().unwrap_or_default().iter().map(|one| flag_of(&one.socket)).collect()
 }
 
 /// Whether no process listens at `socket`. A starting node listens before it renames its socket to

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::{Keypair, MeshId};
-use knhk_mesh::key_file;
+use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh_core::time::WallMs;
 
 use crate::failure::{Code, Failure, Local};
@@ -39,7 +39,16 @@ impl WhichMesh {
 }
 
 pub(crate) fn load(file: &Path) -> Result<Keypair, Failure> {
-    key_file::load(file).map_err(|error| keygen::unusable(&error))
+    key_file::load(file).map_err(|error| match &error {
+        KeyFileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
+            Failure::new(
+                Code::NotFound,
+                &error,
+                "name a copy of that key: a new one cannot replace it",
+            )
+        }
+        _ => keygen::unusable(&error),
+    })
 }
 
 pub(crate) fn now() -> WallMs {

@@ -19,6 +19,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
 use crate::node::node_yaml;
 use crate::output::eprint;
+use crate::output::formatting::counted;
 use crate::output::stdout;
 use crate::output::terminal::escaped;
 use crate::s3::staging::Staged;
@@ -157,6 +158,9 @@ fn from_file(
     if let Some(kept) = replaced.and_then(Replaced::keep).filter(|_| !json) {
         eprint(&format!("The former files are in {}.\n", kept.display()));
     }
+    if let Some(twin) = running::twin_of(&folder).filter(|_| !json) {
+        eprint(&format!("warning: {twin}. Do that before you start this one\n"));
+    }
     let flag = running::selecting_flag(&socket::in_folder(&folder));
     let start = match &config.file {
         Some(file) => format!("knhk-mesh run -c {file}{flag}"),
@@ -192,9 +196,10 @@ fn from_file(
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
         Some(count) => format!(
-            "The backup has the queues and {count} claims. If the voters are recovered from it, \
+            "The backup has the queues and {}. If the voters are recovered from it, \
              both are as they were then: tasks that were added later are lost, and those that \
-             were done later can run again."
+             were done later can run again.",
+            counted(count as usize, "claim")
         ),
         None => "The backup has no claims and no queues, so finished work can run again.".into(),
     };

@@ -95,7 +95,7 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
         + &whole.status.topology.as_ref().map(topology::text).unwrap_or_default()
 }
 
-/// The state of a node for people: whether it is a member, who is here or asleep, and what is
+/// The state of a node for people: whether it is a member, who is here or offline, and what is
 /// wrong.
 fn status(whole: &WholeStatus) -> String {
     let WholeStatus { status, versions, ephemeral, admins, paths, copies, .. } = whole;
@@ -105,6 +105,9 @@ fn status(whole: &WholeStatus) -> String {
     let mut out = match &**state {
         "ready" => format!("{name} is a member of the mesh {mesh} (region {region})\n"),
         "starting" | "recovering" => format!("{name} is {state}, and writes wait\n"),
+        _ if problems.iter().any(|problem| problem.code == "retired") => {
+            format!("{name} is NOT a member of the mesh {mesh}: retired\n")
+        }
         _ => format!("{name} is NOT a member of the mesh {mesh}: {state}\n"),
     };
     if *ephemeral {

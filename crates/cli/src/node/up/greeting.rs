@@ -78,10 +78,6 @@ pub(crate) struct Greeter {
     pub(super) progress: ProgressBar,
 }
 
-const fn leaves_machine(link: &knhk_mesh::LinkInfo) -> bool {
-    !link.address.ip().to_canonical().is_loopback()
-}
-
 impl Greeter {
     pub(crate) async fn greet(
         &self,
@@ -94,7 +90,23 @@ impl Greeter {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new(Local::DataDir, &message, "free space on the disk, and start again")
         })?;
-        let mut invitation = match mesh.invite(Grant::default()).await {
+        let former = self.former.filter(|former| !self.is_new && *former != mesh.node_id());
+        let joins_again = self.is_invited && !self.is_new && former.is_none();
+        let mut warnings = super::warnings::at_start(mesh, joins_again).await;
+        warnings.extend(former.map(|former| {
+            format!(
+                "it is a new member, because its former node is gone. The files of that are in {}",
+                former_member::archive_of(&self.folder, former).display()
+            )
+        }));
+        warnings.extend(running::twin_of(&self.folder));
+        warnings.extend(super::warnings::about_port(
+            config,
+            mesh.local_addr().port(),
+            &self.folder,
+        ));
+        // The warnings have waited for the first link, so an invitation can now name a relay.
+        let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
             Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
                 let unexpired = self.joined_with.clone().filter(|it| seconds_until(it.until.0) > 0);
@@ -117,19 +129,6 @@ impl Greeter {
                 return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
             }
         };
-        let former = self.former.filter(|former| !self.is_new && *former != mesh.node_id());
-        let joins_again = self.is_invited && !self.is_new && former.is_none();
-        let mut warnings = super::warnings::at_start(mesh, joins_again).await;
-        warnings.extend(former.map(|former| {
-            format!(
-                "it is a new member, because its former node is gone. The files of that are in {}",
-                former_member::archive_of(&self.folder, former).display()
-            )
-        }));
-        // The warnings have waited for the first link, so an invitation can now name a relay.
-        if !self.is_new && mesh.links().await.is_ok_and(|all| all.iter().any(leaves_machine)) {
-            invitation = mesh.invite(Grant::default()).await.ok().or(invitation);
-        }
         let invitation_until_ms = invitation.as_ref().map(|invitation| invitation.until.0);
         let line = match invitation {
             Some(invitation) => mesh.invitation_line(invitation).await.ok(),

@@ -1,10 +1,14 @@
 //! Warnings at the start of a node, about what keeps it from its mesh: its clock, its pass, its
 //! addresses, or records that it still lacks.
 
+use std::path::Path;
 use std::time::Duration;
 
 use knhk_mesh::{Mesh, Problem, Proxy};
 use tokio::time::{Instant, sleep};
+
+use crate::node::node_yaml;
+use knhk_mesh::config_file::NodeConfig;
 
 /// How long `up` waits for the first handshake with a member. The node works meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -64,6 +68,19 @@ pub(crate) async fn about_reach(mesh: &Mesh) -> Vec<String> {
     warnings
 }
 
+/// A warning if the node listens on `port`, because the one of its last start was in use.
+pub(super) fn about_port(config: &NodeConfig, port: u16, folder: &Path) -> Option<String> {
+    let former = config.network.port?;
+    let is_saved = config.node.bind.is_none() && config.file_of("network.port").is_some();
+    (is_saved && ![0, port].contains(&former)).then(|| {
+        format!(
+            "its port {former} is in use, so it has {port} from now on, which other members may \
+             not find. To go back, free the port, set it in {}, and restart the node",
+            node_yaml::path(folder).display()
+        )
+    })
+}
+
 /// A warning for each advertised name that is not found.
 fn unknown_names(mesh: &Mesh) -> Vec<String> {
     let warning = |(host, why)| {
@@ -87,4 +104,22 @@ async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {
         sleep(POLL_INTERVAL).await;
     }
     Vec::new()
+}
+
+#[cfg(test)]
+mod tests {
+    use knhk_mesh::config_file;
+
+    use super::*;
+
+    #[test]
+    fn only_a_saved_port_that_is_given_up_causes_a_warning() {
+        let warning = |text: &str, port| {
+            let config = config_file::parse("node.yaml", text, &[], []).unwrap();
+            about_port(&config, port, Path::new("data"))
+        };
+        let saved = "network:\n  port: 9000  # automatic\n";
+        assert!(warning(saved, 9001).unwrap().starts_with("its port 9000 is in use"));
+        assert_eq!([warning(saved, 9000), warning("", 9001)], [None, None]);
+    }
 }
