@@ -17,7 +17,7 @@ import {
     type TaskOptions,
 } from "./adding.js";
 import type { Client } from "./client.js";
-import { requireList, type Input } from "./data.js";
+import { requireList, type Input, type Wire } from "./data.js";
 import { hasCode, MeshError, TaskFailed } from "./errors.js";
 import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
 import { nextId } from "./keeper.js";
@@ -194,7 +194,8 @@ export class Mapper<I extends Input> implements Held {
             const ids = await differing(client, queue, part);
             if (ids.length === 0) throw error;
             const kept = ids.find((id) => !unsuccessful.has(id));
-            if (kept === undefined) {
+            // A task may have been retried since the start of this run.
+            if (kept === undefined && (await this.#haveFailed(ids))) {
                 const { method, path, json } = withdrawal(queue, ids, true);
                 await client.askRetrying(method, path, { json });
                 // The tasks of another node or agent stay.
@@ -206,6 +207,13 @@ export class Mapper<I extends Input> implements Held {
             const summary = `the batch ${options.batch} of ${queue} has ${kept ?? ids[0]} with another item`;
             throw new MeshError("conflict", summary, CHANGED_BATCH, { ids });
         }
+    }
+
+    async #haveFailed(ids: string[]): Promise<boolean> {
+        const get = (id: string): Promise<Wire["Task"]> =>
+            this.#client.askRetrying("GET", taskPath("tasks", this.queue, id), {});
+        const tasks = await Promise.all(ids.map(get));
+        return tasks.every((it) => it.state === "failed" || it.state === "cancelled");
     }
 
     /** The ids that have failed or were cancelled in an earlier run. */

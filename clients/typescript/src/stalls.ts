@@ -29,7 +29,7 @@ async function causeOf(client: Client, queue: string): Promise<string | undefine
         if (counts.throttle?.concurrency === 0)
             return `the queue ${queue} is paused: see \`knhk-mesh task throttle ${queue}\``;
         if (counts.hold)
-            return `${counts.hold.worker} has told the queue ${queue} to retry later: see \`knhk-mesh task list ${queue} --state waiting\``;
+            return `${counts.hold.worker} has told the queue ${queue} to retry later: \`knhk-mesh task show ${queue} ID\` has its reason`;
         if (counts.questions)
             return `${counts.questions} of the tasks of ${queue} need a reply: see \`knhk-mesh task list ${queue}\``;
         if (!counts.waiting) return undefined;

@@ -93,7 +93,7 @@ fn a_restore_beside_its_running_original_names_that_node() {
     assert!(text(&refused.stderr).contains(&stop) && !refused.status.success());
     home.tell("backup copy --with-keys");
     let (_, said) = home.tell("restore copy --data-dir again");
-    assert!(said.contains(&format!("`knhk-mesh down {stop}` stops it")), "{said}");
+    assert!(said.contains(&format!("the same key runs on this machine ({stop})")), "{said}");
     home.tell(&format!("down {stop}"));
     assert!(!home.tell("restore copy --data-dir third").1.contains("the same key"));
 }

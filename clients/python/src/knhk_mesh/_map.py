@@ -235,7 +235,8 @@ class Mapper:
         except MeshError as error:
             if error.code != "conflict" or batch is None or not (ids := await outlast(compare)):
                 raise
-            if unsuccessful.issuperset(ids):
+            # A task may have been retried since the start of this run.
+            if unsuccessful.issuperset(ids) and await _queues.have_failed(client, queue, ids):
                 await outlast(partial(_queues.withdraw, client, queue, ids, forget=True))
                 # The tasks of another node or agent stay.
                 if not await outlast(compare):
@@ -318,7 +319,13 @@ class Mapper:
             self._progress.close()
         if self not in self._session.leases or self._client.is_inherited:
             return
-        self._begin_closing()
+        if (batch := self._options.batch) and self._read < self._sent:
+            logger.warning(
+                "unfinished tasks of the batch %s go on: a second run reads their results, and "
+                "`knhk-mesh task cancel %s --batch %s` stops them",
+                *(batch, self._queue, batch),
+            )
+        self._is_closing = True
         self._on_push.set()
         sender, *others = self._running
         try:
@@ -343,15 +350,6 @@ class Mapper:
         self._notify()
 
     def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
-        self._begin_closing()
-
-    def _begin_closing(self) -> None:
-        if (batch := self._options.batch) and self._read < self._sent and not self._is_closing:
-            logger.warning(
-                "the batch %s goes on: a second run reads its results, and "
-                "`knhk-mesh task cancel %s --batch %s` stops it",
-                *(batch, self._queue, batch),
-            )
         self._is_closing = True
 
     def _hand_over(self) -> asyncio.Task[None]:

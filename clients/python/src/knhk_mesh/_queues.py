@@ -234,6 +234,12 @@ async def _get(client: Client, queue: str, id: str) -> Json:
     return await insist(client, "GET", f"tasks/{escape(queue)}/{escape(id)}")
 
 
+async def have_failed(client: Client, queue: str, ids: list[str]) -> bool:
+    """Whether each of these tasks has failed or was cancelled."""
+    tasks = await asyncio.gather(*(_get(client, queue, id) for id in ids))
+    return all(it["state"] in ("failed", "cancelled") for it in tasks)
+
+
 async def page(client: Client, queue: str, state: str | None, after: int) -> Json:
     return await insist(client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
 

@@ -27,7 +27,7 @@ async def _cause(client: Client, queue: str) -> str | None:
         if (counts.get("throttle") or {}).get("concurrency") == 0:
             return f"the queue {queue} is paused: see `knhk-mesh task throttle {queue}`"
         if hold := counts.get("hold"):
-            see = f"see `knhk-mesh task list {queue} --state waiting`"
+            see = f"`knhk-mesh task show {queue} ID` has its reason"
             return f"{hold['worker']} has told the queue {queue} to retry later: {see}"
         if count := counts.get("questions"):
             return (

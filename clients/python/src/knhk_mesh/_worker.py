@@ -183,7 +183,7 @@ class Worker:
                 await asyncio.shield(ended)
 
     def _report(self, attempt: Attempt, error: Exception) -> None:
-        if isinstance(error, Lost):
+        if isinstance(error, Lost) and attempt.lost:
             logger.warning("%s", error.message)
             return
         what = (attempt.id, attempt.queue, attempt.number, _faults.describe(error))

@@ -125,8 +125,8 @@ pub(crate) fn twin_of(folder: &Path) -> Option<String> {
         |other: &Path| other.canonicalize().ok() != own && key_in(other).as_ref() == Some(&key);
     let twin = all().ok()?.into_iter().find(|one| one.socket.parent().is_some_and(is_twin))?;
     Some(format!(
-        "another node with the same key runs on this machine, and writes can be lost while both \
-         run. `knhk-mesh down {}` stops it",
+        "another node with the same key runs on this machine ({}), and writes can be lost while \
+         both run. Stop one of them with `knhk-mesh down`; after a restore, keep the restored one",
         flag_of(&twin.socket)
     ))
 }

@@ -159,7 +159,7 @@ fn from_file(
         eprint(&format!("The former files are in {}.\n", kept.display()));
     }
     if let Some(twin) = running::twin_of(&folder).filter(|_| !json) {
-        eprint(&format!("warning: {twin}. Do that before you start this one\n"));
+        eprint(&format!("warning: {twin}\n"));
     }
     let flag = running::selecting_flag(&socket::in_folder(&folder));
     let start = match &config.file {

@@ -6,7 +6,7 @@ use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::throttles::{Concurrency, Off, Throttle, ThrottleChange};
 
 use super::SCOPE;
-use super::read::total;
+use super::read::has_no_tasks;
 use crate::commands::show;
 use crate::control::link::Link;
 use crate::failure::Failure;
@@ -86,7 +86,7 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
     (change.burst, change.lift_hold) = (burst, lift_hold || off);
     let with_note = |queue: Queue| {
         // A mistyped name would leave the real queue unlimited.
-        if queue.throttle.is_some() && total(&queue) == 0 {
+        if queue.throttle.is_some() && has_no_tasks(&queue) {
             eprint(&format!("note: the queue {} has no tasks yet\n", queue.name));
         }
         in_words(queue)

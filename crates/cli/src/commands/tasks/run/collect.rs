@@ -52,8 +52,9 @@ pub(super) struct Collector<'a> {
     open: BTreeMap<u64, OpenTask>,
     finished: usize,
     failed: u64,
-    /// The workers that have given an empty result with an error message.
+    /// The workers whose empty results need no further check.
     warned_of: BTreeSet<String>,
+    has_unread_log: bool,
 }
 
 impl<'a> Collector<'a> {
@@ -69,6 +70,7 @@ impl<'a> Collector<'a> {
             finished: skipped,
             failed: 0,
             warned_of: BTreeSet::new(),
+            has_unread_log: false,
         }
     }
 
@@ -285,8 +287,24 @@ impl<'a> Collector<'a> {
                 (task, spawn(async move { link.call(request).await }))
             }));
             for (task, log) in logs {
-                // An older node keeps no logs.
-                let Ok(Ok(log)) = log.await else { continue };
+                let log = match log.await {
+                    Ok(Ok(log)) => log,
+                    // An older node keeps no logs.
+                    Ok(Err(why)) if why.is(Code::NoSuchPath) => {
+                        self.warned_of.insert(worker_of(task));
+                        continue;
+                    }
+                    _ => {
+                        if !std::mem::replace(&mut self.has_unread_log, true) {
+                            let text = format!(
+                                "warning: {} has an empty result, and an unreadable log",
+                                task.id
+                            );
+                            bar.suspend(|| warn(&text, *json));
+                        }
+                        continue;
+                    }
+                };
                 let (errors, worker) = (bytes(&log.stderr.data), worker_of(task));
                 if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last()
                     && self.warned_of.insert(worker.clone())
