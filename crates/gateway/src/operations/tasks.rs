@@ -299,8 +299,8 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
         TaskError::OtherBody(_) => (
             Code::Conflict,
-            "nothing was added: use other ids. `knhk-mesh task clear QUEUE` frees the old ones, but \
-             deletes all results of the queue",
+            "nothing was added: use other ids. `knhk-mesh task clear QUEUE` frees the old ones, \
+             but deletes all results of the queue",
         ),
         TaskError::NoLog(_) => {
             (Code::Unavailable, "`knhk-mesh task show QUEUE ID` lists the attempts")
