@@ -2,13 +2,14 @@
 //! knows only that port needs TCP.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
 
 use knhk_mesh::admission::{Grant, Invitation};
 use knhk_mesh::{Mesh, MeshBuilder, Path};
 use knhk_mesh_testkit::{Folder, MINUTE, on_loopback, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// A founder that announces only `hole`, where UDP is lost, and that listens there for TCP.
 async fn without_udp() -> (Mesh, UdpSocket) {
@@ -64,6 +65,18 @@ async fn a_node_joins_and_works_over_tcp_and_the_port_is_free_after_the_end() {
     ada.close().await;
     assert!(std::net::TcpStream::connect(hole.local_addr().unwrap()).is_err());
     await_path(&bob, &ada, None).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_udp_port_is_free_after_the_end_although_a_connection_drains() {
+    let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
+    // No other test binds this address.
+    let ada = on_loopback().bind("127.0.0.6:0".parse().unwrap()).seed(hole.local_addr().unwrap());
+    let ada = ada.join().await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    ada.close().await;
+    sleep(Duration::from_millis(1)).await;
+    UdpSocket::bind(ada.local_addr()).unwrap();
 }
 
 /// Passes a connection on to `node` only if its TLS hello has the name `localhost`.

@@ -20,7 +20,7 @@ use crate::process;
 const FIRST_PORT: u16 = 9_000;
 /// The pause before a service tries its standing invitation again.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
-/// How long a stopped node may keep its socket, while its QUIC connections drain.
+/// How long a stopped node may keep its socket, which quinn closes in a task of its own.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {

@@ -86,6 +86,20 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     Ok(Opened { endpoint, carriers, client, without_resumption })
 }
 
+/// Moves a closed endpoint to another port. Its connections drain for three probe timeouts, which
+/// is half a minute after a slow handshake, and would keep the node from starting again.
+pub(super) fn release_port(
+    endpoint: &Endpoint,
+    carriers: &Arc<Carriers>,
+    settings: &Settings,
+) -> std::io::Result<()> {
+    let other = system_socket(SocketAddr::new(settings.bind.ip(), 0), Profile::Lean)?;
+    let other = carriers.wrap(other, false)?;
+    // quinn also keeps its previous socket open.
+    endpoint.rebind_abstract(Arc::clone(&other))?;
+    endpoint.rebind_abstract(other)
+}
+
 /// Derives the keys of stateless resets from the identity (RFC 9000, 10.3). A process that restarts
 /// on the same address after a crash can then reset the connections of the old process, and peers
 /// dial again at once instead of waiting for the idle timeout.

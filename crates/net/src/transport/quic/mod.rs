@@ -196,7 +196,13 @@ impl Quic {
         self.stop();
         self.shared.local.shutdown(grace).await;
         self.shared.endpoint.close(code(Close::Leaving), b"");
-        let _ = tokio::time::timeout(LINGER, self.shared.endpoint.wait_idle()).await;
+        let is_draining =
+            tokio::time::timeout(LINGER, self.shared.endpoint.wait_idle()).await.is_err();
+        let Shared { endpoint, carriers, local, .. } = &*self.shared;
+        if is_draining && local.settings.network.is_none() {
+            let released = endpoint::release_port(endpoint, carriers, &local.settings);
+            released.or_debug("the port stays in use while connections drain");
+        }
     }
 
     fn stop(&self) {

@@ -27,7 +27,7 @@ use super::{Quic, Shared, endpoint};
 use crate::admission::{InvitationRefused, Membership};
 use crate::transport::{BindError, DialError, Settings};
 
-/// How long closed connections may keep the port. They drain for three probe timeouts.
+/// How long the closed endpoint may keep the port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
