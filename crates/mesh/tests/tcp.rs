@@ -71,7 +71,7 @@ async fn a_node_joins_and_works_over_tcp_and_the_port_is_free_after_the_end() {
 async fn the_udp_port_is_free_after_the_end_although_a_connection_drains() {
     let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
     // No other test binds this address.
-    let ada = on_loopback().bind("127.0.0.6:0".parse().unwrap()).seed(hole.local_addr().unwrap());
+    let ada = on_loopback().bind(([127, 0, 0, 6], 0)).seed(hole.local_addr().unwrap());
     let ada = ada.join().await.unwrap();
     sleep(Duration::from_millis(100)).await;
     ada.close().await;

@@ -106,6 +106,38 @@ async fn voters_on_slow_lines_elect_a_leader_and_commit() {
     let _after = timeout(TTL, claim(other, "after")).await.unwrap().unwrap();
 }
 
+/// At some of these delays, a late append makes one follower refuse its vote to the other.
+#[tokio::test(start_paused = true)]
+async fn a_failed_election_does_not_wait_for_a_leader_that_has_become_slow() {
+    for delay_ms in (440..=580).step_by(20) {
+        let cluster = Cluster::without_disks("aaa").await;
+        cluster.net.set_one_way(|_, _, _| Duration::from_millis(20));
+        let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
+        let _held = claim(&cluster.nodes[leader], "before").await.unwrap();
+        sleep(seconds(5)).await;
+        let busy = async {
+            for n in 0.. {
+                let (node, name) = (&cluster.nodes[leader], format!("load-{n}"));
+                let _ = timeout(Duration::from_millis(10), node.claim(&name, TTL)).await;
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let outage = async {
+            sleep(seconds(1)).await;
+            cluster.net.set_one_way(move |from, to, _| {
+                Duration::from_millis(if [from, to].contains(&leader) { delay_ms } else { 20 })
+            });
+            let (began, other) = (Instant::now(), &cluster.nodes[(leader + 1) % 3]);
+            while other.claim("after", TTL).await.is_err() {
+                sleep(Duration::from_millis(100)).await;
+            }
+            began.elapsed()
+        };
+        let outage = tokio::select! { () = busy => unreachable!(), outage = outage => outage };
+        assert!(outage < seconds(6), "{delay_ms} ms each way: {outage:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn delay_and_loss_cause_no_election() {
     let cluster = Cluster::without_disks("aaa").await;

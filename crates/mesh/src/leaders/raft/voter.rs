@@ -82,6 +82,8 @@ struct Timers {
     rtts: BTreeMap<VoterId, Duration>,
     /// The elections in which this voter has taken part since it last heard a leader.
     elections: u32,
+    /// The vote of a leader that a candidate with a later term is about to depose.
+    deposed: Option<Vote<VoterId>>,
     /// The vote under which this process last committed a batch. Its table is current since then.
     committed: Option<Vote<VoterId>>,
     /// The vote under which it last began sequences of event ids.
@@ -146,6 +148,7 @@ impl Voter {
             answered: BTreeMap::new(),
             rtts: BTreeMap::new(),
             elections: 0,
+            deposed: None,
             committed: None,
             begun: None,
             resigned: None,

@@ -18,10 +18,15 @@ use crate::protocol::{Rpc, VoterId, typed};
 const MAX_DOUBLINGS: u32 = 3;
 
 impl Voter {
-    /// For how long the leader has to be silent before it is replaced. If none is known, the
-    /// slowest link within the nearest majority decides.
+    /// For how long the leader has to be silent before it is replaced. If none is known, or it
+    /// is deposed, the slowest link within the nearest majority decides.
     pub(super) async fn election_timeout(&self) -> Duration {
-        let leader = self.raft.metrics().borrow().current_leader;
+        let (leader, vote) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.current_leader, metrics.vote)
+        };
+        let leader = leader.filter(|_| self.timers.lock().deposed != Some(vote));
         let needed = self.members().voter_ids().count() / 2;
         let mut rtts = Vec::new();
         for (id, node) in self.seats() {

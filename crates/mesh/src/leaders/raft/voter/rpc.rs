@@ -101,11 +101,15 @@ impl Voter {
                 }
             }
             Rpc::Vote(request) => {
+                let term = request.vote.leader_id.term;
                 let answer = self.raft.vote(request).await.or_debug("this voter cannot vote");
                 let answer = answer.ok_or(RefusalCause::VoterStopped)?;
                 if answer.vote_granted {
                     self.hear_leader();
                     self.await_election(self.election_timeout().await);
+                } else if term > answer.vote.leader_id.term {
+                    // The leader steps down when it hears of that term, so nobody need wait for it.
+                    self.timers.lock().deposed = Some(answer.vote);
                 }
                 Ok(Answer::Vote(answer))
             }
