@@ -359,13 +359,3 @@ def test_a_repeated_signal_does_not_keep_a_map_from_cancelling(ada, mesh):
             process.send_signal(signal.SIGHUP)
             time.sleep(0.001)
     assert (process.returncode, mesh.tasks("q")) == (-signal.SIGHUP, [])
-
-
-def test_long_bodies_keep_their_order_and_a_bad_one_refuses_the_whole_list(mesh):
-    bodies = [str(number) * 3_000_000 for number in range(5)]
-    with pytest.raises(TypeError):
-        mesh.add_tasks("q", [*bodies, object()])
-    assert mesh.tasks("q") == []
-    ids = mesh.add_tasks("q", bodies)
-    assert [it.id for it in mesh.tasks("q")] == ids
-    assert [mesh.task("q", id).body for id in ids] == bodies

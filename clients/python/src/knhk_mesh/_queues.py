@@ -172,20 +172,9 @@ def _groups(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
         yield group
 
 
-def _is_plain(task: NewTask) -> bool:
-    """Whether neither its id, nor its dependencies, nor its body can get a list refused."""
-    is_short = isinstance(task.body, str | bytes) and len(task.body) <= MAX_GROUP_BYTES
-    return is_short and task.id is None and not task.after
-
-
 async def add_many(
     client: Client, queue: str, tasks: Iterable[NewTask], is_lazy: bool
 ) -> list[str]:
-    if not is_lazy:
-        tasks = list(tasks)
-        # Workers can then begin while the later bodies are uploaded.
-        is_long = (len(it.body) > _payloads.MAX_INLINE for it in tasks)
-        is_lazy = all(map(_is_plain, tasks)) and any(is_long)
     ids: list[str] = []
     try:
         for group in _groups(tasks, is_lazy):
