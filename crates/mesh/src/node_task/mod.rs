@@ -350,6 +350,7 @@ impl NodeTask {
     fn link_down(&mut self, peer: PeerIx) {
         if let Some(node) = self.node.registry().get(peer).map(|peer| peer.id) {
             self.context().lose_questions(node);
+            self.effects.requests.requeue(node);
         }
         self.input(Input::LinkDown(peer));
     }

@@ -1,7 +1,8 @@
 //! The table of requests to other nodes that wait for a link or for their answers (ADR 0088).
 //!
 //! The caller of a request sets its own timeout, and the entry is dropped after it has stopped
-//! waiting. A question to an agent stays until it is answered, withdrawn or its link is lost,
+//! waiting. If its link ends, it is sent again on the next one, so every request must be safe to
+//! retry. A question to an agent stays until it is answered, withdrawn or its link is lost,
 //! because the other node has to be told (`questions.rs`).
 
 use std::collections::BTreeMap;
@@ -48,7 +49,7 @@ pub(crate) struct Requests {
 
 /// Who waits for an answer.
 enum Waiter {
-    Request(oneshot::Sender<Bytes>),
+    Request { body: Bytes, reply: oneshot::Sender<Bytes> },
     Question(oneshot::Sender<Answered>),
 }
 
@@ -58,7 +59,7 @@ impl Waiter {
     }
 
     fn is_abandoned(&self) -> bool {
-        matches!(self, Waiter::Request(reply) if reply.is_closed())
+        matches!(self, Waiter::Request { reply, .. } if reply.is_closed())
     }
 }
 
@@ -92,9 +93,27 @@ impl Requests {
             self.open.retain(|_, waiter| !waiter.is_abandoned());
             self.sweep_at = MIN_SWEEP.max(2 * self.open.len());
         }
+        self.enqueue(to, body, reply);
+        self.drop_abandoned_unsent();
+    }
+
+    fn enqueue(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
         let id = self.next_id();
-        self.open.insert((to, id), Waiter::Request(reply));
+        self.open.insert((to, id), Waiter::Request { body: body.clone(), reply });
         self.unsent.push((to, Call { id, is_answer: false, body }));
+    }
+
+    /// Queues the requests to `node` for its next link, because they or their answers may have been
+    /// lost with the last one. Each gets a new id: after an answer to the first copy, the second
+    /// one could undo the caller's next request.
+    pub(super) fn requeue(&mut self, node: NodeId) {
+        let to_node = self.open.range((node, 0)..=(node, u64::MAX));
+        let requests = to_node.filter(|(_, waiter)| !waiter.is_question()).map(|(key, _)| *key);
+        for key in Vec::from_iter(requests) {
+            if let Some(Waiter::Request { body, reply }) = self.open.remove(&key) {
+                self.enqueue(node, body, reply);
+            }
+        }
         self.drop_abandoned_unsent();
     }
 
@@ -128,7 +147,7 @@ impl Requests {
     /// answer to a request, as opposed to a question or to nothing.
     pub(super) fn complete(&mut self, from: NodeId, answer: &Call) -> bool {
         match self.open.remove(&(from, answer.id)) {
-            Some(Waiter::Request(reply)) => {
+            Some(Waiter::Request { reply, .. }) => {
                 drop(reply.send(answer.body.clone()));
                 return true;
             }
@@ -210,6 +229,28 @@ mod tests {
         assert!(!table.complete(B, &answer) && to_a.try_recv().is_err());
         assert!(table.complete(A, &answer));
         assert_eq!(to_a.try_recv().unwrap(), "answer");
+    }
+
+    #[test]
+    fn the_requests_of_a_lost_link_are_sent_again_in_order_and_only_the_new_copy_counts() {
+        let mut table = table();
+        let question = (A, table.next_id());
+        let _answered = table.add_question(question);
+        let (mut first, abandoned) = (add(&mut table, A), add(&mut table, A));
+        let (_last, _to_b) = (add(&mut table, A), add(&mut table, B));
+        let lost = table.take_unsent(&A);
+        table.take_unsent(&B);
+        drop(abandoned);
+        // The next link may end before anything is sent on it.
+        table.requeue(A);
+        table.requeue(A);
+        let again = table.take_unsent(&A);
+        assert_eq!((again.len(), table.take_unsent(&B).len()), (2, 0));
+        assert_eq!(table.questions_to(A).collect::<Vec<_>>(), [question]);
+        let answer = |to: &Call| Call { id: to.id, is_answer: true, body: "answer".into() };
+        assert!(!table.complete(A, &answer(&lost[0])) && first.try_recv().is_err());
+        assert!(table.complete(A, &answer(&again[0])));
+        assert_eq!(first.try_recv().unwrap(), "answer");
     }
 
     #[test]

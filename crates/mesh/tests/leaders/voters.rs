@@ -85,7 +85,7 @@ async fn a_region_without_an_always_on_member_has_voters_of_its_own() {
 }
 
 /// Restarts each node in turn under 50 claims a second, and returns the longest time of a claim.
-async fn restart_all(regions: &'static str, seed: u64) -> Duration {
+async fn restart_all(regions: &'static str, seed: u64, downtime: Duration) -> Duration {
     let count = regions.len();
     let mut cluster = Cluster::new(regions, count, seed).await;
     cluster.complete(0, None, if count < 3 { 1 } else { 3 }).await;
@@ -110,7 +110,7 @@ async fn restart_all(regions: &'static str, seed: u64) -> Duration {
     for i in 0..count {
         running.lock().unwrap()[i] = None;
         cluster.stop(i).await;
-        sleep(seconds(seed % 3)).await;
+        sleep(downtime).await;
         cluster.restart(i, true).await;
         running.lock().unwrap()[i] = Some(cluster.nodes[i].clone());
         sleep(seconds(1)).await;
@@ -128,9 +128,16 @@ async fn restart_all(regions: &'static str, seed: u64) -> Duration {
 async fn a_rolling_restart_fails_no_claim_at_a_running_node() {
     for seed in 0..runs("RESTARTS", 1) {
         for regions in ["aaaaa", "aaa", "aa", "abc"] {
-            println!("{regions}: {:?} at most", restart_all(regions, seed).await);
+            let longest = restart_all(regions, seed, seconds(seed % 3)).await;
+            println!("{regions}: {longest:?} at most");
         }
     }
+}
+
+/// After this downtime, a voter and its leader dial each other at once, and one link is closed.
+#[tokio::test(start_paused = true)]
+async fn a_claim_on_a_link_that_is_replaced_is_sent_again() {
+    restart_all("abc", 0, Duration::from_millis(900)).await;
 }
 
 #[tokio::test(start_paused = true)]
