@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::node_task::NodeHandle;
 use crate::protocol::NodeKey;
@@ -15,10 +15,25 @@ pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How often a leader checks its group and the members.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(500);
 
+/// How often a transfer checks whether its link was replaced.
+const CHECK_LINK_EVERY: Duration = Duration::from_millis(100);
+
 /// The timeout of a request on a link with this round-trip time. On a fast link it is `least`.
 pub(super) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
     // A commit takes up to three round trips, and a lost packet two more.
     least.max(least / 3 + 5 * rtt)
+}
+
+/// Returns when there is a new link with `node`, as after its restart. What was sent over the old
+/// one is lost.
+pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
+    let began = Instant::now();
+    loop {
+        sleep(CHECK_LINK_EVERY).await;
+        if handle.current_link(node).await.is_some_and(|link| link.age() < began.elapsed()) {
+            return;
+        }
+    }
 }
 
 /// Returns when a request that is sent to `node` now should be given up: when the node has
@@ -42,7 +57,7 @@ pub(super) async fn until_overdue(
             allowed = timeout_for(silence, NodeHandle::rtt_of(&link));
             let count = link.acknowledged();
             let has_grown = acknowledged.replace(count).is_some_and(|before| before < count);
-            // A request on a link that a cheaper path has replaced is not sent again.
+            // The request may have been lost with an earlier link.
             if has_grown && link.age() >= began.elapsed() {
                 heard = Instant::now();
             }

@@ -55,6 +55,7 @@ pub(super) enum Command {
     Request {
         to: NodeId,
         body: Bytes,
+        may_resend: bool,
         reply: oneshot::Sender<Bytes>,
     },
     /// Answers a request.
@@ -274,8 +275,10 @@ impl NodeHandle {
         limit: Duration,
     ) -> BoxFuture<'_, Result<Answer, RequestError>> {
         let body: Bytes = encode(request).into();
+        let may_resend = request.may_resend();
         Box::pin(async move {
-            let asked = self.call(|reply| Command::Request { to: NodeId(to), body, reply });
+            let asked =
+                self.call(|reply| Command::Request { to: NodeId(to), body, may_resend, reply });
             let overdue = async {
                 sleep(limit).await;
                 sleep(4 * timeout(limit, self.rtt(to)).await.unwrap_or_default()).await;
@@ -320,7 +323,7 @@ impl NodeHandle {
     /// Sends any bytes as a request, and returns the bytes of the answer.
     #[cfg(test)]
     pub(crate) async fn ask_raw(&self, to: NodeId, body: Bytes) -> Option<Bytes> {
-        self.call(|reply| Command::Request { to, body, reply }).await
+        self.call(|reply| Command::Request { to, body, may_resend: false, reply }).await
     }
 }
 

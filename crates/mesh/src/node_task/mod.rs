@@ -398,8 +398,8 @@ impl NodeTask {
             }
             Some(Command::Wait(waiter)) => self.waiters.push(waiter),
             Some(Command::Guarded(guarded)) => self.guard(guarded),
-            Some(Command::Request { to, body, reply }) => {
-                self.effects.requests.add(to, body, reply);
+            Some(Command::Request { to, body, may_resend, reply }) => {
+                self.effects.requests.add(to, body, may_resend, reply);
                 self.send_requests(to);
             }
             Some(Command::Answer { to, call }) => self.send_call(to, call),

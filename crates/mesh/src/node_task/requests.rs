@@ -1,9 +1,9 @@
 //! The table of requests to other nodes that wait for a link or for their answers (ADR 0088).
 //!
 //! The caller of a request sets its own timeout, and the entry is dropped after it has stopped
-//! waiting. If its link ends, it is sent again on the next one, so every request must be safe to
-//! retry. A question to an agent stays until it is answered, withdrawn or its link is lost,
-//! because the other node has to be told (`questions.rs`).
+//! waiting. If its link ends, an idempotent request is sent again on the next one. A question to an
+//! agent stays until it is answered, withdrawn or its link is lost, because the other node has to
+//! be told (`questions.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +49,11 @@ pub(crate) struct Requests {
 
 /// Who waits for an answer.
 enum Waiter {
-    Request { body: Bytes, reply: oneshot::Sender<Bytes> },
+    Request {
+        /// The body, if the request may be sent again.
+        resend: Option<Bytes>,
+        reply: oneshot::Sender<Bytes>,
+    },
     Question(oneshot::Sender<Answered>),
 }
 
@@ -87,31 +91,41 @@ impl Requests {
         self.last_id
     }
 
-    /// Adds a request, which [`Requests::take_unsent`] returns once.
-    pub(super) fn add(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
+    /// Adds a request for [`Requests::take_unsent`].
+    pub(super) fn add(
+        &mut self,
+        to: NodeId,
+        body: Bytes,
+        may_resend: bool,
+        reply: oneshot::Sender<Bytes>,
+    ) {
         if self.open.len() >= self.sweep_at {
             self.open.retain(|_, waiter| !waiter.is_abandoned());
             self.sweep_at = MIN_SWEEP.max(2 * self.open.len());
         }
-        self.enqueue(to, body, reply);
+        let resend = may_resend.then(|| body.clone());
+        self.enqueue(to, body, Waiter::Request { resend, reply });
         self.drop_abandoned_unsent();
     }
 
-    fn enqueue(&mut self, to: NodeId, body: Bytes, reply: oneshot::Sender<Bytes>) {
+    fn enqueue(&mut self, to: NodeId, body: Bytes, waiter: Waiter) {
         let id = self.next_id();
-        self.open.insert((to, id), Waiter::Request { body: body.clone(), reply });
+        self.open.insert((to, id), waiter);
         self.unsent.push((to, Call { id, is_answer: false, body }));
     }
 
-    /// Queues the requests to `node` for its next link, because they or their answers may have been
-    /// lost with the last one. Each gets a new id: after an answer to the first copy, the second
-    /// one could undo the caller's next request.
+    /// Queues the idempotent requests to `node` for its next link, because they or their answers
+    /// may have been lost with the last one. Each gets a new id. With the old one, a late answer
+    /// would let the caller go on, and the second copy could undo its next request.
     pub(super) fn requeue(&mut self, node: NodeId) {
         let to_node = self.open.range((node, 0)..=(node, u64::MAX));
-        let requests = to_node.filter(|(_, waiter)| !waiter.is_question()).map(|(key, _)| *key);
-        for key in Vec::from_iter(requests) {
-            if let Some(Waiter::Request { body, reply }) = self.open.remove(&key) {
-                self.enqueue(node, body, reply);
+        let bodies = to_node.filter_map(|(key, waiter)| match waiter {
+            Waiter::Request { resend, .. } => Some((*key, resend.clone()?)),
+            Waiter::Question(_) => None,
+        });
+        for (key, body) in Vec::from_iter(bodies) {
+            if let Some(waiter) = self.open.remove(&key) {
+                self.enqueue(node, body, waiter);
             }
         }
         self.drop_abandoned_unsent();
@@ -214,12 +228,12 @@ mod tests {
 
     fn add(table: &mut Requests, to: NodeId) -> oneshot::Receiver<Bytes> {
         let (reply, replied) = oneshot::channel();
-        table.add(to, "request".into(), reply);
+        table.add(to, "request".into(), true, reply);
         replied
     }
 
     #[test]
-    fn a_request_is_sent_once_and_only_its_receiver_can_answer_it() {
+    fn a_request_is_sent_once_on_a_link_and_only_its_receiver_can_answer_it() {
         let mut table = table();
         let (mut to_a, _to_b) = (add(&mut table, A), add(&mut table, B));
         drop(add(&mut table, A));
@@ -251,6 +265,18 @@ mod tests {
         assert!(!table.complete(A, &answer(&lost[0])) && first.try_recv().is_err());
         assert!(table.complete(A, &answer(&again[0])));
         assert_eq!(first.try_recv().unwrap(), "answer");
+    }
+
+    #[test]
+    fn a_request_that_is_not_idempotent_still_waits_for_its_first_answer() {
+        let mut table = table();
+        let (reply, mut replied) = oneshot::channel();
+        table.add(A, "clear".into(), false, reply);
+        let id = table.take_unsent(&A)[0].id;
+        table.requeue(A);
+        assert!(table.take_unsent(&A).is_empty());
+        table.complete(A, &Call { id, is_answer: true, body: "answer".into() });
+        assert_eq!(replied.try_recv().unwrap(), "answer");
     }
 
     #[test]

@@ -149,6 +149,35 @@ pub(crate) enum Request {
     EndInvitations { id: Option<[u8; 32]>, operator: Vec<u8> },
 }
 
+impl Request {
+    /// Whether it is sent again if its link ends before the answer.
+    pub(crate) fn may_resend(&self) -> bool {
+        match self {
+            // A second copy would report that nothing was ended.
+            Request::EndInvitations { .. } => false,
+            // Raft retries these itself, within the budget of the link.
+            Request::Voter { rpc, .. } => !matches!(**rpc, Rpc::Append(_) | Rpc::Snapshot(_)),
+            Request::Leader { query: Query::TaskRequests(all), .. } => {
+                all.iter().all(|request| is_idempotent(&request.op))
+            }
+            _ => true,
+        }
+    }
+}
+
+/// Whether `op` names its task, attempt or holder, so that a second copy changes nothing.
+const fn is_idempotent(op: &tasks::TaskOp) -> bool {
+    use tasks::TaskOp as Op;
+    match op {
+        Op::Act { action, .. } => action.on_attempt().is_some(),
+        Op::Add(_) | Op::Submit(_) | Op::Paths { .. } | Op::DoneFor(_) => true,
+        Op::Take { .. } | Op::TakeAs(_) | Op::Prefetch(_) | Op::Confirm { .. } => true,
+        Op::Finish { .. } | Op::FinishAndTake(_) | Op::GiveBack => true,
+        Op::Log { .. } | Op::Checkpoint { .. } | Op::WorkerEnded { .. } => true,
+        _ => false,
+    }
+}
+
 /// A request that has arrived, decoded as far as is needed to route it.
 pub(crate) enum Inbound {
     /// A [`Request::Inbox`], which the node task serves itself; `None` if it is malformed or of a
@@ -219,4 +248,26 @@ pub(crate) enum Answer {
     Held(Vec<bool>),
     /// Those that are open, or those that were ended.
     Invitations(Vec<OpenInvitation>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::tasks::{TaskAction, TaskOp, TaskRequest};
+    use super::*;
+
+    #[test]
+    fn a_batch_is_not_sent_again_if_one_operation_would_take_effect_twice() {
+        let may_resend = |op: TaskOp| {
+            let name = Name { region: String::new(), text: "q".into() };
+            let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
+            let request = |op| TaskRequest { name: name.clone(), holder: holder.clone(), op };
+            let query = Query::TaskRequests(vec![request(TaskOp::GiveBack), request(op)]);
+            Request::Leader { region: String::new(), query }.may_resend()
+        };
+        let act = |action| TaskOp::Act { id: "a".into(), action };
+        assert!(may_resend(act(TaskAction::Release(1))));
+        for op in [TaskOp::Clear, TaskOp::ClearOwn, TaskOp::Reopen, act(TaskAction::Retry)] {
+            assert!(!may_resend(op.clone()), "{op:?}");
+        }
+    }
 }

@@ -134,9 +134,9 @@ async fn a_rolling_restart_fails_no_claim_at_a_running_node() {
     }
 }
 
-/// After this downtime, a voter and its leader dial each other at once, and one link is closed.
+/// After about this downtime, a voter and its leader dial each other at once, and close one link.
 #[tokio::test(start_paused = true)]
-async fn a_claim_on_a_link_that_is_replaced_is_sent_again() {
+async fn no_claim_fails_while_a_restarted_voter_and_its_leader_dial_each_other() {
     restart_all("abc", 0, Duration::from_millis(900)).await;
 }
 

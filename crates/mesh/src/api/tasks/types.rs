@@ -113,7 +113,7 @@ impl NewTask {
 pub struct Added {
     /// Its id.
     pub id: String,
-    /// False if the queue had it already, which includes a repetition during an election.
+    /// False if the queue had it already, which includes a retry after an election or a lost link.
     pub is_new: bool,
     /// Whether the queue has another body under this id.
     pub differs: bool,

@@ -28,7 +28,7 @@ use super::comparison::Comparison;
 use super::log::{BYTES_PER_REQUEST, Log, read_part};
 use crate::dropped::Dropped;
 use crate::leaders::settings::LeaderSettings;
-use crate::leaders::timeouts::{Progress, until_overdue};
+use crate::leaders::timeouts::{Progress, until_new_link, until_overdue};
 use crate::node_task::NodeHandle;
 use crate::node_task::budget::Class;
 use crate::protocol::{Command, NodeKey, RequestError, Rpc, Typed, Types, VoterId, typed};
@@ -159,6 +159,7 @@ impl Replica {
             () = until_overdue(handle, *node, timeout, timeouts * timeout) => {
                 Err(RequestError::Timeout)
             }
+            () = until_new_link(handle, *node) => Err(RequestError::Timeout),
         }
     }
 
