@@ -7,6 +7,7 @@ import re
 import time
 from base64 import b64decode, b64encode
 from contextlib import suppress
+from socket import SO_SNDBUF, SOL_SOCKET
 
 from pydantic_core import from_json
 
@@ -17,6 +18,8 @@ from .models import Data
 
 # A longer body or result is uploaded before its request.
 MAX_INLINE = 32 << 10
+# The send buffer of such an upload. The system may allow less.
+SEND_BUFFER = 1 << 20
 # With a node of release 0.1.1, such an upload is an ordinary file, kept for so many days.
 DAYS = {"body": 30, "result": 8}
 # The names that have the BLAKE3 or SHA-256 hash of their bytes, or its first half.
@@ -65,6 +68,10 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
         "PUT", f"payloads/{escape(queue)}", {"purpose": "body" if field == "body" else "result"}
     )
     async with _files._request(client, head, f"Content-Length: {len(raw)}\r\n") as (reader, writer):
+        if client.address.socket:
+            # Unlike TCP, a local socket does not grow its buffer, and both ends would take turns.
+            with suppress(OSError):
+                writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, SEND_BUFFER)
         # The node may refuse the upload before its end.
         answer = asyncio.ensure_future(_files._answer(reader))
         try:
