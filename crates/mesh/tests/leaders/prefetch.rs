@@ -205,6 +205,19 @@ async fn nobody_notices_the_prefetch_of_a_worker_that_has_left_its_loop() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_prefetched_task_lists_its_queue_without_waiting_for_a_timer() {
+    let (_cluster, [mut worker, _]) = begin(3, Duration::from_millis(2)).await;
+    worker.work(2).await;
+    let began = Instant::now();
+    let task = worker.take().await;
+    assert_eq!(began.elapsed(), Duration::ZERO);
+    let held = worker.queue.list(Some(TaskState::Held), 0, 10).await.unwrap();
+    assert!(began.elapsed() < Duration::from_millis(25), "{:?}", began.elapsed());
+    assert_eq!((&held[0].id, held[0].attempts), (&task.id, 1));
+    worker.finish(&task).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_prefetched_task_that_its_worker_got_is_an_ordinary_attempt() {
     let (_cluster, [mut worker, other]) = begin(9, RTT).await;
     let take_prefetched = async |worker: &mut Worker| {

@@ -287,6 +287,10 @@ impl Queue {
         limit: usize,
     ) -> Result<Vec<TaskInfo>, TaskError> {
         check_queue(&self.name.text)?;
+        if after == 0 {
+            // A task that lists its own queue would wait for the timer of its confirmation.
+            self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, |_| true).await?;
+        }
         let mut all = Vec::new();
         while all.len() < limit {
             let page = self.mesh.inner.leaders.client.page(&self.name, state, after, false);
