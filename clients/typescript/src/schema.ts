@@ -18,7 +18,7 @@ export interface components {
             differs?: boolean;
             /** @description Its id. */
             id: string;
-            /** @description False if the queue had it already, which includes a repetition during an election. */
+            /** @description False if the queue had it already, which includes a retry after an election or a lost link. */
             new: boolean;
         };
         /** @description An agent. */

@@ -217,7 +217,7 @@ impl JsonBody for NewTasks {}
 pub struct Added {
     /// Its id.
     pub id: String,
-    /// False if the queue had it already, which includes a repetition during an election.
+    /// False if the queue had it already, which includes a retry after an election or a lost link.
     pub new: bool,
     /// Present if the queue has another body under this id.
     #[serde(default, skip_serializing_if = "is_default")]

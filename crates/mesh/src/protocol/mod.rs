@@ -157,8 +157,9 @@ impl Request {
             Request::EndInvitations { .. } => false,
             // Raft retries these itself, within the budget of the link.
             Request::Voter { rpc, .. } => !matches!(**rpc, Rpc::Append(_) | Rpc::Snapshot(_)),
+            // A batch may hold a take whose caller has left, and would cost its task an attempt.
             Request::Leader { query: Query::TaskRequests(all), .. } => {
-                all.iter().all(|request| is_idempotent(&request.op))
+                matches!(&all[..], [request] if is_idempotent(&request.op))
             }
             _ => true,
         }
@@ -256,18 +257,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_not_sent_again_if_one_operation_would_take_effect_twice() {
-        let may_resend = |op: TaskOp| {
+    fn only_a_single_idempotent_task_request_is_sent_again() {
+        let may_resend = |ops: &[TaskOp]| {
             let name = Name { region: String::new(), text: "q".into() };
             let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
             let request = |op| TaskRequest { name: name.clone(), holder: holder.clone(), op };
-            let query = Query::TaskRequests(vec![request(TaskOp::GiveBack), request(op)]);
+            let query = Query::TaskRequests(ops.iter().cloned().map(request).collect());
             Request::Leader { region: String::new(), query }.may_resend()
         };
         let act = |action| TaskOp::Act { id: "a".into(), action };
-        assert!(may_resend(act(TaskAction::Release(1))));
+        assert!(may_resend(&[act(TaskAction::Release(1))]));
+        assert!(!may_resend(&[TaskOp::GiveBack, TaskOp::GiveBack]));
         for op in [TaskOp::Clear, TaskOp::ClearOwn, TaskOp::Reopen, act(TaskAction::Retry)] {
-            assert!(!may_resend(op.clone()), "{op:?}");
+            assert!(!may_resend(std::slice::from_ref(&op)), "{op:?}");
         }
     }
 }

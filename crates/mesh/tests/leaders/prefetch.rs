@@ -205,16 +205,17 @@ async fn nobody_notices_the_prefetch_of_a_worker_that_has_left_its_loop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prefetched_task_lists_its_queue_without_waiting_for_a_timer() {
-    let (_cluster, [mut worker, _]) = begin(3, Duration::from_millis(2)).await;
+async fn prefetched_tasks_list_their_queue_without_waiting_for_a_timer() {
+    let (_cluster, [mut worker, _]) = begin(9, Duration::from_millis(2)).await;
     worker.work(2).await;
+    let (first, second) = (worker.take().await, worker.take().await);
+    tokio::join!(worker.finish(&first), worker.finish(&second));
     let began = Instant::now();
-    let task = worker.take().await;
+    let taken = [worker.take().await.id, worker.take().await.id];
     assert_eq!(began.elapsed(), Duration::ZERO);
     let held = worker.queue.list(Some(TaskState::Held), 0, 10).await.unwrap();
     assert!(began.elapsed() < Duration::from_millis(25), "{:?}", began.elapsed());
-    assert_eq!((&held[0].id, held[0].attempts), (&task.id, 1));
-    worker.finish(&task).await;
+    assert!(held.len() == 2 && held.iter().all(|it| taken.contains(&it.id) && it.attempts == 1));
 }
 
 #[tokio::test(start_paused = true)]

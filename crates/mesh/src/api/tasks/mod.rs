@@ -70,6 +70,7 @@ pub use worker::{Stop, Work, Worker};
 use super::Mesh;
 use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
 
+use crate::dropped::Dropped;
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 pub use crate::protocol::progress::RetryLater;
@@ -289,7 +290,8 @@ impl Queue {
         check_queue(&self.name.text)?;
         if after == 0 {
             // A task that lists its own queue would wait for the timer of its confirmation.
-            self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, |_| true).await?;
+            let confirmed = self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, |_| true);
+            confirmed.await.or_debug("a prefetched task is confirmed later");
         }
         let mut all = Vec::new();
         while all.len() < limit {

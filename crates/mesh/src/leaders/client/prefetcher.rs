@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use knhk_mesh_base::future::boxed;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -398,21 +399,19 @@ impl Prefetcher {
         self.confirm_now(name, |request| request.holder == *holder).await
     }
 
-    /// Sends the first confirmation that `is_wanted` now, because another request depends on it.
+    /// Sends each confirmation that `is_wanted` now, because another request depends on it.
     pub(crate) async fn confirm_now(
         &self,
         name: &Name,
         is_wanted: impl Fn(&TaskRequest) -> bool,
     ) -> Result<(), ClaimError> {
-        let found = {
+        let found: Vec<_> = {
             let state = self.state.lock();
-            let mut all = state.unconfirmed.values().map(|unconfirmed| &unconfirmed.request);
-            all.find(|request| request.name == *name && is_wanted(request)).cloned()
+            let all = state.unconfirmed.values().map(|unconfirmed| &unconfirmed.request);
+            all.filter(|request| request.name == *name && is_wanted(request)).cloned().collect()
         };
-        match found {
-            Some(request) => Box::pin(self.confirm(request)).await,
-            None => Ok(()),
-        }
+        let sent = Vec::from_iter(found.into_iter().map(|request| boxed(self.confirm(request))));
+        try_join_all(sent).await.map(drop)
     }
 
     async fn confirm(&self, request: TaskRequest) -> Result<(), ClaimError> {
