@@ -215,3 +215,15 @@ def test_a_cursor_skips_nothing_in_a_queue_that_was_cleared_and_filled_again(mes
         assert [it.result for it in tasks] == bodies
         cursor = tasks[-1].cursor
         mesh.clear_queue("q")
+
+
+def test_results_warn_if_the_end_of_a_batch_was_cleared(mesh, caplog):
+    mesh.add_tasks("q", ["1", "10"], batch="x")
+    mesh.add_task("q", "sum", after=["x"])
+    with mesh.take("q") as first:
+        with mesh.take("q") as second:
+            second.result = "10"
+        assert mesh.clear_queue("q") == 1
+        first.result = "1"
+    assert mesh.results("q", batch="x") == {"x-1": "1"}
+    assert "x may lack results" in caplog.text

@@ -105,3 +105,18 @@ fn a_pipe_gets_whole_bodies() {
     ada.tell(&["task", "add", "q", &path]);
     assert!(ada.tell(&["task", "list", "q"]).contains(&path));
 }
+
+#[test]
+fn a_clear_warns_of_tasks_that_may_need_the_results_and_a_retry_counts_each_task_once() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    add(&ada, &["q", "--lines", "--id", "x"], b"1\n10\n");
+    ada.tell(&["task", "add", "q", "sum", "--after", "x"]);
+    ada.tell(&["task", "cancel", "q", "x-1"]);
+    work(&ada, &["--until-empty"], "cat").finish();
+    assert!(ada.tell(&["task", "retry", "q", "x-1", "x-1"]).contains("retried 1 task"));
+    let cleared = ada.ask(&["task", "clear", "q"]);
+    assert!(cleared.status.success() && text(&cleared.stderr).contains("will miss those"));
+    work(&ada, &["--until-empty"], "cat").finish();
+    assert_eq!(text(&ada.ask(&["task", "clear", "q"]).stderr), "");
+}

@@ -254,8 +254,12 @@ async def _list(client: Client, queue: str, state: str | None = None) -> list[Js
 
 
 async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
+    return _members(await _list(client, queue), queue, batch)
+
+
+def _members(tasks: list[Json], queue: str, batch: str) -> list[Json]:
     form = re.compile(re.escape(batch) + "-[0-9]+")
-    if members := [it for it in await _list(client, queue) if form.fullmatch(it["id"])]:
+    if members := [it for it in tasks if form.fullmatch(it["id"])]:
         return members
     help = "add it first; finished tasks are forgotten after seven days or when room is short"
     raise MeshError("not_found", f"{queue} has no batch {batch}", help)
@@ -304,8 +308,15 @@ async def _counts(client: Client, queue: str) -> Queue:
     return Queue.model_validate(await insist(client, "GET", f"queues/{escape(queue)}"))
 
 
+def _has_gap_after(tasks: list[Json], last: Json) -> bool:
+    """Whether tasks were removed between `last` and the next one. A queue numbers them in order."""
+    following = next((it for it in tasks if it["number"] > last["number"]), None)
+    return following is not None and following["number"] > last["number"] + 1
+
+
 async def results(client: Client, queue: str, batch: str | None) -> dict[str, Data]:
-    found = await (_list(client, queue) if batch is None else _batch(client, queue, batch))
+    everything = await _list(client, queue)
+    found = everything if batch is None else _members(everything, queue, batch)
     # This is asked second, so that it includes tasks that were forgotten during the listing.
     forgotten = (await _counts(client, queue)).forgotten
     if not (found or forgotten):
@@ -319,6 +330,9 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         gaps = max(numbers) - len(numbers)
         if forgotten and not gaps:
             logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
+        elif not gaps and _has_gap_after(everything, found[-1]):
+            message = "%s may lack results: the tasks that were added after %s are gone from %s"
+            logger.warning(message, batch, found[-1]["id"], queue)
         forgotten = gaps
     if not (missing or forgotten):
         return done

@@ -19,7 +19,7 @@ mod waiting;
 mod work;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetTask};
+use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
@@ -31,6 +31,7 @@ use crate::output::formatting::counted;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
+use std::collections::BTreeSet;
 
 /// How many tasks are retried or cancelled at a time.
 const MAX_CONCURRENT: usize = 64;
@@ -202,10 +203,19 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
 async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
     let markers = if force { Vec::new() } else { git::guards::check_clear(&link, &queue).await? };
-    super::show(&link, ClearQueue::new(queue), json, |cleared| {
+    // The counts only serve a warning, and the clear reports its own errors.
+    let before = link.call(GetQueue::new(&queue)).await.ok();
+    super::show(&link, ClearQueue::new(&queue), json, |cleared| {
         format!("forgot {}\n", counted(cleared.removed as usize, "task"))
     })
     .await?;
+    if before.is_some_and(|it| it.done > 0 && it.waiting > it.ready + it.questions) {
+        let text = format!(
+            "warning: {queue} still has tasks that are not ready. One that reads the results of \
+             others will miss those that were cleared, unless they are done again first"
+        );
+        warn(&text, json);
+    }
     // A marker that cannot be removed is harmless: an empty file in the cache.
     markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
     Ok(())
@@ -224,8 +234,8 @@ fn warning_line(text: &str, json: bool) -> String {
     }
 }
 
-/// Checks that all `ids` exist before anything changes. For a retry, leaves out tasks that wait or
-/// are running.
+/// Checks that all `ids` exist before anything changes. Leaves out duplicates, and for a retry the
+/// tasks that wait or are running.
 async fn applicable_ids(
     link: &Link,
     queue: &str,
@@ -233,9 +243,11 @@ async fn applicable_ids(
     is_retry: bool,
 ) -> Result<Vec<String>, Failure> {
     let mut applicable_ids = Vec::new();
+    let mut seen = BTreeSet::new();
     for id in ids {
         let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
-        if !(is_retry && ["waiting", "held"].contains(&task.state.as_str())) {
+        let is_open = ["waiting", "held"].contains(&task.state.as_str());
+        if !(is_retry && is_open) && seen.insert(id.clone()) {
             applicable_ids.push(id);
         }
     }
