@@ -16,7 +16,7 @@ import pytest
 from conftest import PATIENCE, ROOT
 from knhk_mesh import GiveUp, NeedsInput, RetryLater, TaskFailed, WaitTimeout, current_task, sync
 from pydantic import BaseModel
-from test_python import fails
+from test_python import eventually, fails
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
@@ -341,10 +341,12 @@ sync.connect().work("q", stall, ttl="20m")
 
 def test_a_program_that_ends_in_a_map_cancels_its_tasks(ada, mesh):
     code = """
-results = sync.connect().map("q", range(1000))
+results = sync.connect().map("q", range(300))
 print(next(results))
 """
     with program(ada, code) as process:
+        # An add that is in flight at the exit can arrive after the cancellation.
+        eventually(lambda: [it.waiting for it in mesh.queues()] == [300])
         with mesh.take("q") as task:
             task.result = {"got": task.value}
         assert process.stdout.read() == b"{'got': 0}\n"

@@ -17,7 +17,13 @@ fn a_minority_refuses_writes_with_exit_code_7_and_takes_them_again_after_the_hea
     let [b, c, d] = others;
     [&seed, &b, &c, &d].into_iter().for_each(|node| node.await_members(4));
     seed.tell(&["set", "colour", "blue"]);
-    b.await_value("colour", "blue");
+    [&b, &c, &d].into_iter().for_each(|node| node.await_value("colour", "blue"));
+    for node in [&seed, &b] {
+        until("a quorum of all four", || {
+            let status = node.json(&["status"]);
+            (status["reachable"] == 4 && status["required"] == 3).then_some(())
+        });
+    }
 
     // Three of four members are needed.
     [&c, &d].into_iter().for_each(|node| node.signal(Signal::STOP));
