@@ -362,6 +362,12 @@ class Mapper:
             if self._sent > self._added:
                 # The node may still be working on the request that adds them.
                 await asyncio.sleep(RETRY)
+                if self._options.batch is None:
+                    logger.warning(
+                        "the map was stopped while it added tasks, so some may still run: "
+                        "`knhk-mesh task cancel %s --batch %s` stops them",
+                        *(self._queue, self._prefix),
+                    )
             with suppress(MeshError):
                 await outlast(lambda: self._withdraw(self._session.spare, self._sent))
         finally:

@@ -69,7 +69,7 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
     )
     async with _files._request(client, head, f"Content-Length: {len(raw)}\r\n") as (reader, writer):
         if client.address.socket:
-            # Unlike TCP, a local socket does not grow its buffer, and both ends would take turns.
+            # Unlike TCP, a Unix socket does not grow its send buffer, which slows a long upload.
             with suppress(OSError):
                 writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, SEND_BUFFER)
         # The node may refuse the upload before its end.

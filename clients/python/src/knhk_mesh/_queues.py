@@ -331,7 +331,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         if forgotten and not gaps:
             logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
         elif not gaps and _has_gap_after(everything, found[-1]):
-            message = "%s may lack results: the tasks that were added after %s are gone from %s"
+            message = "%s may lack results: tasks that were added right after %s are gone from %s"
             logger.warning(message, batch, found[-1]["id"], queue)
         forgotten = gaps
     if not (missing or forgotten):

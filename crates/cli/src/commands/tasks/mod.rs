@@ -18,6 +18,8 @@ mod throttle;
 mod waiting;
 mod work;
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
@@ -31,7 +33,6 @@ use crate::output::formatting::counted;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
-use std::collections::BTreeSet;
 
 /// How many tasks are retried or cancelled at a time.
 const MAX_CONCURRENT: usize = 64;
