@@ -8,8 +8,7 @@ SHELL := bash
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
-	clients-test mypy ruff wheel dist dist-check arm-check compat compat-api compat-python \
-	compat-typescript compat-upgrade compat-older api-accept released-source released-binary
+	clients-test mypy ruff wheel dist dist-check arm-check
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -28,8 +27,6 @@ HOSTILE_ARGS ?=
 CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
-# The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := 2a32d8d6
 
 help: ## Prints this list.
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -194,78 +191,6 @@ ruff: clients-python ## Lints the Python files that ruff.toml does not leave out
 	target/clients/bin/ruff check
 	target/clients/bin/ruff format --check
 
-COMPAT := target/compat/$(RELEASE)
-# A binary of the last release. If one is named, none is built.
-RELEASED_BIN ?= $(COMPAT)/knhk-mesh
-RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net sim store telemetry)
-# The crates whose API is promised. Of the others, only what these re-export is.
-STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
-API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
-
-compat: compat-api compat-python compat-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
-	@echo "make compat: all passed"
-
-released-source: $(COMPAT)/source
-released-binary: $(RELEASED_BIN)
-
-$(COMPAT)/source:
-	@git cat-file -e '$(RELEASE)^{commit}' 2>/dev/null || { echo "compat: this checkout lacks the last \
-	release, $(RELEASE). In a shallow clone, run 'git fetch --unshallow'; otherwise clone with git." >&2; exit 1; }
-	rm -rf $@.new && mkdir -p $@.new
-	git archive $(RELEASE) | tar -x -C $@.new
-	mv $@.new $@
-
-# The release gets copies of today's built dependencies, and today's profiles so that cargo accepts
-# them. Its own crates are built without optimisation. In today's target folder, its binary would
-# replace today's.
-$(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
-	{ git show $(RELEASE):Cargo.toml | sed '/^\[profile/,$$d'; sed -n '/^\[profile/,$$p' Cargo.toml; } \
-		> $(COMPAT)/source/Cargo.toml
-	mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
-	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
-		| tar -x -C $(COMPAT)/target/debug
-	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
-		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
-		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)
-	cp $(COMPAT)/target/debug/knhk-mesh $@
-
-compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat:: --skip compat::older::
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
-
-# It is no part of the gate, which has no time to build a second release.
-OLDER_RELEASE := a472501b
-OLDER_BIN ?= target/compat/$(OLDER_RELEASE)/knhk-mesh
-compat-older: clients-python ## Runs today's node and Python client beside release 0.1.1; OLDER_BIN.
-	$(MAKE) released-binary RELEASE=$(OLDER_RELEASE) RELEASED_BIN=$(OLDER_BIN)
-	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::older::
-	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
-
-# The tests of the released clients, without those that mostly concern the client's own process.
-RELEASED_PYTHON_TESTS := batches files jobs node paths restart talk tasks tokens
-RELEASED_TYPESCRIPT_TESTS := files leases node paths queues restart talk values
-compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
-	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
-		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \
-		$(COMPAT)/source/clients/checks/test_python.py \
-		$(RELEASED_PYTHON_TESTS:%=$(COMPAT)/source/clients/checks/test_python_%.py)
-
-RELEASED_TYPESCRIPT := $(COMPAT)/source/$(TYPESCRIPT)
-compat-typescript: binary clients-typescript | $(COMPAT)/source ## Runs today's node with the released TypeScript client.
-	ln -sfn $(abspath $(TYPESCRIPT))/node_modules $(RELEASED_TYPESCRIPT)/node_modules
-	$(TYPESCRIPT)/node_modules/.bin/tsc --noCheck --declaration false -p $(RELEASED_TYPESCRIPT)
-	KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
-		node --test --test-concurrency=4 --test-reporter=spec \
-		$(RELEASED_TYPESCRIPT_TESTS:%=$(RELEASED_TYPESCRIPT)/test/%.test.js)
-
-compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
-	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks
-	$(API) --check release/api/released.txt
-
-api-accept: compat-api ## Lists the current Rust API as the released one; run it in the commit of a release.
-	$(API) --list $(STABLE_LIBRARIES) > target/released.txt
-	mv target/released.txt release/api/released.txt
-
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
@@ -332,4 +257,4 @@ sim-nightly: SEEDS ?= 1000
 sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example nightly -- --files --seeds $(SEEDS)
 
-include labs/labs.mk
+include labs/labs.mk release/compat.mk
