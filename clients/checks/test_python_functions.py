@@ -16,7 +16,7 @@ import pytest
 from conftest import PATIENCE, ROOT
 from knhk_mesh import GiveUp, NeedsInput, RetryLater, TaskFailed, WaitTimeout, current_task, sync
 from pydantic import BaseModel
-from test_python import eventually, fails
+from test_python import fails
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
@@ -341,12 +341,10 @@ sync.connect().work("q", stall, ttl="20m")
 
 def test_a_program_that_ends_in_a_map_cancels_its_tasks(ada, mesh):
     code = """
-results = sync.connect().map("q", range(300))
+results = sync.connect().map("q", range(1000))
 print(next(results))
 """
     with program(ada, code) as process:
-        # An add that is in flight at the exit can arrive after the cancellation.
-        eventually(lambda: [it.waiting for it in mesh.queues()] == [300])
         with mesh.take("q") as task:
             task.result = {"got": task.value}
         assert process.stdout.read() == b"{'got': 0}\n"
@@ -361,26 +359,3 @@ def test_a_repeated_signal_does_not_keep_a_map_from_cancelling(ada, mesh):
             process.send_signal(signal.SIGHUP)
             time.sleep(0.001)
     assert (process.returncode, mesh.tasks("q")) == (-signal.SIGHUP, [])
-
-
-def test_a_program_that_ends_while_its_map_adds_tasks_says_how_to_cancel_them(ada, mesh):
-    code = """
-import asyncio, logging, sys, threading
-from knhk_mesh import _queues
-logging.basicConfig(stream=sys.stdout)
-add, calls, is_adding = _queues.add_part, [], threading.Event()
-async def lose_second_answer(*arguments):
-    calls.append(await add(*arguments))
-    if len(calls) == 2:
-        is_adding.set()
-        await asyncio.Event().wait()
-    return calls[-1]
-_queues.add_part = lose_second_answer
-results = sync.connect().map("q", range(300))
-next(results)
-is_adding.wait()
-"""
-    with program(ada, code) as process:
-        with mesh.take("q") as task:
-            batch = task.id.rpartition("-")[0]
-        assert f"task cancel q --batch {batch}`" in process.stdout.read().decode()

@@ -41,6 +41,8 @@ MAX_WAITS = 128
 STOPPING = {"unreachable", "left"}
 # The errors of a node that has just started. The request has had no effect.
 STARTING = {"partitioned", "no_leaders"}
+# The errors after which a request that was sent may still take effect.
+UNCERTAIN = {"timeout", "no_majority", *STOPPING}
 PLAIN_NAME = re.compile("[A-Za-z0-9_/-]*")
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 FORKED = "the mesh is used after a fork: call `connect` in the child"
@@ -115,6 +117,8 @@ class Client:
         self.is_inherited = False
         self._session = secrets.token_hex(12)
         self._writes = 0
+        self.uncertain_requests = 0
+        """How many requests have failed and may still take effect, also if a retry succeeded."""
         self._trace = _trace.of_process()
         self.stalls: dict[str, tuple[float, str | None, object]] = {}
         """For each queue: when a wait has last looked for a cause, that cause, and its task."""
@@ -327,6 +331,8 @@ class Client:
                     if status == b"200" or status == b"OPEN":
                         return parse(answer) if parse else call
                     error = _error_of(status, answer, connection)
+                    if error.code in UNCERTAIN:
+                        self.uncertain_requests += 1
                     is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
                     # A node that stops may have stored a write, or delivered a question. But it
                     # answers so to a publish only if the message has not left.

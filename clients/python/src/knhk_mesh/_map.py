@@ -5,6 +5,7 @@ The tasks are numbered from 1, and each passes these counters in turn:
     pushed -> sent -> added -> read -> consumed -> forgotten
 
 The program pushes and consumes, on any thread. Three coroutines on the client's loop do the rest.
+Without a batch name, they add and withdraw tasks through `MapTasks`.
 """
 
 import asyncio
@@ -29,8 +30,10 @@ from functools import partial
 from typing import Any
 
 from . import _futures, _payloads, _progress, _queues, _stalls
-from ._client import RETRY, Client, Json, escape, insist, logger, outlast
+from ._client import TIMEOUT, Json, escape, insist, logger, outlast
 from ._errors import MeshError, TaskFailed
+from ._keeper import wait_for_thread
+from ._map_tasks import MapTasks
 from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, Fields, NewTask
 from ._session import Session
 from ._time import Duration, seconds
@@ -41,7 +44,7 @@ from .models import Data
 MAX_BYTES = 64 << 20
 # Consumed tasks are collected for so long before they are forgotten together.
 FORGET_DELAY = 0.05
-# How long the end of a map waits for the answer to its last request.
+# How long the end of a named batch waits for the answer to its last request.
 CLOSE_TIMEOUT = 5.0
 # For how long items are taken from the iterable while results wait.
 FILL_TIME = 0.01
@@ -100,14 +103,13 @@ class Mapper:
         self._options, self._decode = options, Decoder(options.returns)
         self.timeout = math.inf if options.timeout is None else seconds(options.timeout)
         self._prefix = options.batch or f"map-{secrets.token_hex(6)}"
-        self._pushed = self._sent = self._added = self._read = self._consumed = self._forgotten = 0
+        self._pushed = self._sent = self._added = self._read = self._consumed = 0
+        self._tasks = MapTasks(session, queue, self._prefix)
         self._unsent: deque[NewTask] = deque()
         self._sizes: deque[int] = deque()
         self.ready: deque[tuple[Data, str | None] | TaskFailed] = deque()
         # Each counter of bytes is changed by one thread only.
         self._bytes_pushed = self._bytes_freed = self._bytes_read = self._bytes_consumed = 0
-        # The number of a failed task that was raised, and stays for `task logs`.
-        self._kept = 0
         self._busy_since = 0.0
         self.error: BaseException | None = None
         signals = (_Signal(self._client.loop) for _ in range(4))
@@ -168,7 +170,7 @@ class Mapper:
         self._bytes_freed += self._sizes.popleft()
         if isinstance(outcome, TaskFailed):
             if not self._options.return_exceptions:
-                self._kept = self._consumed + 1
+                self._tasks.kept = self._consumed + 1
                 raise outcome
             value: object = outcome
         else:
@@ -198,7 +200,7 @@ class Mapper:
         return await _stalls.timed_out(self._client, self._queue, self.timeout)
 
     def _ids(self, after: int, last: int) -> list[str]:
-        return [f"{self._prefix}-{n}" for n in range(after + 1, last + 1) if n != self._kept]
+        return [f"{self._prefix}-{n}" for n in range(after + 1, last + 1)]
 
     async def _send_all(self) -> None:
         client, queue = self._client, self._queue
@@ -228,12 +230,19 @@ class Mapper:
     async def _add(self, part: list[Fields], unsuccessful: set[str]) -> None:
         """Adds tasks. In a batch, a changed item replaces a task that has no result."""
         client, queue, batch = self._client, self._queue, self._options.batch
+        if batch is None:
+            keeper = self._session.keeper
+            adding = asyncio.run_coroutine_threadsafe(self._tasks.add(part), keeper.loop)
+            if not await wait_for_thread(adding):
+                await client.refuse_while_stopping()
+            return
+
         add = partial(_queues.add_part, client, queue, part)
         compare = partial(_queues.differing, client, queue, part)
         try:
             await outlast(add)
         except MeshError as error:
-            if error.code != "conflict" or batch is None or not (ids := await outlast(compare)):
+            if error.code != "conflict" or not (ids := await outlast(compare)):
                 raise
             # A task may have been retried since the start of this run.
             if unsuccessful.issuperset(ids) and await _queues.have_failed(client, queue, ids):
@@ -303,23 +312,40 @@ class Mapper:
         while self._options.batch is None:
             await asyncio.sleep(FORGET_DELAY)
             await self._on_consume.wait()
-            await outlast(lambda: self._withdraw(self._client, self._consumed))
+            await self._tasks.forget(self._consumed)
 
-    async def _withdraw(self, client: Client, last: int) -> None:
-        """Cancels and forgets the tasks up to `last`. Those of a batch go on for its next run."""
-        while self._options.batch is None and self._forgotten < last:
-            end = min(last, self._forgotten + MAX_BATCH_TASKS)
-            if ids := self._ids(self._forgotten, end):
-                await _queues.withdraw(client, self._queue, ids, forget=True)
-            self._forgotten = end
+    def stop(self) -> None:
+        """Lets the keeper withdraw what is left. No cancellation can interrupt that."""
+        if self._options.batch is None and self._is_held:
+            for one in self._running:
+                one.cancel()
+            self._session.keeper.loop.call_soon_threadsafe(self._hand_over)
+
+    @property
+    def _is_held(self) -> bool:
+        return self in self._session.leases and not self._client.is_inherited
 
     async def close(self) -> None:
-        """Withdraws what is left. If that fails or is cancelled, the keeper does it."""
+        """Ends the map, and waits until its tasks are withdrawn."""
+        self.stop()
         if self._progress:
             self._progress.close()
-        if self not in self._session.leases or self._client.is_inherited:
+        if not self._is_held:
             return
-        if (batch := self._options.batch) and self._read < self._sent:
+        if self._options.batch is None:
+            await wait_for_thread(self._session.keeper.submit(self._wait_until_settled()))
+        else:
+            await self._close_batch(self._options.batch)
+
+    async def _wait_until_settled(self) -> None:
+        """If the node does not answer, the program goes on while the keeper tries further."""
+        settling, timeout = self._hand_over(), TIMEOUT
+        while timeout > 0 and not settling.done():
+            await asyncio.wait([settling], timeout=timeout)
+            timeout = self._tasks.time_left()
+
+    async def _close_batch(self, batch: str) -> None:
+        if self._read < self._sent:
             logger.warning(
                 "unfinished tasks of the batch %s go on: a second run reads their results, and "
                 "`knhk-mesh task cancel %s --batch %s` stops them",
@@ -331,17 +357,11 @@ class Mapper:
         try:
             for one in others:
                 one.cancel()
-            # A request that adds tasks has to end before they can be withdrawn.
-            is_quiet = self._sent == self._added
-            if is_quiet or (await asyncio.wait([sender], timeout=CLOSE_TIMEOUT))[0]:
-                sender.cancel()
-                with suppress(MeshError):
-                    await self._withdraw(self._client, self._sent)
-                    self._session.leases.discard(self)
+            if self._sent > self._added:
+                await asyncio.wait([sender], timeout=CLOSE_TIMEOUT)
         finally:
             sender.cancel()
-            if self in self._session.leases:
-                self._session.keeper.loop.call_soon_threadsafe(self._hand_over)
+            self._session.leases.discard(self)
 
     def _abort(self) -> None:
         for one in self._running:
@@ -359,19 +379,22 @@ class Mapper:
 
     async def _settle(self) -> None:
         try:
-            if self._sent > self._added:
-                # The node may still be working on the request that adds them.
-                await asyncio.sleep(RETRY)
-                if self._options.batch is None:
-                    logger.warning(
-                        "the map was stopped while it added tasks, so some may still run: "
-                        "`knhk-mesh task cancel %s --batch %s` stops them",
-                        *(self._queue, self._prefix),
-                    )
-            with suppress(MeshError):
-                await outlast(lambda: self._withdraw(self._session.spare, self._sent))
+            await self._tasks.end()
+        except MeshError as error:
+            self._warn_of_rest(error.message)
+        except asyncio.CancelledError:
+            self._warn_of_rest("the node or its leaders did not answer in time")
+            raise
         finally:
             self._session.leases.discard(self)
+
+    def _warn_of_rest(self, cause: str) -> None:
+        if self._read < self._tasks.count:
+            logger.warning(
+                "tasks of the map may still run: %s; "
+                "`knhk-mesh task cancel %s --batch %s` stops them",
+                *(cause, self._queue, self._prefix),
+            )
 
 
 async def _feed(
@@ -426,6 +449,8 @@ async def results(
         feeding.result()
     finally:
         feeding.cancel()
+        # A second cancellation can keep `close` from starting.
+        mapper.stop()
         await asyncio.gather(feeding, mapper.close(), return_exceptions=True)
 
 

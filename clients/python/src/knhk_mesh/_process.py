@@ -15,7 +15,7 @@ from typing import Protocol
 from . import _connection
 from ._keeper import Keeper
 
-# The longest time for which a program that ends waits for its node.
+# The longest time for which a program that ends waits for its node, unless it has a map.
 STOP_TIMEOUT = 3.0
 SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 # This signal, which is ignored by default, tests whether the main thread runs Python handlers.
@@ -26,6 +26,8 @@ class Holder(Protocol):
     """A session, as the process sees it."""
 
     async def stop(self, cause: BaseException | None) -> None: ...
+
+    def time_left(self) -> float: ...
 
     def disown(self) -> None: ...
 
@@ -64,8 +66,15 @@ class Process:
         await asyncio.gather(*(session.stop(cause) for session in self.sessions.copy()))
 
     def stop(self, cause: BaseException | None = None) -> None:
-        if self.sessions:
-            futures.wait([self.keeper.submit(self._stop_sessions(cause))], STOP_TIMEOUT + 1)
+        if not (sessions := self.sessions.copy()):
+            return
+
+        # The keeper has its own timeouts. These apply if it is blocked, so they are a bit longer.
+        stopped = self.keeper.submit(self._stop_sessions(cause))
+        timeout = STOP_TIMEOUT + 1
+        while timeout > 0 and not stopped.done():
+            futures.wait([stopped], timeout)
+            timeout = max(session.time_left() for session in sessions) + 1
 
     def handle_signals(self) -> None:
         """Handles the signals that would otherwise end the process at once."""

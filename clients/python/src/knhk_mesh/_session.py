@@ -46,6 +46,11 @@ class Session:
         self.keeper = self.process.keeper
         # It connects at its first request, which most programs make only at their end.
         self.spare = client.clone(self.keeper.loop)
+        # The keeper adds the tasks of maps on another connection, so that those long requests
+        # delay no renewal or withdrawal.
+        self.adder = client.clone(self.keeper.loop)
+        # Until when each map that ends waits for the next answer of the node.
+        self.deadlines: dict[object, float] = {}
         self.publisher = Publisher(client)
         self.leases: set[Lease] = set()
         self.agent = escape(agent or "")
@@ -155,6 +160,7 @@ class Session:
         await self.stop(cause, is_exit=False)
         self.process.sessions.discard(self)
         self.spare.close()
+        self.adder.close()
         self._on_end()
 
     async def stop(self, cause: BaseException | None, is_exit: bool = True) -> None:
@@ -184,8 +190,17 @@ class Session:
         if ending:
             # What is left then expires.
             await asyncio.wait(ending, timeout=deadline - time.monotonic())
+        # The tasks of a map do not expire, so it goes on for as long as the node answers.
+        while (running := [it for it in ending if not it.done()]) and self.time_left() > 0:
+            await asyncio.wait(
+                running, timeout=self.time_left(), return_when=asyncio.FIRST_COMPLETED
+            )
         for task in ending:
             task.cancel()
+
+    def time_left(self) -> float:
+        """For how many more seconds its maps wait for the node. Any thread may ask."""
+        return max(self.deadlines.copy().values(), default=0) - time.monotonic()
 
     async def _detach(self) -> None:
         with suppress(MeshError):
