@@ -23,6 +23,8 @@ const LONG_POLL = 30_000;
 const MAX_WAITS = 128;
 /** The errors of a node that has just started. The request has had no effect. */
 const STARTING = ["partitioned", "no_leaders"];
+/** The errors after which a request that was sent may still take effect. */
+const UNCERTAIN = ["timeout", "no_majority", ...STOPPING];
 
 export type Query = Record<string, string | number | bigint | boolean | undefined>;
 
@@ -93,6 +95,8 @@ class Semaphore {
 export class Client {
     /** Is called when the node has ended a connection. */
     onDisconnect: () => void = ignore;
+    /** How many requests have failed and may still take effect, also if a retry succeeded. */
+    uncertainRequests = 0;
     readonly #closing = new AbortController();
     readonly #query: string;
     readonly #short = new Semaphore();
@@ -194,6 +198,7 @@ export class Client {
                     signal?.throwIfAborted();
                     this.closing.throwIfAborted();
                     error = errorOf(call);
+                    if (UNCERTAIN.includes(error.code)) this.uncertainRequests++;
                     // A node that stops may have delivered a question. But it answers so to a publish only if
                     // the message has not left.
                     const mayHaveRun =

@@ -5,6 +5,7 @@ import { Client } from "./client.js";
 import { requireList } from "./data.js";
 import { findNode } from "./discovery.js";
 import { MeshError, UPGRADE } from "./errors.js";
+import { emitWarning } from "./exit.js";
 import { Mesh } from "./mesh.js";
 import { requireOptions } from "./options.js";
 import { Session } from "./session.js";
@@ -59,7 +60,7 @@ export async function connect(
     const reconnect = ms(options.reconnect ?? 30_000);
     const found = url ? undefined : findNode(options.dataDir, options.start ?? false);
     const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
-    const warn = options.onWarning ?? ((text) => process.emitWarning(text, "MeshWarning"));
+    const warn = options.onWarning ?? emitWarning;
     const client = new Client({ address, reconnect, query: { agent, scope } }, warn);
     const session = new Session(client, agent, skills, options.handleSignals ?? true);
     const mesh = new Mesh(session);

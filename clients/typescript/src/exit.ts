@@ -2,7 +2,8 @@
 
 import { constants } from "node:os";
 import { STOP_TIMEOUT } from "./keeper-messages.js";
-import { ignore, now } from "./time.js";
+import { catchUp } from "./keeper.js";
+import { ignore, TIMEOUT } from "./time.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
@@ -23,13 +24,26 @@ export interface Holder {
 const holders = new Set<Holder>();
 let isListening = false;
 let isSignalled = false;
+let isExiting = false;
 let crash: unknown;
 
+/** The default of `onWarning`. */
+export function emitWarning(text: string): void {
+    if (!isExiting) return process.emitWarning(text, "MeshWarning");
+    // Node.js prints a warning in the next tick, which a process that exits does not reach.
+    console.error(`MeshWarning: ${text}`);
+}
+
 function stopAll(why: Stop): void {
-    const deadline = now() + STOP_TIMEOUT + 1000;
+    isExiting = true;
     for (const ended of [...holders].map((it) => it.stop(why))) {
-        if (ended) Atomics.wait(ended, 0, 0, deadline - now());
+        // The keeper has its own timeouts, and notifies while it goes on. This one is for its failure.
+        while (ended && Atomics.load(ended, 0) === 0) {
+            if (Atomics.wait(ended, 0, 0, TIMEOUT + STOP_TIMEOUT) === "timed-out") return;
+        }
     }
+    // The keeper warns of tasks that it could not withdraw.
+    catchUp();
 }
 
 function onExit(code: number): void {

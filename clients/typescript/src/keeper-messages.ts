@@ -2,10 +2,11 @@
 
 import type { Action } from "./actions.js";
 import type { Settings } from "./client.js";
+import type { MeshError } from "./errors.js";
 import type { Fence } from "./models.js";
 import type { Moment } from "./time.js";
 
-/** The longest time for which a program that ends waits for its node. */
+/** The longest time for which a program that ends waits for its node, unless it has a map. */
 export const STOP_TIMEOUT = 3000;
 
 /** What all duties have. */
@@ -52,8 +53,25 @@ export function takeRequest(duty: TakeDuty, wait_ms: number): Pick<Action, "quer
     };
 }
 
+/** A call of the method of `MapTasks` with this name. */
+export type MapStep =
+    | { name: "add"; tasks: object[]; trace: string | undefined }
+    | { name: "forget"; last: number }
+    | { name: "end"; consumed: number; kept: number };
+
+/** The keeper replies with an `answer` that has the same id. */
+export interface MapRequest {
+    kind: "map";
+    id: number;
+    session: number;
+    queue: string;
+    prefix: string;
+    step: MapStep;
+}
+
 export type ToKeeper =
     | Duty
+    | MapRequest
     | { kind: "open"; session: number; settings: Settings }
     /** Duties wait in shared memory. */
     | { kind: "collect" }
@@ -64,4 +82,12 @@ export type ToKeeper =
 export type FromKeeper =
     | { kind: "renewed"; id: number; at: Moment }
     | { kind: "failed"; id: number; code: string; message: string }
+    | {
+          kind: "answer";
+          id: number;
+          error?: Pick<MeshError, "code" | "summary" | "help" | "details">;
+      }
+    | { kind: "warning"; id: number; text: string }
+    /** The end of a session takes longer, because a map still withdraws tasks. */
+    | { kind: "ending"; id: number }
     | { kind: "ping" | "ended"; id: number };

@@ -4,12 +4,14 @@ import { receiveMessageOnPort, workerData, type MessagePort } from "node:worker_
 import { perform, type Action } from "./actions.js";
 import { Client } from "./client.js";
 import { escape, parseJson, type Wire } from "./data.js";
-import { FINAL, hasCode, type MeshError } from "./errors.js";
+import { closed, FINAL, hasCode, MeshError } from "./errors.js";
 import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
-import { takeRequest, type Terms } from "./keeper-messages.js";
+import { takeRequest, type MapRequest, type Terms } from "./keeper-messages.js";
 import { COLLECT_DELAY, Slots } from "./keeper-slots.js";
+import { MapTasks } from "./map-tasks.js";
 import type { Fence } from "./models.js";
 import { ignore, moment, RETRY, sleep, timeLeft } from "./time.js";
+import { inTrace } from "./trace.js";
 
 interface Job extends Terms {
     kind: Duty["kind"];
@@ -32,6 +34,10 @@ const MANY_LEASES = 16;
 
 const slots = new Slots(memory);
 const clients = new Map<number, Client>();
+/** The clients that add the tasks of maps. Each connects at its first request. */
+const adders = new Map<number, Client>();
+/** By the prefix of their ids, which is random. */
+const maps = new Map<string, MapTasks>();
 const jobs = new Map<number, Job>();
 
 const tell = (message: FromKeeper): void => port.postMessage(message);
@@ -121,6 +127,39 @@ function drop(id: number, adopted?: Fence): void {
     releaseUnused(job);
 }
 
+async function performStep({ session, queue, prefix, step }: MapRequest): Promise<void> {
+    const [client, adder] = [clients.get(session), adders.get(session)];
+    if (!client || !adder) throw closed();
+    const map = maps.get(prefix) ?? new MapTasks(client, adder, queue, prefix);
+    maps.set(prefix, map);
+
+    switch (step.name) {
+        case "add":
+            return inTrace(step.trace, () => map.add(step.tasks));
+        case "forget":
+            return map.forget(step.last);
+        case "end":
+            // If the node does not answer, the program goes on while this thread tries further.
+            void map.end(step.consumed, step.kept).then(() => maps.delete(prefix));
+            return map.wait();
+    }
+}
+
+async function answer(request: MapRequest): Promise<void> {
+    const { id } = request;
+    try {
+        await performStep(request);
+        tell({ kind: "answer", id });
+    } catch (error) {
+        // An error loses its own fields on the way to another thread.
+        const { code, summary, help, details } =
+            error instanceof MeshError
+                ? error
+                : new MeshError("failed", String(error), "check the options of `map`");
+        tell({ kind: "answer", id, error: { code, summary, help, details } });
+    }
+}
+
 /** Tries the actions until they are through. What is left at the deadline expires. */
 async function giveBack(client: Client, actions: Action[], deadline: AbortSignal): Promise<void> {
     const retry = async (action: Action): Promise<void> => {
@@ -153,6 +192,19 @@ async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }):
         await giveBack(client, first, AbortSignal.timeout(STOP_TIMEOUT / 3));
     }
     if (client) await giveBack(client, rest, deadline);
+
+    // The tasks of a map do not expire, so it goes on for as long as the node answers.
+    for (const map of maps.values()) {
+        if (map.client !== client) continue;
+        await map.wait(() => {
+            Atomics.notify(ended, 0);
+            tell({ kind: "ending", id: session });
+        });
+        map.giveUp("the node or its leaders did not answer in time");
+    }
+
+    adders.get(session)?.close();
+    adders.delete(session);
     client?.close();
     clients.delete(session);
     Atomics.store(ended, 0, 1);
@@ -173,8 +225,14 @@ function receive(message: ToKeeper): unknown {
     switch (message.kind) {
         case "collect":
             return setTimeout(collect, COLLECT_DELAY);
-        case "open":
-            return clients.set(message.session, new Client(message.settings));
+        case "open": {
+            const { session, settings } = message;
+            const warn = (text: string): void => tell({ kind: "warning", id: session, text });
+            adders.set(session, new Client(settings, warn));
+            return clients.set(session, new Client(settings, warn));
+        }
+        case "map":
+            return void answer(message);
         case "end":
             return void end(message);
         case "drop":

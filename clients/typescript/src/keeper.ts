@@ -4,16 +4,19 @@ import { existsSync } from "node:fs";
 import { MessageChannel, receiveMessageOnPort, Worker } from "node:worker_threads";
 import type { MessagePort } from "node:worker_threads";
 import { MeshError } from "./errors.js";
-import type { FromKeeper, ToKeeper } from "./keeper-messages.js";
+import type { FromKeeper, MapRequest, ToKeeper } from "./keeper-messages.js";
 import { Slots } from "./keeper-slots.js";
 import { Table } from "./table.js";
+import { abortable } from "./time.js";
 
 /** Who gets the messages with an id. */
 export const listeners = new Table<(message: FromKeeper) => void>();
 
 const slots = new Slots();
 let port: MessagePort | undefined;
-let failure: MeshError | undefined;
+/** Aborts with the cause if the thread fails. */
+const failure = new AbortController();
+let openRequests = 0;
 let lastId = 0;
 
 export const nextId = (): number => ++lastId;
@@ -36,7 +39,11 @@ function start(): MessagePort {
         execArgv: [],
         env,
     });
-    thread.on("error", (error) => process.emitWarning((failure = cannotRun(error.message))));
+    thread.on("error", (error) => {
+        const cause = cannotRun(error.message);
+        failure.abort(cause);
+        process.emitWarning(cause);
+    });
     thread.unref();
     port1.on("message", receive).unref();
     return port1;
@@ -49,7 +56,7 @@ function receive(message: FromKeeper): void {
 
 /** Starts the thread if need be, and fails if it cannot run. */
 export function requireKeeper(): void {
-    if (failure) throw failure;
+    failure.signal.throwIfAborted();
     port ??= start();
 }
 
@@ -60,6 +67,28 @@ export function tellKeeper(message: ToKeeper): void {
     const mayWait = message.kind === "take" || (message.kind === "attempt" && isUnknown);
     if (!mayWait || !slots.offer(message)) port?.postMessage(message);
     else if (slots.needsRequest()) port?.postMessage({ kind: "collect" });
+}
+
+/** Sends a request at once, and keeps the process alive until its answer or the abort. */
+export async function askKeeper(
+    request: Omit<MapRequest, "id">,
+    signal?: AbortSignal,
+): Promise<void> {
+    signal?.throwIfAborted();
+    const id = nextId();
+    const answered = new Promise<FromKeeper>((resolve) => listeners.set(id, resolve));
+    tellKeeper({ ...request, id });
+    if (++openRequests === 1) port?.ref();
+    try {
+        const answer = await abortable(abortable(answered, signal), failure.signal);
+        if (answer.kind === "answer" && answer.error) {
+            const { code, summary, help, details } = answer.error;
+            throw new MeshError(code, summary, help, details);
+        }
+    } finally {
+        listeners.delete(id);
+        if (--openRequests === 0) port?.unref();
+    }
 }
 
 /** Handles the messages that have come while the event loop was blocked. */

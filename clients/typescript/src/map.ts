@@ -2,12 +2,13 @@
 //
 // The tasks are numbered from 1, and each passes these counters in turn:
 //
-//     pushed -> sent -> added -> consumed -> forgotten
+//     pushed -> added -> consumed -> forgotten
+//
+// Without a batch name, the keeper adds and withdraws them: see map-tasks.ts.
 
 import { randomBytes } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 
-import type { Action } from "./actions.js";
 import {
     addPart,
     differing,
@@ -18,15 +19,17 @@ import {
 } from "./adding.js";
 import type { Client } from "./client.js";
 import { requireList, type Input, type Wire } from "./data.js";
-import { hasCode, MeshError, TaskFailed } from "./errors.js";
+import { closed, hasCode, MeshError, TaskFailed } from "./errors.js";
 import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
-import { nextId } from "./keeper.js";
+import type { MapStep } from "./keeper-messages.js";
+import { askKeeper, nextId } from "./keeper.js";
 import { taskPath } from "./logs.js";
 import { PARALLEL_LOADS } from "./payloads.js";
 import { QueueReader } from "./queues.js";
 import type { Held, Session } from "./session.js";
 import { within, type WaitOptions } from "./stalls.js";
-import { abortable, ignore, TIMEOUT } from "./time.js";
+import { abortable, ignore, onAbort, TIMEOUT } from "./time.js";
+import { currentTrace } from "./trace.js";
 import { encodeValue } from "./values.js";
 
 /** The most bytes of the bodies in the window. */
@@ -70,7 +73,6 @@ export class Mapper<I extends Input> implements Held {
     readonly #sizes = new Map<number, number>();
     #bytes = 0;
     #pushed = 0;
-    #sent = 0;
     #added = 0;
     #consumed = 0;
     #forgotten = 0;
@@ -78,6 +80,7 @@ export class Mapper<I extends Input> implements Held {
     #kept = 0;
     #isFed = false;
     #isSent = false;
+    #ending: Promise<void> | undefined;
 
     constructor(
         private readonly session: Session,
@@ -101,6 +104,8 @@ export class Mapper<I extends Input> implements Held {
         const sending = this.#send().finally(() => this.#change(() => (this.#isSent = true)));
         const forgetting = this.#forget();
         for (const it of [feeding, sending, forgetting]) it.catch(ignore);
+        // After an abort, the program may never ask for another result.
+        const stopListening = onAbort(signal, () => this.stop());
         try {
             for (;;) {
                 await this.#until(() => this.#added > this.#consumed || this.#isSent, signal);
@@ -110,17 +115,28 @@ export class Mapper<I extends Input> implements Held {
             await sending;
             await feeding;
         } finally {
-            this.#closing.abort();
-            // A request that adds tasks has to end before they can be withdrawn.
-            await abortable(sending, AbortSignal.timeout(TIMEOUT)).catch(ignore);
-            // After a failure, the end of the session tries again.
-            await this.#withdraw(this.#sent).then(() => this.session.leases.delete(id), ignore);
+            stopListening();
+            this.stop();
+            // A named batch has nothing to withdraw, and only completes its last add.
+            await (this.#ending ?? abortable(sending, AbortSignal.timeout(TIMEOUT)).catch(ignore));
+            this.session.leases.delete(id);
         }
     }
 
-    stop(): Action[] {
-        this.#closing.abort();
-        return this.#withdrawals(this.#sent);
+    /** Lets the keeper withdraw what is left. The tasks of a batch go on for its next run. */
+    stop(): undefined {
+        this.#closing.abort(this.options.signal?.reason ?? closed());
+        if (this.options.batch !== undefined) return;
+        const step = { name: "end", consumed: this.#consumed, kept: this.#kept } as const;
+        this.#ending ??= this.#askKeeper(step).catch(ignore);
+    }
+
+    #askKeeper(step: MapStep, signal?: AbortSignal): Promise<void> {
+        const { session, queue } = this;
+        return askKeeper(
+            { kind: "map", session: session.id, queue, prefix: this.#prefix, step },
+            signal,
+        );
     }
 
     #change(change: () => unknown): void {
@@ -135,7 +151,7 @@ export class Mapper<I extends Input> implements Held {
 
     #ids(after: number, last: number): string[] {
         const numbers = Array.from({ length: last - after }, (_, at) => after + at + 1);
-        return numbers.filter((it) => it !== this.#kept).map((it) => `${this.#prefix}-${it}`);
+        return numbers.map((it) => `${this.#prefix}-${it}`);
     }
 
     async #feed(): Promise<void> {
@@ -166,31 +182,31 @@ export class Mapper<I extends Input> implements Held {
             if (group.length === 0) return;
             for (const part of await toParts(client, queue, group, signal)) {
                 signal.throwIfAborted();
-                this.#sent += part.length;
-                try {
-                    const ids = await this.#add(part, retried);
+                if (this.options.batch === undefined) {
+                    await this.#askKeeper(
+                        { name: "add", tasks: part, trace: currentTrace() },
+                        signal,
+                    );
+                } else {
+                    const ids = await this.#addToBatch(part, retried);
                     await Promise.all(
                         ids.filter((id) => retried.has(id)).map((id) => this.#retry(id)),
                     );
-                } catch (error) {
-                    // Tasks with other bodies under these ids are not this map's to cancel.
-                    if (hasCode(error, "conflict")) this.#sent = this.#added;
-                    throw error;
                 }
-                this.#change(() => (this.#added = this.#sent));
+                this.#change(() => (this.#added += part.length));
             }
         }
     }
 
-    /** Adds tasks. In a batch, a changed item replaces a task that has no result. */
-    async #add(part: object[], unsuccessful: Set<string>): Promise<string[]> {
+    /** A changed item replaces a task that has no result. */
+    async #addToBatch(part: object[], unsuccessful: Set<string>): Promise<string[]> {
         const [client, { queue, options }, { signal }] = [this.#client, this, this.#closing];
         const add = (): Promise<string[]> =>
             client.untilAnswered(() => addPart(client, queue, part), signal);
         try {
             return await add();
         } catch (error) {
-            if (!hasCode(error, "conflict") || options.batch === undefined) throw error;
+            if (!hasCode(error, "conflict")) throw error;
             const ids = await differing(client, queue, part);
             if (ids.length === 0) throw error;
             const kept = ids.find((id) => !unsuccessful.has(id));
@@ -264,23 +280,9 @@ export class Mapper<I extends Input> implements Held {
         const { signal } = this.#closing;
         while (this.options.batch === undefined) {
             await this.#until(() => this.#consumed > this.#forgotten, signal);
-            await this.#client.untilAnswered(() => this.#withdraw(this.#consumed), signal);
+            const last = this.#consumed;
+            await this.#askKeeper({ name: "forget", last }, signal);
+            this.#forgotten = last;
         }
-    }
-
-    /** Cancels and forgets the tasks up to `last`. Those of a batch go on for its next run. */
-    #withdrawals(last: number): Action[] {
-        if (this.options.batch !== undefined) return [];
-        const ids = this.#ids(this.#forgotten, last);
-        const actions: Action[] = [];
-        while (ids.length > 0)
-            actions.push(withdrawal(this.queue, ids.splice(0, MAX_BATCH_TASKS), true));
-        return actions;
-    }
-
-    async #withdraw(last: number): Promise<void> {
-        for (const { method, path, json } of this.#withdrawals(last))
-            await this.#client.askRetrying(method, path, { json });
-        this.#forgotten = Math.max(this.#forgotten, last);
     }
 }

@@ -20,7 +20,7 @@ const AGENT_TTL = 15_000;
 export interface Held {
     readonly isGranted: boolean;
     /** Stops the work, and returns what ends the lease. */
-    stop(why: Stop): Action | Action[] | undefined;
+    stop(why: Stop): Action | undefined;
 }
 
 export class Session implements Holder {
@@ -57,6 +57,9 @@ export class Session implements Holder {
         if (this.#usesKeeper) return;
         this.#usesKeeper = true;
         tellKeeper({ kind: "open", session: this.id, settings: this.client.settings });
+        listeners.set(this.id, (message) => {
+            if (message.kind === "warning") this.client.warn(message.text);
+        });
         register(this);
     }
 
@@ -111,7 +114,7 @@ export class Session implements Holder {
         for (const lease of this.leases.values()) {
             // A request that still waits for a task would take the next one that is given back.
             const [list, action] = [lease.isGranted ? rest : first, lease.stop(why)];
-            list.push(...[action ?? []].flat());
+            if (action) list.push(action);
         }
         if (this.#isAttached) rest.push(this.#agentAction("DELETE"));
         this.client.close();
@@ -141,9 +144,13 @@ export class Session implements Holder {
             await this.publisher.flush();
         } finally {
             if (this.stop({})) {
-                let timer;
+                let timer: NodeJS.Timeout | undefined;
                 await new Promise((resolve) => {
-                    listeners.set(this.id, ({ kind }) => kind === "ended" && resolve(kind));
+                    listeners.set(this.id, (message) => {
+                        if (message.kind === "warning") this.client.warn(message.text);
+                        if (message.kind === "ending") timer?.refresh();
+                        if (message.kind === "ended") resolve(message);
+                    });
                     timer = setTimeout(resolve, 10 * STOP_TIMEOUT);
                 });
                 clearTimeout(timer);
