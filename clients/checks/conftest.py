@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -17,6 +18,9 @@ ROOT = Path(__file__).resolve().parents[2]
 BINARY = str(Path(os.environ.get("KNHK_MESH_BIN") or ROOT / "target/debug/knhk-mesh").resolve())
 # The seconds that a check waits for an event. This is generous, because machines may be busy.
 PATIENCE = 120
+# How much of each node's log a failed test prints.
+LOG_LINES = 30
+MACHINES = pytest.StashKey[list["Machine"]]()
 
 # A shell starts background jobs with this signal ignored, and a check sends it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -36,6 +40,8 @@ class Machine:
             "XDG_RUNTIME_DIR": str(self.home),
         }
         self._processes = []
+        watchdog = ["sh", ROOT / "clients/checks/watchdog.sh", self.home]
+        self._watchdog = subprocess.Popen(watchdog, stdin=subprocess.PIPE, start_new_session=True)
 
     def run(self, *args, check=True):
         """Runs `knhk-mesh` to its end."""
@@ -55,6 +61,47 @@ class Machine:
         self._processes.append(process)
         return process
 
+    def start(self, *args: str) -> None:
+        """Runs `up` or `join` as `--detach` does, but as a child, whose exit status is known."""
+        self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(self.data_dir / "log", "ab") as log:
+            process = subprocess.Popen(
+                [BINARY, *args, "-o", "json"],
+                env=self.env | {"KNHK_MESH_LOG": "text"},
+                cwd=self.home,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                # The kernel may send SIGHUP to the whole process group of a paused node.
+                start_new_session=True,
+            )
+        self._processes.append(process)
+        # A process exists for others until its parent has waited for it.
+        threading.Thread(target=process.wait, daemon=True).start()
+        with process.stdout:
+            assert process.stdout.readline(), f"the node ended with status {process.wait()}"
+
+    def describe(self) -> str:
+        """The exit status of each process, and the end of each log."""
+        lines = []
+        for process in self._processes:
+            status = process.poll()
+            state = "running" if status is None else f"exit status {status}"
+            lines.append(f"`{process.args[1]}`, process {process.pid}: {state}")
+
+        children = {process.pid for process in self._processes}
+        for link in self.home.glob("knhk-mesh/node-*.sock"):
+            pid = int(link.stem.removeprefix("node-"))
+            if pid not in children:
+                state = "running" if Path(f"/proc/{pid}/exe").exists() else "ended, status unknown"
+                lines.append(f"detached node, process {pid}: {state}")
+
+        for log in [self.data_dir / "log", *self.home.glob("*/log")]:
+            if log.is_file():
+                lines.append(f"the end of {log}:")
+                lines += log.read_text(errors="replace").splitlines()[-LOG_LINES:]
+        return "\n".join(lines)
+
     def dev(self, *args):
         """Starts `knhk-mesh dev`, and returns when it answers."""
         process = self.spawn("dev", *args)
@@ -68,8 +115,21 @@ class Machine:
         for process in self._processes:
             process.kill()
             process.wait()
-        self.run("down", check=False)
+        try:
+            self.run("down", check=False)
+        finally:
+            self._watchdog.communicate(b"\n")
         shutil.rmtree(self.home)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    # After the teardown, all nodes are killed and their logs are gone.
+    if report.failed and report.when != "teardown":
+        for machine in item.stash.get(MACHINES, []):
+            report.sections.append((f"the machine {machine.home}", machine.describe()))
+    return report
 
 
 @pytest.fixture
@@ -78,6 +138,7 @@ def machines(request):
 
     def make():
         machine = Machine()
+        request.node.stash.setdefault(MACHINES, []).append(machine)
         request.addfinalizer(machine.close)
         return machine
 
@@ -94,7 +155,7 @@ def machine(machines):
 def ada(machines):
     """A machine whose node has founded a mesh."""
     ada = machines()
-    ada.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    ada.start("up", "--name", "ada", "--bind", "127.0.0.1:0")
     return ada
 
 
@@ -103,7 +164,7 @@ def bob(machines, ada):
     """A machine whose node has joined the mesh of ada."""
     bob = machines()
     invitation = ada.json("invite")["invitation"]
-    bob.run("join", invitation, "--detach", "--name", "bob", "--bind", "127.0.0.1:0")
+    bob.start("join", invitation, "--name", "bob", "--bind", "127.0.0.1:0")
     return bob
 
 

@@ -169,7 +169,7 @@ def test_an_agent_and_its_claim_outlast_a_restart_of_the_node(ada):
     with connect("coder", skills=["rust"], data_dir=ada.data_dir) as mesh, mesh.claim("task"):
         mesh.set_state("working")
         ada.run("down")
-        ada.run("up", "--detach")
+        ada.start("up")
         eventually(lambda: mesh.find(skill="rust", state="working").agents)
 
 

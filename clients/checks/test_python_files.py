@@ -44,7 +44,7 @@ def test_a_get_goes_on_after_its_node_was_restarted(ada):
         def write(self, piece):
             if self.tell() == 0:
                 ada.run("down")
-                ada.run("up", "--detach")
+                ada.start("up")
             return super().write(piece)
 
     with sync.connect(data_dir=ada.data_dir) as mesh:
@@ -65,7 +65,7 @@ def test_a_refused_or_broken_file_is_not_stored(machine):
             return super().read(size)
 
     machine.env["KNHK_MESH_STORAGE__FILE_QUOTA_MIB"] = "1"
-    machine.run("up", "--detach", "--bind", "127.0.0.1:0")
+    machine.start("up", "--bind", "127.0.0.1:0")
     with sync.connect(data_dir=machine.data_dir) as mesh:
         with pytest.raises(MeshError) as refused:
             mesh.put_file("f", Endless())

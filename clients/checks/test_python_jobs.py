@@ -131,7 +131,7 @@ def test_a_result_is_offered_after_an_outage_that_outlasts_the_lease(ada, caplog
 
             def restart():
                 eventually(lambda: "without its lease" in caplog.text)
-                ada.run("up", "--detach")
+                ada.start("up")
 
             async with mesh.take("q", ttl=2) as task:
                 task.stdout.write("before")

@@ -476,7 +476,7 @@ def test_a_node_may_start_between_connect_and_its_block(machine):
     with pytest.raises(knhk_mesh.MeshError, match="node"), failing:
         pass
     failing.close()
-    machine.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    machine.start("up", "--name", "ada", "--bind", "127.0.0.1:0")
     with early as mesh:
         mesh.set("k", "v")
     assert machine.run("get", "k").stdout.strip() == "v"

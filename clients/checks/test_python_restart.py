@@ -91,7 +91,7 @@ def test_streams_resume_or_report_their_gap(ada, bob):
         writer.publish("t", "during")
         writer.set("k/during", "v")
         writer.send("reader@ada", "during")
-        ada.run("up", "--detach")
+        ada.start("up")
         assert next(letters).message == "during"
 
         # Each stream is open again when it tells of its gap, or of what came meanwhile.
@@ -115,7 +115,7 @@ def test_a_node_that_stays_away_is_reported_and_found_again(ada):
             mesh.set("k", "v")
         with fails("unreachable"):
             next(changes)
-        ada.run("up", "--detach")
+        ada.start("up")
         mesh.set("k", "v")
         with pytest.raises(Missed):
             next(changes)

@@ -108,9 +108,9 @@ def test_a_wait_fails_if_its_tasks_vanish(ada, monkeypatch, batch):
 
 def test_a_wait_outlasts_the_absence_of_the_leaders(machines, monkeypatch, caplog):
     cloud, ada = machines(), machines()
-    cloud.run("up", "--detach", "--always-on", "--name", "cloud", "--bind", "127.0.0.1:0")
+    cloud.start("up", "--always-on", "--name", "cloud", "--bind", "127.0.0.1:0")
     invitation = cloud.json("invite")["invitation"]
-    ada.run("join", invitation, "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
+    ada.start("join", invitation, "--name", "ada", "--bind", "127.0.0.1:0")
     ada.run("task", "add", "q", "x", "--timeout", "1m")
 
     def stop():
@@ -127,7 +127,7 @@ def test_a_wait_outlasts_the_absence_of_the_leaders(machines, monkeypatch, caplo
             with pytest.raises(MeshError):
                 await mesh.wait_for_tasks("q")
             assert ada.run("task", "wait", "q", check=False).returncode == 7
-            await asyncio.to_thread(cloud.run, "up", "--detach")
+            await asyncio.to_thread(cloud.start, "up")
             await asyncio.to_thread(ada.run, "work", "q", "--until-empty", "--", "cat")
             assert (await waiting).done == 1
 

@@ -20,6 +20,9 @@ export const BINARY = resolve(
 );
 /** How long a test waits for an event. This is generous, because machines may be busy. */
 export const PATIENCE = 120_000;
+/** How much of each node's log a failed test prints. */
+const LOG_LINES = 30;
+const WATCHDOG = resolve(PACKAGE, "../checks/watchdog.sh");
 const BIND = ["--bind", "127.0.0.1:0"];
 const PRELUDE = `
   import { execFileSync, spawn } from "node:child_process";
@@ -42,6 +45,13 @@ class Machine {
     warnings = [];
     #processes = [];
     #meshes = [];
+    #watchdog = spawn("sh", [WATCHDOG, this.home], {
+        detached: true,
+        stdio: ["pipe", "ignore", "ignore"],
+    });
+    #watchdogEnded = once(this.#watchdog, "exit");
+    /** The standard error of the commands that a test spawns. */
+    #errors = fs.openSync(`${this.home}/commands.log`, "a");
 
     constructor() {
         fs.mkdirSync(`${this.home}/bin`);
@@ -72,12 +82,49 @@ class Machine {
         const child = spawn(command, words, {
             env: this.env,
             cwd: this.home,
-            stdio: "ignore",
+            stdio: ["ignore", "ignore", this.#errors],
             ...options,
         });
         child.ended = once(child, "exit").then(([code, signal]) => code ?? signal);
         this.#processes.push(child);
         return child;
+    }
+
+    /** Runs `up` or `join` as `--detach` does, but as a child, whose exit status is known. */
+    async start(...words) {
+        const node = this.spawn([...words, "-o", "json"], {
+            env: { ...this.env, KNHK_MESH_LOG: "text" },
+            stdio: ["ignore", "pipe", this.#errors],
+            // The kernel may send SIGHUP to the whole process group of a paused node.
+            detached: true,
+        });
+        const failed = node.ended.then((status) => assert.fail(`the node ended with ${status}`));
+        await Promise.race([once(node.stdout, "data"), failed]);
+    }
+
+    /** The exit status of each process, and the end of each log. */
+    describe() {
+        const lines = [`the machine ${this.home}`];
+        for (const { spawnargs, pid, exitCode, signalCode } of this.#processes) {
+            const status = exitCode ?? signalCode;
+            const state = status === null ? "running" : `exit status ${status}`;
+            lines.push(`\`${spawnargs[1]}\`, process ${pid}: ${state}`);
+        }
+
+        const links = `${this.home}/knhk-mesh`;
+        for (const link of fs.existsSync(links) ? fs.readdirSync(links) : []) {
+            const pid = Number(link.match(/node-(\d+)\.sock/)?.[1]);
+            if (!pid || this.#processes.some((it) => it.pid === pid)) continue;
+            const state = fs.existsSync(`/proc/${pid}/exe`) ? "running" : "ended, status unknown";
+            lines.push(`detached node, process ${pid}: ${state}`);
+        }
+
+        for (const log of [`${this.home}/commands.log`, `${this.dataDir}/log`]) {
+            if (!fs.existsSync(log)) continue;
+            const end = fs.readFileSync(log, "utf8").split("\n").slice(-LOG_LINES);
+            lines.push(`the end of ${log}:`, ...end);
+        }
+        return lines.join("\n");
     }
 
     /** Starts JavaScript code, and returns its process when it has called `ready`. */
@@ -127,12 +174,12 @@ class Machine {
     }
 
     async up(name, ...words) {
-        await this.run("up", "--detach", "--name", name, ...BIND, ...words);
+        await this.start("up", "--name", name, ...BIND, ...words);
         return this;
     }
 
     async join(invitation, name) {
-        await this.run("join", invitation, "--detach", "--name", name, ...BIND);
+        await this.start("join", invitation, "--name", name, ...BIND);
         return this;
     }
 
@@ -141,6 +188,9 @@ class Machine {
         for (const child of this.#processes) child.kill("SIGKILL");
         await Promise.all(this.#processes.map((it) => it.ended));
         await this.attempt("down");
+        this.#watchdog.stdin.end();
+        await this.#watchdogEnded;
+        fs.closeSync(this.#errors);
         fs.rmSync(this.home, { recursive: true, maxRetries: 5 });
     }
 }
@@ -153,13 +203,18 @@ export function scenario(name, nodes, body) {
     test(name, { timeout: 5 * PATIENCE }, async (t) => {
         const machines = [];
         const machine = () => machines[machines.push(new Machine()) - 1];
+        let hasPassed = false;
         t.after(async () => {
+            if (!hasPassed) {
+                for (const it of machines) t.diagnostic(it.describe());
+            }
             for (const it of machines.reverse()) await it.close();
         });
         const ada = nodes > 0 && (await machine().up("ada"));
         const bob =
             nodes > 1 && (await machine().join((await ada.json("invite")).invitation, "bob"));
         await body({ t, machine, ada, bob, mesh: ada && (await ada.connect()) });
+        hasPassed = true;
     });
 }
 

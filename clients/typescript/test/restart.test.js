@@ -68,7 +68,7 @@ scenario("streams resume or report their gap", 2, async ({ ada, bob }) => {
     for (const stream of [messages, changes, letters]) assert.equal(await read(stream), "before");
     await ada.run("down");
     await write("during");
-    await ada.run("up", "--detach");
+    await ada.start("up");
     assert.equal(await read(letters), "during");
     // Each stream is open again when it tells of its gap, or of what came meanwhile.
     for (const stream of [messages, changes]) assert.match(await read(stream), /during|gap/);
@@ -84,7 +84,7 @@ scenario("a node that stays away is reported, and found again", 1, async ({ ada 
     await ada.run("down");
     await fails(mesh.set("k", "v"), "unreachable");
     await fails(changes.next(), "unreachable");
-    await ada.run("up", "--detach");
+    await ada.start("up");
     await mesh.set("k", "v");
     await fails(changes.next(), Missed);
 });
@@ -94,7 +94,7 @@ scenario("an agent and its claim outlast a restart of the node", 1, async ({ ada
     const work = async () => {
         await mesh.setState("working");
         await ada.run("down");
-        await ada.run("up", "--detach");
+        await ada.start("up");
         await eventually(async () => (await mesh.find({ skill: "rust", state: "working" })).total);
     };
     await mesh.claim("task", work, { ttl: "10m" });
@@ -140,7 +140,7 @@ scenario("a result is delivered after an outage that outlasts the lease", 1, asy
     const mesh = await ada.connect(undefined, { reconnect: PATIENCE });
     await mesh.addTask("q", "x", { id: "a", attempts: 1 });
     const restarted = eventually(() => ada.hasWarned("without its lease")).then(() =>
-        ada.run("up", "--detach"),
+        ada.start("up"),
     );
     const work = async (task) => {
         task.stdout.write("before");

@@ -45,7 +45,7 @@ scenario("a wait outlasts the absence of the leaders", 0, async ({ t, machine })
     // A wait that begins without leaders fails.
     await fails(mesh.waitForTasks("q"), { name: "MeshError" });
     await eventually(() => ada.hasWarned("waiting: "));
-    await cloud.run("up", "--detach");
+    await cloud.start("up");
     await mesh.take("q", () => "ok");
     assert.equal((await waiting).done, 1);
 });
