@@ -98,6 +98,7 @@ class Node:
                 stderr=log,
                 preexec_fn=prepare,
                 # Linux shares the processor among sessions, and a namespace stands for a machine.
+                # Labs pause only such nodes, which therefore need their own process group too.
                 start_new_session=bool(self.enter),
             )
 
