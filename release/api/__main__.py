@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from .facts import describe
+from .facts import describe, promise
 from .listing import Listing, breaks
 from .workspace import Unreadable, Workspace
 
@@ -34,6 +34,9 @@ def main() -> int:
     action = parser.add_mutually_exclusive_group(required=True)
     action.add_argument("--check", type=Path, metavar="FILE", help="the listing of the release")
     action.add_argument("--list", nargs="+", metavar="CRATE", help="the crates with a stable API")
+    parser.add_argument(
+        "--since", type=Path, metavar="FILE", help="with --list: keep this listing's hidden items"
+    )
     options = parser.parse_args()
     try:
         workspace = Workspace(options.files)
@@ -41,7 +44,8 @@ def main() -> int:
             return check(workspace, options.check)
         if missing := set(options.list) - set(workspace.crates):
             parser.error(f"no file describes the crate {min(missing)}")
-        print(describe(workspace, options.list), end="")
+        released = Listing.parse(options.since.read_text()) if options.since else Listing()
+        print(promise(workspace, options.list, released), end="")
     except Unreadable as why:
         sys.exit(f"compat-api: release/api cannot read this output of rustdoc: {why}")
     return 0

@@ -25,13 +25,16 @@ def describe(workspace: Workspace, crates: list[str], released: Listing | None =
     An item is described under its shortest path, and its other paths refer to that. With
     `released`, it keeps the path that it has there, and new items are left out.
     """
-    paths = workspace.public_paths(crates)
     names: dict[Item, str] = {}
-    for path, item in paths:
+    for path, item in workspace.public_paths(crates):
         if isinstance(item, Item) and (released is None or released.defines(path)):
             names.setdefault(item, path)
+    return _describe(workspace, crates, names)
+
+
+def _describe(workspace: Workspace, crates: list[str], names: dict[Item, str]) -> Listing:
     listing = Listing()
-    for path, item in paths:
+    for path, item in workspace.public_paths(crates):
         if isinstance(item, str):
             listing.add(path, f"use {item}")
         elif item.kind == "module":
@@ -47,6 +50,24 @@ def describe(workspace: Workspace, crates: list[str], released: Listing | None =
                 item.inner["blanket_impl"] or item.inner["is_negative"]
             ):
                 _add_impl(listing, Printer(workspace, names, crate), item)
+    return listing
+
+
+def promise(workspace: Workspace, crates: list[str], released: Listing) -> Listing:
+    """The listing for a new release: what is documented, and the hidden items of `released`."""
+    documented = workspace.without_hidden()
+
+    # A released item keeps its path, so that its facts can be compared with the released ones.
+    paths = [pair for pair in workspace.public_paths(crates) if released.defines(pair[0])]
+    names: dict[Item, str] = {}
+    for path, item in paths + documented.public_paths(crates):
+        if isinstance(item, Item):
+            names.setdefault(item, path)
+
+    listing = _describe(documented, crates, names)
+    for subject, facts in _describe(workspace, crates, names).facts.items():
+        if kept := facts & released.facts.get(subject, set()):
+            listing.add(subject, *kept)
     return listing
 
 
@@ -163,7 +184,8 @@ def _add_impl(listing: Listing, printer: Printer, impl: Item) -> None:
     members = impl.crate.items(inner["items"])
     if not trait:
         for member in members:
-            listing.add(type, *_member(printer, member, conditions, member.name))
+            if printer.workspace.shows(impl) and printer.workspace.shows(member):
+                listing.add(type, *_member(printer, member, conditions, member.name))
         return
     types = [one for one in members if one.kind == "assoc_type"]
     bound = sorted(f"{one.name} = {printer.type(one.inner['type'])}" for one in types)

@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from .facts import describe
+from .facts import describe, promise
 from .listing import Listing, breaks
 from .workspace import Workspace
 
@@ -145,3 +145,18 @@ class Breaks(unittest.TestCase):
         modules = ", ".join(f"case_{number}_" for number in range(len(CASES)))
         moved = workspace(f"pub use inner::{{{modules}}}; pub use inner::m;", source(1))
         self.assertEqual(list(breaks(self.released, describe(moved, ["toy"], self.released))), [])
+
+
+class Promises(unittest.TestCase):
+    def test_hidden_items_are_promised_only_if_an_earlier_release_has_promised_them(self):
+        old = """#[doc(hidden)] pub fn old() {}
+            pub struct S; impl S { #[doc(hidden)] pub fn old() {} }"""
+        documented = "pub fn shown() {} impl S { pub fn shown() {} }"
+        hidden = """#[doc(hidden)] pub mod inner { pub struct T; }
+            #[doc(hidden)] pub use shown as alias;
+            impl S { #[doc(hidden)] pub fn new() {} }"""
+        released = describe(workspace(old), ["toy"])
+
+        promised = promise(workspace(old + documented + hidden), ["toy"], released)
+
+        self.assertEqual(str(promised), str(describe(workspace(old + documented), ["toy"])))

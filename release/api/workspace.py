@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -63,9 +64,14 @@ class Item:
     def attributes(self) -> Json:
         return dict(map(tagged, self.json["attrs"]))
 
+    @property
+    def is_hidden(self) -> bool:
+        return {"other": "#[doc(hidden)]"} in self.json["attrs"]
+
 
 class Workspace:
     def __init__(self, files: Iterable[Path]) -> None:
+        self.shows_hidden = True
         self.crates = {crate.root.name: crate for crate in map(Crate, files)}
         # A crate refers to an item of another one by its kind and the path of its definition.
         self._definitions = {
@@ -74,6 +80,15 @@ class Workspace:
             for id, summary in crate.paths.items()
             if summary["crate_id"] == 0 and id in crate.index
         }
+
+    def without_hidden(self) -> Workspace:
+        """The same crates, without the paths and methods that their documentation hides."""
+        documented = copy.copy(self)
+        documented.shows_hidden = False
+        return documented
+
+    def shows(self, item: Item | str) -> bool:
+        return self.shows_hidden or isinstance(item, str) or not item.is_hidden
 
     def resolve(self, crate: Crate, id: int) -> Item | str:
         """The item that `id` means in `crate`, or only a name for one outside the workspace."""
@@ -109,9 +124,13 @@ class Workspace:
         for child in module.crate.items(
             module.inner.get("items") or module.inner.get("variants", [])
         ):
+            if not self.shows(child):
+                continue
             if child.kind == "use":
                 source = child.inner["id"]
                 target = "_" if source is None else self.resolve(module.crate, source)
+                if not self.shows(target):
+                    continue
                 if not child.inner["is_glob"]:
                     named.append((child.inner["name"], target))
                 elif isinstance(target, str):
