@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use knhk_mesh::config::is_name;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -142,6 +143,50 @@ impl StopSignals {
             _ = self.interrupt.recv() => SignalKind::interrupt(),
         }
     }
+}
+
+/// The handler of SIGHUP, for a command that has to clean up when its terminal closes.
+pub(crate) struct Hangup {
+    signal: Option<Signal>,
+    has_arrived: bool,
+}
+
+impl Hangup {
+    /// Installs the handler only if SIGHUP is known not to be ignored. A handler would undo
+    /// `nohup`, also for child processes, which inherit an ignored signal but no handler.
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let mut signal = None;
+        if is_ignored(SignalKind::hangup()) == Some(false) {
+            signal = Some(listen(SignalKind::hangup())?);
+        }
+        Ok(Hangup { signal, has_arrived: false })
+    }
+
+    /// Waits until the signal has arrived. Cancel safe.
+    pub(crate) async fn wait(&mut self) {
+        let Some(signal) = &mut self.signal else { return std::future::pending().await };
+        if !self.has_arrived {
+            signal.recv().await;
+            self.has_arrived = true;
+        }
+    }
+
+    pub(crate) fn has_arrived(&mut self) -> bool {
+        self.wait().now_or_never().is_some()
+    }
+}
+
+/// Whether this process ignores a signal; `None` without /proc, because `sigaction` is unsafe.
+fn is_ignored(kind: SignalKind) -> Option<bool> {
+    // Process 1 ignores every signal for which it has no handler.
+    if std::process::id() == 1 {
+        return Some(true);
+    }
+
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let mask = u64::from_str_radix(mask.trim(), 16).ok()?;
+    Some(mask & (1 << (kind.as_raw_value() - 1)) != 0)
 }
 
 /// Makes SIGTERM end this process even as PID 1 of a container, which ignores signals that have no

@@ -3,6 +3,7 @@
 
 use std::os::unix::process::parent_id;
 
+use crate::supervisor;
 use crate::supervisor::tree::{Process, ancestors};
 
 const MAX_ANCESTORS: usize = 8;
@@ -26,7 +27,11 @@ pub(crate) fn of_server(name: &str) -> u32 {
     if !name.starts_with("claude-code") && !name.starts_with("codex") {
         return parent_id();
     }
-    let all = ancestors(MAX_ANCESTORS);
+
+    // If `claim` is a wrapper, its supervisor has left the session, but its command has not.
+    let mut all = ancestors(MAX_ANCESTORS);
+    all.retain(|process| process.name != supervisor::PROCESS_NAME);
+
     // A client runs its shell commands in sessions of their own, and its servers in its session.
     let mut near = all.iter().take_while(|process| process.session == all[0].session);
     near.find(|process| is_client(process)).map_or_else(parent_id, id)

@@ -1,6 +1,6 @@
-//! The supervisor of `claim` and `reserve`, and the parent's side of it. The command keeps the
-//! terminal, the process group and the standard streams. If it succeeds, its background processes
-//! are left running.
+//! The supervisor of `claim`, `reserve` and `inbox --exec`, and the parent's side of it. The
+//! command keeps the terminal, the process group and the standard streams. If it succeeds, its
+//! background processes are left running.
 //!
 //! The command inherits all standard streams, so there is no socket to the parent. Instead, the
 //! supervisor stops on SIGTERM or when its parent exits, prints the command's failure itself, and
@@ -11,7 +11,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setpgid};
+use rustix::process::{Pid, Signal, getppid, kill_process, setsid};
 use tokio::time::{sleep, timeout};
 
 use super::tree::{self, Children};
@@ -19,10 +19,18 @@ use super::{no_supervisor, not_started, own_binary};
 use crate::failure::{Failure, Local, exit};
 use crate::flags::millis;
 use crate::output;
-use crate::process::{StopSignals, block_on_current_thread};
+use crate::process::{Hangup, StopSignals, block_on_current_thread};
 
 /// How often the supervisor checks that its parent lives.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A supervisor, to whose arguments the caller adds a command. It ends that command and its
+/// descendants when this process has ended, by whatever cause.
+pub(crate) fn supervisor(grace: Duration, json: bool) -> Command {
+    let mut command = own_binary("foreground");
+    command.args([std::process::id().to_string(), millis(grace).to_string(), json.to_string()]);
+    command
+}
 
 /// Runs `words` with one more `variable`, until the command ends or `stop` completes. Unless the
 /// command succeeds, none of its descendants runs afterwards.
@@ -36,9 +44,7 @@ pub(crate) async fn run(
     // If the supervisor is killed, its descendants become those of this process.
     tree::adopt_orphans();
     let mut children = Children::new().map_err(|error| no_supervisor(&error))?;
-    let mut command = own_binary("foreground");
-    command.args([std::process::id().to_string(), millis(grace).to_string(), json.to_string()]);
-    let child = children.spawn(command.args(words).env(variable.0, variable.1));
+    let child = children.spawn(supervisor(grace, json).args(words).env(variable.0, variable.1));
     let supervisor = Pid::from_child(&child.map_err(|error| no_supervisor(&error))?);
     let stopped = tokio::select! {
         biased;
@@ -70,7 +76,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The supervisor's entry point; `None` if the arguments are not those that [`run`] passes.
+/// The supervisor's entry point; `None` if the arguments are not those of [`supervisor`].
 pub(super) fn main(arguments: &[OsString]) -> Option<ExitCode> {
     let [parent, grace, json, program, arguments @ ..] = arguments else { return None };
     let parent = Pid::from_raw(parent.to_str()?.parse::<u32>().ok()?.try_into().ok()?);
@@ -94,12 +100,19 @@ async fn supervise(
 ) -> Result<(), Failure> {
     tree::adopt_orphans();
     let failed = |error| no_supervisor(&error);
-    // SIGINT is caught and ignored: Ctrl-C is for the command and for the parent.
+
+    // SIGINT and SIGHUP are caught and ignored: they are for the command and for the parent.
     let mut signals = StopSignals::listen()?;
+    let _hangup = Hangup::listen()?;
     let mut children = Children::new().map_err(failed)?;
     children.spawn(command).map_err(|error| not_started(command.get_program(), &error))?;
-    // By leaving the process group, the supervisor survives a SIGKILL to that group.
-    let _ = setpgid(None, Some(getpid()));
+
+    // Outside of the caller's process group, the supervisor survives a SIGKILL to that group. It
+    // has to leave the session too. Otherwise the command's exit could orphan the caller's group,
+    // which then gets SIGHUP and SIGCONT from the kernel if one of its processes is stopped.
+    // Without a controlling terminal, the supervisor may also print under `stty tostop`.
+    let _ = setsid();
+
     let orphaned = async {
         while getppid() == parent {
             sleep(POLL_INTERVAL).await;
@@ -119,10 +132,6 @@ async fn supervise(
         () = orphaned => Failure::interrupted(),
     };
     children.terminate(grace).await;
-    // With `stty tostop`, only the foreground group may print.
-    if let Some(group) = tree::group_of(parent) {
-        let _ = setpgid(None, Some(group));
-    }
     Err(failure)
 }
 

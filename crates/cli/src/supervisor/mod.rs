@@ -1,4 +1,5 @@
-//! Runs the commands of `work`, `claim` and `reserve`, and ends all their descendants (ADR 0083).
+//! Runs the commands of `work`, `claim`, `reserve` and `inbox --exec`, and ends all their
+//! descendants (ADR 0083).
 //!
 //! ```text
 //!   work ──socket──> supervisor ──pipes──> command ──> descendants     slot.rs, captured.rs
@@ -33,8 +34,10 @@ pub(crate) use tree::reap_forever;
 
 /// The first argument of a supervisor. The second one is a mode.
 const ARGUMENT: &str = "--supervise";
+/// The name of a supervisor in the list of processes, on Linux.
+pub(crate) const PROCESS_NAME: &str = "supervisor";
 /// The longest time between SIGTERM and SIGKILL.
-const MAX_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const MAX_GRACE: Duration = Duration::from_secs(5);
 
 /// Runs a supervisor if `arguments` ask for one. They are not parsed by clap, which is slower.
 pub(crate) fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
@@ -43,12 +46,16 @@ pub(crate) fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
         return None;
     }
     // `top` would show "exe".
-    let _ = std::fs::write("/proc/self/comm", "supervisor");
+    let _ = std::fs::write("/proc/self/comm", PROCESS_NAME);
     match mode.to_str()? {
         "captured" => Some(captured::main()),
         "foreground" => foreground::main(rest),
         "interrupt" => {
             let _ = kill_process(getpid(), Signal::INT);
+            Some(exit::INTERRUPTED.into())
+        }
+        "hangup" => {
+            let _ = kill_process(getpid(), Signal::HUP);
             Some(exit::INTERRUPTED.into())
         }
         _ => None,
@@ -65,6 +72,11 @@ pub(crate) fn grace(ttl: Duration) -> Duration {
 /// resets it. Returns only if the exec fails.
 pub(crate) fn die_of_interrupt() {
     let _ = own_binary("interrupt").exec();
+}
+
+/// Like [`die_of_interrupt`], for a process that has caught SIGHUP only to clean up.
+pub(crate) fn die_of_hangup() {
+    let _ = own_binary("hangup").exec();
 }
 
 /// Whether `program` is found with the folder and the PATH of this process.

@@ -68,15 +68,6 @@ pub(crate) fn ancestors(count: usize) -> Vec<Process> {
     std::iter::successors(parent, |process| find(process.parent)).take(count).collect()
 }
 
-/// The process group of `process`, unless that lies outside of this PID namespace.
-pub(super) fn group_of(process: Option<Pid>) -> Option<Pid> {
-    if cfg!(not(target_os = "linux")) {
-        return rustix::process::getpgid(Some(process?)).ok();
-    }
-    let stat = fs::read_to_string(format!("/proc/{}/stat", process?.as_raw_nonzero())).ok()?;
-    pid(stat.rsplit_once(')')?.1.split_whitespace().nth(2)?)
-}
-
 fn pid(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok().filter(|number| *number > 0)?)
 }

@@ -20,7 +20,7 @@ use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};
 use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
-use crate::process::StopSignals;
+use crate::process::{Hangup, StopSignals};
 use crate::supervisor::{self, foreground};
 
 /// The errors that mean that too few voters answer.
@@ -124,11 +124,20 @@ async fn hold(holder: Holder, taken: (u64, Deadline), json: bool) -> Result<(), 
     let grace = if has_command { supervisor::grace(holder.claim.ttl) } else { Duration::ZERO };
     let on_expiry = OnExpiry::Lose { reserve: grace * 5 / 4 };
     let mut lease = holder.claimant.hold(Some(fence), deadline, on_expiry);
+    let mut hangup = Hangup::listen()?;
     let result = match has_command {
-        true => holder.supervise(fence, &lease, grace, json).await,
-        false => holder.wait_for_signal(fence, &lease, json).await,
+        true => holder.supervise(fence, &lease, &mut hangup, grace, json).await,
+        false => holder.wait_for_signal(fence, &lease, &mut hangup, json).await,
     };
     lease.abandon();
+
+    // The command may have got SIGHUP too, so even its success does not mean that the work is done.
+    if hangup.has_arrived() {
+        let _ = holder.claimant.act(Verb::Release).await;
+        supervisor::die_of_hangup();
+        return Err(Failure::interrupted());
+    }
+
     if result.is_err() || holder.claim.lock {
         // If this fails, the claim expires after its time.
         let _ = holder.claimant.act(Verb::Release).await;
@@ -163,7 +172,13 @@ impl Holder {
     }
 
     /// Holds the paths until a signal arrives.
-    async fn wait_for_signal(&self, fence: u64, lease: &Held, json: bool) -> Result<(), Failure> {
+    async fn wait_for_signal(
+        &self,
+        fence: u64,
+        lease: &Held,
+        hangup: &mut Hangup,
+        json: bool,
+    ) -> Result<(), Failure> {
         let mut signals = StopSignals::listen()?;
         let Claimant { name, paths, .. } = &self.claimant;
         stdout::print_line(&match json {
@@ -177,6 +192,7 @@ impl Holder {
                 Err(lost("the reservation could not be renewed"))
             }
             _ = signals.next() => Err(Failure::interrupted()),
+            () = hangup.wait() => Err(Failure::interrupted()),
         }
     }
 
@@ -243,6 +259,7 @@ impl Holder {
         &self,
         fence: u64,
         lease: &Held,
+        hangup: &mut Hangup,
         grace: Duration,
         json: bool,
     ) -> Result<(), Failure> {
@@ -255,6 +272,7 @@ impl Holder {
                 // A terminal sends Ctrl-C to the command as well, which may go on after it.
                 _ = interrupt.recv(), if !io::stdin().is_terminal() => Failure::interrupted(),
                 _ = terminate.recv() => Failure::interrupted(),
+                () = hangup.wait() => Failure::interrupted(),
             }
         };
         let variable = ("KNHK_FENCE", fence.to_string());

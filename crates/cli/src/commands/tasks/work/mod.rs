@@ -41,7 +41,7 @@ use crate::flags::InScope;
 use crate::output::eprint;
 use crate::output::formatting::counted;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::process::{StopSignals, spawn_blocking};
+use crate::process::{Hangup, StopSignals, spawn_blocking};
 use crate::supervisor::{self, scratch::Scratch, slot::Slot};
 use agent::Agent;
 use attempt::Attempt;
@@ -144,6 +144,7 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     }
     let authors = ids_of_authors(&link, &work.options.authors).await?;
     let signals = StopSignals::listen()?;
+    let mut hangup = Hangup::listen()?;
     let agent = Agent::new(&link);
     let shared = Rc::new(Shared {
         removals: Arc::new(Semaphore::new(work.options.jobs.into())),
@@ -161,7 +162,8 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     });
     let background = async {
         let signals = shared.handle_signals(signals);
-        tokio::join!(signals, agent.stay_attached(), supervisor::reap_forever());
+        let hangup = shared.handle_hangup(&mut hangup);
+        tokio::join!(signals, hangup, agent.stay_attached(), supervisor::reap_forever());
         std::future::pending().await
     };
     let jobs = LocalSet::new();
@@ -172,6 +174,9 @@ pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     };
     agent.leave().await;
     let _ = shared.removals.acquire_many(shared.work.options.jobs.into()).await;
+    if hangup.has_arrived() {
+        supervisor::die_of_hangup();
+    }
     result
 }
 
@@ -211,6 +216,12 @@ impl Shared {
                 _ = signals.next() => {}
             }
         }
+        self.enter(Phase::Stopping);
+    }
+
+    /// SIGHUP does not drain: without its terminal, nobody could see or interrupt the worker.
+    async fn handle_hangup(&self, hangup: &mut Hangup) {
+        hangup.wait().await;
         self.enter(Phase::Stopping);
     }
 
