@@ -55,6 +55,8 @@ mod service;
 mod setup;
 mod shell_words;
 mod sim;
+#[cfg(target_os = "linux")]
+mod surroundings;
 mod task_jobs;
 mod task_lists;
 mod tasks;
