@@ -2,19 +2,19 @@
 # repository's root.
 
 .PHONY: compat compat-api compat-python compat-typescript compat-upgrade compat-older api-accept \
-	released-source released-binary
+	compat-new-python compat-new-typescript released-source released-binary
 
 # The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := 2a32d8d6
+RELEASE := ee0a84f4
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
-RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net sim store telemetry)
+RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net sim store table telemetry)
 # The crates whose API is promised. Of the others, only what these re-export is.
 STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
 API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
 
-compat: compat-api compat-python compat-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
+compat: compat-api compat-python compat-typescript compat-new-python compat-new-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
 	@echo "make compat: all passed"
 
 released-source: $(COMPAT)/source
@@ -42,20 +42,26 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
 compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat:: --skip compat::older::
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat:: \
+		--skip compat::older:: $(UPGRADE_ARGS)
 	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
-# It is no part of the gate, which has no time to build a second release.
+# It is no part of the gate, which has no time to build further releases. 0.1.2 takes the place of
+# the last release, so that a running mesh moves through protocol version 4. 0.1.1 has its own tests.
+PREVIOUS_RELEASE := 2a32d8d6
+PREVIOUS_BIN ?= target/compat/$(PREVIOUS_RELEASE)/knhk-mesh
 OLDER_RELEASE := a472501b
 OLDER_BIN ?= target/compat/$(OLDER_RELEASE)/knhk-mesh
-compat-older: clients-python ## Runs today's node and Python client beside release 0.1.1; OLDER_BIN.
+compat-older: clients-python ## Runs today's node and Python client beside releases 0.1.2 and 0.1.1; PREVIOUS_BIN, OLDER_BIN.
+	$(MAKE) compat-upgrade RELEASE=$(PREVIOUS_RELEASE) RELEASED_BIN=$(PREVIOUS_BIN) \
+		UPGRADE_ARGS="--skip compat::interface::"
 	$(MAKE) released-binary RELEASE=$(OLDER_RELEASE) RELEASED_BIN=$(OLDER_BIN)
 	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::older::
 	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 # The tests of the released clients, without those that mostly concern the client's own process.
-RELEASED_PYTHON_TESTS := batches files jobs node paths restart talk tasks tokens
-RELEASED_TYPESCRIPT_TESTS := files leases node paths queues restart talk values
+RELEASED_PYTHON_TESTS := batches files functions jobs node paths restart talk tasks tokens
+RELEASED_TYPESCRIPT_TESTS := files functions leases node paths queues restart talk values
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
 		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \
@@ -70,10 +76,20 @@ compat-typescript: binary clients-typescript | $(COMPAT)/source ## Runs today's 
 		node --test --test-concurrency=4 --test-reporter=spec \
 		$(RELEASED_TYPESCRIPT_TESTS:%=$(RELEASED_TYPESCRIPT)/test/%.test.js)
 
+# release/clients.py lists the released tests that are left out, each with its reason.
+NEW_CLIENT = KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
+	$(PYTHON) -B -m release.clients $(COMPAT)/source
+compat-new-python: binary clients-python | $(COMPAT)/source ## Runs the released Python tests with today's client and node.
+	$(PYTHON) -B -m unittest -q release.test_clients
+	$(NEW_CLIENT) python
+
+compat-new-typescript: binary clients-typescript | $(COMPAT)/source ## Runs the released TypeScript tests with today's client and node.
+	$(NEW_CLIENT) typescript
+
 compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
 	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks
 	$(API) --check release/api/released.txt
 
 api-accept: compat-api ## Lists the current Rust API as the released one; run it in the commit of a release.
-	$(API) --list $(STABLE_LIBRARIES) > target/released.txt
+	$(API) --since release/api/released.txt --list $(STABLE_LIBRARIES) > target/released.txt
 	mv target/released.txt release/api/released.txt

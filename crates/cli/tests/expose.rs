@@ -155,6 +155,17 @@ mod compat {
         [old, new]
     }
 
+    /// A pool at `new` uses the server at `old`. That of 0.1.2, which `make compat-older` gives as
+    /// the release, is in no pool.
+    fn assert_pool_uses_or_explains(old: &Node, new: &Node) {
+        let has_pools = old.json(&["status"])["mesh_version"].as_u64().unwrap() >= 4;
+        let (wait, expected) =
+            if has_pools { ("1m", "knhk-mesh-caller: new") } else { ("1s", "older release") };
+        let (_reach, url) = start(new, &["reach", "web", "--pool", "--wait", wait]);
+        let answer = get(&url);
+        assert!(answer.contains(expected), "{answer}");
+    }
+
     #[test]
     #[ignore = "needs the binary of the last release; `make compat` runs it"]
     fn calls_pass_between_the_releases() {
@@ -165,8 +176,7 @@ mod compat {
         {
             let (_expose, _) = start(server_node, &["expose", "web", &server()]);
             if name == "new" {
-                let reach = start(caller, &["reach", "web", "--pool", "--wait", "1s"]);
-                assert!(get(&reach.1).contains("older release"));
+                assert_pool_uses_or_explains(&old, &new);
             }
             let answer = get(&start(caller, &["reach", address]).1);
             assert!(answer.contains(&format!("knhk-mesh-caller: {name}")), "{answer}");

@@ -19,16 +19,16 @@ fn all() -> impl Iterator<Item = Unpacked> {
     Unpacked::since("2a32d8d6")
 }
 
-fn read(old: &Unpacked, file: &str) -> String {
+pub(super) fn read(old: &Unpacked, file: &str) -> String {
     String::from_utf8_lossy(&fs::read(old.folder.path(file)).unwrap()).into_owned()
 }
 
-fn ask(node: &Node, request: Request) -> Result<Value, String> {
+pub(super) fn ask(node: &Node, request: Request) -> Result<Value, String> {
     Connection::open(&node.data).unwrap().ask(request, TIMEOUT)
 }
 
 /// The item of a list that has this value in `field`, or null.
-fn find(list: &Value, field: &str, value: &str) -> Value {
+pub(super) fn find(list: &Value, field: &str, value: &str) -> Value {
     list.as_array().unwrap().iter().find(|it| it[field] == value).cloned().unwrap_or_default()
 }
 
@@ -37,7 +37,7 @@ fn task(node: &Node, queue: &str, id: &str, scope: &str) -> Value {
     find(&node.json(&["task", "list", queue, "--scope", scope, "--timeout", "2m"]), "id", id)
 }
 
-fn long(number: u32) -> String {
+pub(super) fn long(number: u32) -> String {
     format!("{number:05000}")
 }
 

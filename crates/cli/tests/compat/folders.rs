@@ -19,17 +19,22 @@ pub(super) struct Unpacked {
     pub(super) folder: Folder,
     pub(super) clock_shift: i64,
     /// The time at which the files seem to be created. The originals have 1.
-    birth_time: u64,
+    pub(super) birth_time: u64,
 }
 
 impl Unpacked {
     /// The folders of the release `first` and of all later ones.
     pub(super) fn since(first: &str) -> impl Iterator<Item = Unpacked> {
+        Self::from_archive("folders.tar.gz", first)
+    }
+
+    /// The same as [`Unpacked::since`], for any archive of these releases.
+    pub(super) fn from_archive(file: &'static str, first: &str) -> impl Iterator<Item = Unpacked> {
         let first = RELEASES.iter().position(|release| *release == first).unwrap();
-        RELEASES[first..].iter().map(|release| {
+        RELEASES[first..].iter().map(move |release| {
             let folder = Folder::new();
             let mut tar = program("tar");
-            tar.arg("-xzf").arg(released(release, "folders.tar.gz")).arg("-C").arg(folder.root());
+            tar.arg("-xzf").arg(released(release, file)).arg("-C").arg(folder.root());
             tar.succeed();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
             Unpacked { folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
@@ -54,7 +59,7 @@ impl Unpacked {
         command
     }
 
-    fn run(&self, line: &str) {
+    pub(super) fn run(&self, line: &str) {
         let output = self.command().args(line.split(' ')).finish();
         assert!(output.status.success(), "{line}: {}", text(&output.stderr));
     }

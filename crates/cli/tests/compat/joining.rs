@@ -7,8 +7,7 @@ use knhk_mesh_gateway::{Method, Request};
 use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, text, until};
 use serde_json::{Value, json};
 
-use super::rolling_upgrade::VERSIONS;
-use super::{Binary, last_release};
+use super::{Binary, last_release, protocol_of};
 use crate::common::Connection;
 use crate::tasks::work;
 
@@ -39,8 +38,8 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
     [ada, bob]
 }
 
-/// `release` reads the protocol version `version`.
-pub(super) fn assert_joiner_catches_up(release: Binary, version: u64, founder_is_old: bool) {
+pub(super) fn assert_joiner_catches_up(release: Binary, founder_is_old: bool) {
+    let version = protocol_of(release);
     let folder = Folder::new();
     let ([old, new], outdated) = if founder_is_old {
         (catch_up(&folder, release, command), "ada")
@@ -51,7 +50,7 @@ pub(super) fn assert_joiner_catches_up(release: Binary, version: u64, founder_is
     new.await_members(2);
     until("its version", || (old.json(&["status"])["mesh_version"] == version).then_some(()));
     let status = new.json(&["status"]);
-    assert_eq!(status["mesh_version"], if founder_is_old { version } else { VERSIONS[1] });
+    assert_eq!(status["mesh_version"], if founder_is_old { version } else { protocol_of(command) });
     assert!(status["upgrade"].as_str().unwrap().ends_with(outdated), "{status}");
 
     let script = folder.write("script", "#!/bin/sh\n");
@@ -78,7 +77,7 @@ fn await_success(node: &Node, args: &[&str]) {
 #[ignore = "make compat"]
 fn a_joiner_catches_up_and_files_pass_between_the_releases() {
     for founder_is_old in [true, false] {
-        assert_joiner_catches_up(last_release, VERSIONS[0], founder_is_old);
+        assert_joiner_catches_up(last_release, founder_is_old);
     }
 }
 

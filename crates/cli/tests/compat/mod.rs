@@ -7,6 +7,8 @@ mod additions;
 #[cfg(target_os = "linux")]
 mod folders;
 mod interface;
+#[cfg(target_os = "linux")]
+mod jobs;
 mod joining;
 mod older;
 mod rolling_upgrade;
@@ -14,10 +16,10 @@ mod rolling_upgrade;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use knhk_mesh_testkit::isolated;
+use knhk_mesh_testkit::{Run, isolated, json};
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 3] = ["dbad84a2", "a472501b", "2a32d8d6"];
+const RELEASES: [&str; 4] = ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {
@@ -27,7 +29,14 @@ fn released(release: &str, file: &str) -> PathBuf {
 /// Returns the command that starts one binary.
 type Binary = fn() -> Command;
 
-/// The binary of the last release, in the same environment as that of today.
+/// The highest protocol version that `binary` reads.
+fn protocol_of(binary: Binary) -> u64 {
+    let version = binary().args(["-o", "json", "--version"]).succeed();
+    json(version.as_bytes())["protocol"].as_u64().unwrap()
+}
+
+/// The binary of the last release, in the same environment as that of today. `make compat-older`
+/// repeats these tests with 0.1.2 in its place.
 fn last_release() -> Command {
     isolated(std::env::var_os("RELEASED_BIN").expect("`make compat` sets RELEASED_BIN"))
 }

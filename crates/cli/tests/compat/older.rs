@@ -17,7 +17,7 @@ fn older_release() -> Command {
 fn a_joiner_catches_up_and_files_pass_between_the_releases() {
     // Whether a repair reaches the founder's member record depends on its key.
     for founder_is_old in [true, false, true, false, true] {
-        assert_joiner_catches_up(older_release, 2, founder_is_old);
+        assert_joiner_catches_up(older_release, founder_is_old);
     }
 }
 

@@ -14,12 +14,10 @@ use knhk_mesh_testkit::{
 };
 use serde_json::{Value, json};
 
-use super::{Binary, last_release};
+use super::{Binary, last_release, protocol_of};
 use crate::common::{Connection, set};
 
 const NAMES: [&str; 3] = ["ada", "bob", "eve"];
-/// The protocol version of the last release, and that of this one.
-pub(super) const VERSIONS: [u64; 2] = [3, 4];
 /// Each state of the mesh lasts until each running node has acknowledged this many rounds of work.
 const ROUNDS: usize = 40;
 /// The pause between two rounds, which leaves time for the timers of the nodes to act.
@@ -88,6 +86,8 @@ fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
 struct Mesh {
     nodes: BTreeMap<usize, Node>,
     id: Value,
+    /// The protocol version before the upgrade.
+    old_version: u64,
     upgraded: BTreeSet<usize>,
     /// The queue, the id and the body of each task.
     tasks: Vec<[String; 3]>,
@@ -101,7 +101,10 @@ impl Mesh {
             let status = ask(&node.data, Request::new(Method::GET, "/v1/status")).unwrap();
             assert_eq!(status["mesh"], self.id);
             if self.upgraded.contains(i) && self.upgraded.len() < NAMES.len() {
-                assert_eq!(status["mesh_version"], VERSIONS[0], "it moved too early: {status}");
+                assert_eq!(
+                    status["mesh_version"], self.old_version,
+                    "it moved too early: {status}"
+                );
             }
             let peers = Request::new(Method::GET, "/v1/nodes").with("explain", true);
             for peer in ask(&node.data, peers).unwrap().as_array().unwrap() {
@@ -182,7 +185,9 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
     let folders: [PathBuf; 3] = nodes.each_ref().map(|node| node.data.clone());
     let id = nodes[0].json(&["status"])["mesh"].clone();
     let (upgraded, tasks, steps) = Default::default();
-    let mut mesh = Mesh { nodes: (0..).zip(nodes).collect(), id, upgraded, tasks, steps };
+    let (old_version, new_version) = (protocol_of(last_release), protocol_of(command));
+    let nodes = (0..).zip(nodes).collect();
+    let mut mesh = Mesh { nodes, id, old_version, upgraded, tasks, steps };
     let ledgers: [Mutex<Ledger>; 3] = Default::default();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -207,9 +212,9 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
             mesh.let_work(&ledgers);
         }
         for node in mesh.nodes.values() {
-            await_that("the new version", || node.json(&["status"])["mesh_version"] == VERSIONS[1]);
+            await_that("the new version", || node.json(&["status"])["mesh_version"] == new_version);
             let peers = node.json(&["peers"]);
-            assert!((0..2).all(|at| peers[at]["protocol"] == VERSIONS[1]), "{peers}");
+            assert!((0..2).all(|at| peers[at]["protocol"] == new_version), "{peers}");
         }
         mesh.let_work(&ledgers);
     });

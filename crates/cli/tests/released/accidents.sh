@@ -1,24 +1,6 @@
 # A part of make-folders.sh: what release 0.1.2 adds, in folders that were left by kills, a recovery
 # and departures. It lists them in `more`.
 
-at() { KNHK_MESH_DATA_DIR=$work/$1 mesh "${@:2}"; }
-shows() { [ "$(at "$1" get "$2")" = "$3" ]; }
-prints() { [[ $(at "$2" "${@:3}") == *"$1"* ]]; }
-lacks() { ! prints "$@"; }
-post() { curl -fsS --unix-socket "$1/control.sock" "http://node/v1/$2" -d "${@:3}"; }
-# usage: start NODE PORT ARGUMENTS...    $pid[NODE] is the process, which runs in the background.
-declare -A pid
-start() {
-    LD_PRELOAD=$work/then.so CLOCK_SHIFT=$shift BIRTH_TIME=1 XDG_RUNTIME_DIR=$work \
-        "$binary" "${@:3}" --name "$1" --bind "127.0.0.1:$2" --data-dir "$1" >/dev/null &
-    pid[$1]=$!
-    await prints '"state":"ready"' "$1" status -o json
-}
-stop() { at "$1" down && wait "${pid[$1]}"; }
-crash() { for node; do kill -9 "${pid[$node]}"; done; for node; do wait "${pid[$node]}" || true; done; }
-# Above 4 KiB, a body or result is stored beside the leaders' log.
-long() { printf '%05000d' "$1"; }
-
 # kim is the only voter of the mesh and of its region. lou is an admin and a learner, and max has
 # limited rights. far is in another region, so that each region has leaders.
 start kim 3103 up --always-on
@@ -109,6 +91,7 @@ at sue leaders recover --yes --timeout 1m
 start ray 3107 up
 until [ -e ray/unmerged.jsonl ]; do kill -0 "${pid[ray]}"; done
 crash ray
+test -e ray/leaders.superseded
 stop sue
 
 # tom is a folder of release 5034089 that this release has migrated.

@@ -2,15 +2,8 @@
 # usage: make-folders.sh BINARY ARCHIVE
 # Lets the binary of a release write the folders that the tests in ../compat open, and packs them.
 set -euo pipefail
-binary=$(realpath "$1") archive=$(realpath "$2") here=$(realpath "$(dirname "$0")")
-cd "$(mktemp -d)"
-work=$PWD
-trap 'for node in "$work"/*/; do mesh down --data-dir "$node" &>/dev/null || true; done; rm -rf "$work"' EXIT
-cc -shared -fPIC -o then.so "$here/../compat/then.c"
-# The first second of 2026.
-shift=$((1767225600 - $(date +%s)))
-mesh() { LD_PRELOAD=$work/then.so CLOCK_SHIFT=$shift BIRTH_TIME=1 XDG_RUNTIME_DIR=$work "$binary" "$@"; }
-await() { for _ in {1..300}; do "$@" &>/dev/null && return; sleep 0.1; done; "$@"; }
+# shellcheck source=tools.sh
+source "$(dirname "$0")/tools.sh"
 
 # A mesh with invitations. ada is its founder and its only voter.
 mesh up --detach --name ada --bind 127.0.0.1:3101 --data-dir ada
@@ -84,8 +77,4 @@ if mesh token --help &>/dev/null; then
     # shellcheck source=accidents.sh
     source "$here/accidents.sh"
 fi
-# No later start reads the logs, tokens and locks.
-tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@1767225600 \
-    --exclude=log --exclude=token --exclude='*.lock' --exclude='*.sock' \
-    ada bob gil pat authority/ca.crt ada.backup "${restored[@]}" "${more[@]}" invitation ./*.json ./*.yaml |
-    gzip -9n >"$archive"
+pack ada bob gil pat authority/ca.crt ada.backup "${restored[@]}" "${more[@]}" invitation ./*.json ./*.yaml
