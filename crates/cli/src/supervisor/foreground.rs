@@ -1,6 +1,6 @@
-//! The supervisor of `claim`, `reserve` and `inbox --exec`, and the parent's side of it. The
-//! command keeps the terminal, the process group and the standard streams. If it succeeds, its
-//! background processes are left running.
+//! The supervisor of `claim` and `reserve`, and the parent's side of it. The command keeps the
+//! terminal, the process group and the standard streams. If it succeeds, its background processes
+//! are left running.
 //!
 //! The command inherits all standard streams, so there is no socket to the parent. Instead, the
 //! supervisor stops on SIGTERM or when its parent exits, prints the command's failure itself, and
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A supervisor, to whose arguments the caller adds a command. It ends that command and its
 /// descendants when this process has ended, by whatever cause.
-pub(crate) fn supervisor(grace: Duration, json: bool) -> Command {
+fn supervisor(grace: Duration, json: bool) -> Command {
     let mut command = own_binary("foreground");
     command.args([std::process::id().to_string(), millis(grace).to_string(), json.to_string()]);
     command

@@ -1,5 +1,4 @@
-//! Runs the commands of `work`, `claim`, `reserve` and `inbox --exec`, and ends all their
-//! descendants (ADR 0083).
+//! Runs the commands of `work`, `claim` and `reserve`, and ends all their descendants (ADR 0083).
 //!
 //! ```text
 //!   work ──socket──> supervisor ──pipes──> command ──> descendants     slot.rs, captured.rs
@@ -37,7 +36,7 @@ const ARGUMENT: &str = "--supervise";
 /// The name of a supervisor in the list of processes, on Linux.
 pub(crate) const PROCESS_NAME: &str = "supervisor";
 /// The longest time between SIGTERM and SIGKILL.
-pub(crate) const MAX_GRACE: Duration = Duration::from_secs(5);
+const MAX_GRACE: Duration = Duration::from_secs(5);
 
 /// Runs a supervisor if `arguments` ask for one. They are not parsed by clap, which is slower.
 pub(crate) fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {

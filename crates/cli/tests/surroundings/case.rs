@@ -150,6 +150,7 @@ pub(super) struct Pids {
     pub(super) caller: Pid,
     pub(super) paused_job: Pid,
     pub(super) subject: Pid,
+    /// The parent of the command, which for `inbox` is the subject itself.
     pub(super) supervisor: Pid,
     pub(super) command: Pid,
     pub(super) background: Pid,

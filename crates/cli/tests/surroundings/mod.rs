@@ -103,8 +103,17 @@ fn commands_disturb_nobody_around_them() {
 fn check(case: &mut Case) {
     let end = cause_event(case);
     let pids = case.pids;
+    if case.subject == Subject::Inbox {
+        // The agent that it has woken holds no lease, and may finish its work.
+        if matches!(case.event, Event::Sigterm | Event::Sighup) && end != End::Succeeded {
+            await_end("inbox", pids.subject);
+            assert!(state(pids.command).is_some(), "the command was ended");
+            case.tell_command("0");
+        }
+    } else {
+        await_end("the supervisor", pids.supervisor);
+    }
     await_end("the command", pids.command);
-    await_end("the supervisor", pids.supervisor);
 
     let has_output =
         !matches!(case.surrounding, Surrounding::ClosedOutput | Surrounding::BrokenPipe);
@@ -120,7 +129,14 @@ fn check(case: &mut Case) {
         assert_eq!(case.exit_status(), expected);
     }
 
-    let stays = end == End::Succeeded && case.subject != Subject::Work;
+    let stays = match case.subject {
+        Subject::Work => false,
+        Subject::Claim | Subject::Reserve => end == End::Succeeded,
+        Subject::Inbox => end != End::Killed,
+    };
+    if case.subject == Subject::Inbox && !stays {
+        await_end("the background process", pids.background);
+    }
     assert_eq!(state(pids.background).is_some(), stays, "whether the background process runs");
 
     // Nobody reports the end of a killed worker, so the node takes a moment to notice it.
@@ -191,7 +207,9 @@ fn cause_event(case: &mut Case) -> End {
         Event::GroupKilled => {
             // The command inherits the group, so the supervisor can leave that only afterwards.
             let has_left = || getsid(Some(pids.supervisor)) == Ok(pids.supervisor);
-            until("the session of the supervisor", || has_left().then_some(()));
+            if case.subject != Subject::Inbox {
+                until("the session of the supervisor", || has_left().then_some(()));
+            }
             kill_process_group(pids.caller, Signal::KILL).unwrap();
             End::Killed
         }

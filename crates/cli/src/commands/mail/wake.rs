@@ -2,7 +2,7 @@
 //! on no text that a sender controls, and leave the messages in the inbox.
 
 use std::error::Error;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
@@ -23,7 +23,6 @@ use crate::failure::Failure;
 use crate::flags::duration;
 use crate::output::eprint;
 use crate::process::spawn;
-use crate::supervisor::{MAX_GRACE, foreground};
 
 /// The pause between checks while the long poll cannot be used: the inbox is not empty, or the node
 /// is down.
@@ -145,8 +144,8 @@ async fn deliver(wake: &Wake, notification: &Notification) -> Result<(), Box<dyn
         return posted.map_err(|_| "the webhook did not answer in time")?;
     }
     let mut exits = signal(SignalKind::child())?;
-    let mut child = foreground::supervisor(MAX_GRACE, false)
-        .args(["/bin/sh", "-c"])
+    let mut child = Command::new("/bin/sh")
+        .arg("-c")
         .args(&wake.exec)
         .env("KNHK_AGENT", notification.agent.as_deref().unwrap_or_default())
         .env("KNHK_COUNT", notification.count.to_string())
