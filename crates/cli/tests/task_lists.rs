@@ -10,7 +10,7 @@ use crate::tasks::{leader, work};
 /// Starts a command, and gives it all of `input`.
 pub(crate) fn fed(mut command: Command, input: &[u8]) -> Process {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.start();
+    let mut child = command.start_in_own_group();
     child.write(input).unwrap();
     child.close_stdin();
     child

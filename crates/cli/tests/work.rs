@@ -66,7 +66,7 @@ impl Site {
 
     fn start(&self, options: &str, script: &str) -> Process {
         let mut command = self.command(options, &["bash", "-c", script]);
-        command.stdout(Stdio::null()).stderr(Stdio::null()).start()
+        command.stdout(Stdio::null()).stderr(Stdio::null()).start_in_own_group()
     }
 
     fn work_off(&self, options: &str, script: &str) {

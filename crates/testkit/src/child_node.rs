@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::environment::command;
+use crate::failure_report;
 use crate::pipe::{Lines, json, text};
 use crate::process::{Process, Run};
 use crate::wait::{END_TIMEOUT, until};
@@ -14,7 +15,8 @@ use crate::wait::{END_TIMEOUT, until};
 /// The exit code of `get` for a key without a value.
 const NOT_FOUND: i32 = 5;
 
-/// A node in a child process, which is killed when dropped.
+/// A node in a child process, which is killed when dropped. It has a process group of its own, and
+/// a test that fails prints its exit status and the end of its log.
 pub struct Node {
     /// Its process.
     pub process: Process,
@@ -69,7 +71,8 @@ impl Node {
 
     #[track_caller]
     fn spawn(command: &mut Command, data: &Path) -> Node {
-        let mut process = command.stderr(Stdio::piped()).start();
+        let mut process = command.stderr(Stdio::piped()).start_in_own_group();
+        process.is_node = true;
         let log = process.take_stderr().in_background();
         Node { process, data: data.into(), address: String::new(), log }
     }
@@ -159,6 +162,14 @@ impl Node {
             panic!("timed out waiting for the end of the node in {data}:\n{}", self.log.so_far());
         };
         status.code()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let status = self.process.kill_and_describe();
+        let name = format!("the node in {}", self.data.display());
+        failure_report::add(&name, &status, &self.log.at_end());
     }
 }
 

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
+use crate::failure_report;
+
 /// A folder that is deleted when dropped. Its path is short enough for a Unix socket.
 pub struct Folder(TempDir);
 
@@ -34,5 +36,14 @@ impl Folder {
     pub fn write(&self, name: &str, content: &str) -> String {
         std::fs::write(self.path(name), content).unwrap();
         self.at(name)
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            failure_report::print_pending();
+            failure_report::print_logs_in(self.root());
+        }
     }
 }

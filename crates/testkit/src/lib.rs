@@ -7,7 +7,8 @@
 //! | run any other child process | [`command`] or [`program`], and then [`Run`] |
 //! | wait in a blocking test | [`until`] |
 //! | wait in an asynchronous test | [`eventually`], [`within`], [`InTime`] |
-//! | read the log of refused requests | [`refusals`] |
+//! | give an expensive test a small and a large size | [`sized`] |
+//! | read the log of refused requests, or of errors | [`refusals`] |
 //!
 //! Any other wait is limited by a watchdog: a test that has used the harness, and then makes no
 //! call to it for ten minutes, ends the whole run.
@@ -15,11 +16,13 @@
 
 mod child_node;
 mod environment;
+mod failure_report;
 mod folder;
 mod in_process;
 mod pipe;
 mod process;
 pub mod refusals;
+mod size;
 mod wait;
 mod watchdog;
 
@@ -32,6 +35,7 @@ pub use in_process::{
 };
 pub use pipe::{Lines, Pipe, json, text};
 pub use process::{Process, Run};
+pub use size::sized;
 pub use wait::{
     DETECTION_TIMEOUT, InTime, MINUTE, StopOnDrop, TIMEOUT, eventually, until, until_within, within,
 };

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -197,6 +197,18 @@ impl Lines {
     pub(crate) fn so_far(&self) -> String {
         while self.try_line().is_some() {}
         tail(self.returned.borrow().as_bytes())
+    }
+
+    /// The same for a process that has ended. A descendant may keep the pipe open, so the wait for
+    /// the last lines is short.
+    pub(crate) fn at_end(&self) -> String {
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while let Some(left) = deadline.checked_duration_since(Instant::now())
+            && let Ok(line) = self.receiver.recv_timeout(left)
+        {
+            self.remember(&line);
+        }
+        self.so_far()
     }
 
     fn remember(&self, line: &str) {

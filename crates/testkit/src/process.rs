@@ -1,13 +1,15 @@
 //! Child processes that cannot block a test for ever, and do not outlive it.
 
 use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
 
 use crate::environment::reset_signals_for_children;
+use crate::failure_report;
 use crate::pipe::{Pipe, poll_until, tail, text};
 use crate::wait::END_TIMEOUT;
 use crate::watchdog::keep_alive;
@@ -21,6 +23,11 @@ pub trait Run {
     /// Starts the command.
     #[track_caller]
     fn start(&mut self) -> Process;
+
+    /// Starts the command in a process group of its own, so that the test may pause it. If a group
+    /// with a paused member is orphaned, the kernel sends SIGHUP and SIGCONT to all of it.
+    #[track_caller]
+    fn start_in_own_group(&mut self) -> Process;
 
     /// Runs the command to its end, and captures both outputs.
     #[track_caller]
@@ -46,7 +53,20 @@ impl Run for Command {
             child.stdout.take().map(|it| Pipe::new(it.into(), &format!("stdout of {name}")));
         let stderr =
             child.stderr.take().map(|it| Pipe::new(it.into(), &format!("stderr of {name}")));
-        Process { child, name, stdout, stderr }
+        Process { child, name, stdout, stderr, group_leader: None, is_node: false }
+    }
+
+    fn start_in_own_group(&mut self) -> Process {
+        // Ctrl-C does not reach the new group. So its leader is a shell that kills the group when
+        // its input closes, which happens however the tests end.
+        let mut leader = Command::new("sh");
+        leader.args(["-c", "trap '' HUP; read -r _; kill -s KILL 0"]).process_group(0);
+        leader.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let leader = leader.spawn().unwrap();
+
+        let mut process = self.process_group(leader.id().cast_signed()).start();
+        process.group_leader = Some(leader);
+        process
     }
 
     fn finish(&mut self) -> Output {
@@ -74,6 +94,9 @@ pub struct Process {
     name: String,
     stdout: Option<Pipe>,
     stderr: Option<Pipe>,
+    group_leader: Option<Child>,
+    /// A node reports its process itself, with its log.
+    pub(crate) is_node: bool,
 }
 
 impl Process {
@@ -85,7 +108,12 @@ impl Process {
     /// Sends a signal.
     #[track_caller]
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        let id = Pid::from_child(&self.child);
+        if signal == Signal::STOP {
+            let is_apart = getpgid(Some(id)).unwrap() != getpgrp();
+            assert!(is_apart, "start {} with `start_in_own_group` to pause it", self.name);
+        }
+        kill_process(id, signal).unwrap();
     }
 
     /// Sends SIGKILL, unless the process has ended, and reaps it.
@@ -199,18 +227,38 @@ impl Process {
         }
     }
 
+    /// Kills the process, and says in which state it was before.
+    pub(crate) fn kill_and_describe(&mut self) -> String {
+        let status = self.child.try_wait().ok().flatten();
+        self.kill();
+        status.map_or_else(|| "was still running".into(), |status| status.to_string())
+    }
+
+    /// The ends of the piped outputs of a process that has ended.
+    fn last_output(&mut self) -> String {
+        self.read_outputs(Instant::now() + Duration::from_secs(1));
+        self.stdout.iter().chain(&self.stderr).map(|pipe| tail(&pipe.received)).collect()
+    }
+
     #[track_caller]
     fn time_out(&mut self, what: &str) -> ! {
         self.kill();
-        self.read_outputs(Instant::now() + Duration::from_secs(1));
-        let outputs = self.stdout.iter().chain(&self.stderr);
-        let printed: String = outputs.map(|pipe| tail(&pipe.received)).collect();
+        let printed = self.last_output();
         panic!("timed out waiting for {what} of {}:\n{printed}", self.name);
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.kill();
+        let status = self.kill_and_describe();
+        if let Some(leader) = &mut self.group_leader {
+            // This closes its input first.
+            let _ = leader.wait();
+        }
+
+        if std::thread::panicking() && !self.is_node {
+            let output = self.last_output();
+            failure_report::add(&self.name, &status, &output);
+        }
     }
 }

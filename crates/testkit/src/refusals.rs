@@ -1,13 +1,13 @@
-//! Captures the debug log of refused requests.
+//! Captures the debug log of refused requests, or the errors of the library.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::sync::Once;
 
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 
 /// What the tests put wherever a request can hold a secret.
 pub const SECRET: &str = "s3cret";
@@ -15,6 +15,8 @@ pub const SECRET: &str = "s3cret";
 thread_local! {
     /// The lines of this thread's test, if it captures them.
     static LINES: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+    /// Whether that test wants errors in place of refusals.
+    static WANTS_ERRORS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The global subscriber, because `tracing` caches what is enabled across threads.
@@ -26,6 +28,9 @@ impl Subscriber for Capture {
     }
 
     fn enabled(&self, of: &Metadata<'_>) -> bool {
+        if WANTS_ERRORS.get() {
+            return of.target() == "knhk_mesh" && *of.level() == Level::ERROR;
+        }
         of.target() == "knhk_mesh::refusals" && LINES.with_borrow(Option::is_some)
     }
 
@@ -51,6 +56,12 @@ pub fn capture() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| tracing::subscriber::set_global_default(Capture).unwrap());
     LINES.set(Some(Vec::new()));
+}
+
+/// Like [`capture`], for the events of the level `error`.
+pub fn capture_errors() {
+    capture();
+    WANTS_ERRORS.set(true);
 }
 
 /// The lines since the last call, with ` | ` between their fields.

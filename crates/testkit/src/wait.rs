@@ -48,7 +48,7 @@ pub fn until_within<T>(limit: Duration, what: &str, mut done: impl FnMut() -> Op
 fn back_off(waited: Duration, limit: Duration, what: &str) {
     assert!(waited < limit, "timed out after {limit:?} waiting for: {what}");
     keep_alive();
-    std::thread::sleep((waited / 10).clamp(2 * POLL_INTERVAL, 20 * POLL_INTERVAL));
+    std::thread::sleep((waited / 2).clamp(2 * POLL_INTERVAL, 25 * POLL_INTERVAL));
 }
 
 /// Polls `condition` until it holds, with pauses that add up to a [`MINUTE`] on tokio's clock.
