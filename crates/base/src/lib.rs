@@ -4,6 +4,7 @@
 //! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
 #![forbid(unsafe_code)]
 
+pub mod background;
 pub mod fs;
 pub mod protocol;
 

@@ -430,3 +430,14 @@ fn rust_log_adds_refused_requests_to_the_log() {
         assert!(line["cause"].as_str().unwrap().starts_with("not_found: "), "{line}");
     }
 }
+
+#[test]
+fn rust_log_adds_the_events_of_a_dependency_that_it_names() {
+    let folder = Folder::new();
+    let node =
+        Node::start_with(&folder.path("a"), &[], command().env("RUST_LOG", "openraft=debug"));
+    node.tell(&["leaders", "init"]);
+    let line = node.logged("raft node is initializing");
+    assert_eq!(line["level"], "debug");
+    assert_eq!(line["module"], "openraft::core::raft_core");
+}

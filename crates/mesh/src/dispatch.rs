@@ -263,7 +263,8 @@ impl Dispatcher {
                 Ok(leaders.context.verifier.tampered(answer))
             }
             Request::Seat { region, voter: id } => {
-                Ok(Answer::Seat(leaders.diagnostics.seat(&region, id).into()))
+                let seat = leaders.diagnostics.seat(&region, id).ok_or(RefusalCause::NoVoter)?;
+                Ok(Answer::Seat(seat.into()))
             }
             Request::HasLeader { region } => match leaders.client.has_leader(&region).await {
                 true => Ok(Answer::Yes),

@@ -108,6 +108,8 @@ pub use api::{Mesh, peer_registry};
 pub use error::{Stopped, UpgradeError, VersionError};
 pub use health::Problem;
 pub use host::{Host, NotAHost};
+#[doc(hidden)]
+pub use knhk_mesh_base::background;
 pub use knhk_mesh_base::clock::duration::{NotADuration, parse_duration};
 pub use knhk_mesh_base::protocol::files::{MAX_FILE_NAME, MAX_FILE_SIZE};
 #[doc(hidden)]

@@ -75,8 +75,12 @@ async fn the_udp_port_is_free_after_the_end_although_a_connection_drains() {
     let ada = ada.join().await.unwrap();
     sleep(Duration::from_millis(100)).await;
     ada.close().await;
-    sleep(Duration::from_millis(1)).await;
     UdpSocket::bind(ada.local_addr()).unwrap();
+
+    // The connection drains without its socket, and then no task of the node is left.
+    drop(ada);
+    let runtime = tokio::runtime::Handle::current().metrics();
+    knhk_mesh_testkit::eventually(|| async { runtime.num_alive_tasks() == 0 }).await;
 }
 
 /// Passes a connection on to `node` only if its TLS hello has the name `localhost`.

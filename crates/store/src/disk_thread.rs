@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_core::error::StoreFault;
 use knhk_mesh_core::identity::Incarnation;
 use knhk_mesh_core::messages::Persist;
@@ -58,6 +59,7 @@ pub struct DiskThread {
     needs_wake: AtomicBool,
     /// The idempotency keys that were in the file, until the node takes them.
     pub(super) remembered: Remembered,
+    pub(super) background: Background,
 }
 
 #[derive(Default)]
@@ -125,12 +127,14 @@ impl DiskThread {
         let compact_at = Some(Instant::now() + COMPACTION_DELAY);
         let worker =
             Worker { queue: Arc::clone(&queue), open, disk, freed: 0, compact_at, answers: sender };
+        let background = Background::default();
+        let of_thread = background.clone();
         std::thread::Builder::new()
             .name("knhk-mesh-store".into())
-            .spawn(move || worker.run())
+            .spawn(move || of_thread.catch_blocking("storage of own records", || worker.run()))
             .map_err(|reason| StoreError::Unusable { path, reason })?;
         let needs_wake = AtomicBool::new(false);
-        Ok(DiskThread { queue, answers, needs_wake, remembered: Remembered::default() })
+        Ok(DiskThread { queue, answers, needs_wake, remembered: Remembered::default(), background })
     }
 
     pub(super) fn persist(&self, batch: Persist, needs_sync: bool) {

@@ -36,6 +36,7 @@ pub mod with_files;
 
 use std::path::{Path, PathBuf};
 
+use knhk_mesh_base::background::Background;
 use knhk_mesh_base::{dropped, error, fs, protocol};
 use knhk_mesh_core::error::StoreFault;
 use knhk_mesh_core::identity::{MeshId, NodeId};
@@ -155,6 +156,14 @@ impl Store {
         match self {
             Store::Memory => None,
             Store::Disk(disk) => disk.answers().recv().await,
+        }
+    }
+
+    /// Has the panic of the disk's thread, if there was one.
+    pub fn background(&self) -> Option<&Background> {
+        match self {
+            Store::Memory => None,
+            Store::Disk(disk) => Some(&disk.background),
         }
     }
 

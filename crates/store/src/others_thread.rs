@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_core::identity::{Keypair, MeshId};
 use parking_lot::{Condvar, Mutex};
 use ring::hmac;
@@ -82,6 +83,7 @@ pub struct OthersThread {
     queue: Arc<Queue>,
     /// The channel ends when the file is closed.
     requests: mpsc::Receiver<Request>,
+    background: Background,
 }
 
 #[derive(Default)]
@@ -178,9 +180,12 @@ impl OthersThread {
             retry: None,
             has_pending_request: false,
         };
+        let background = Background::default();
+        let of_thread = background.clone();
+        let run = move || of_thread.catch_blocking("storage of peers' records", || worker.run());
         let thread = std::thread::Builder::new().name("knhk-mesh-others".into());
-        thread.spawn(move || worker.run()).map_err(unusable)?;
-        Ok((OthersThread { queue, requests }, [found.messages, topics]))
+        thread.spawn(run).map_err(unusable)?;
+        Ok((OthersThread { queue, requests, background }, [found.messages, topics]))
     }
 
     /// Queues a message for the file.
@@ -225,6 +230,11 @@ impl OthersThread {
     pub fn answer(&self, live: Vec<Bytes>) {
         self.queue.state.lock().work.live = Some(live);
         self.queue.wake.notify_one();
+    }
+
+    /// Has the panic of the thread, if there was one.
+    pub fn background(&self) -> &Background {
+        &self.background
     }
 
     /// The size and the health of the file.

@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh::background::Background;
 use knhk_mesh::config_file::Topology;
 use knhk_mesh::config_file::sections::Observability;
 use knhk_mesh::{Mesh, Stopped};
@@ -54,6 +55,7 @@ pub struct Telemetry {
     regions: Regions,
     runtime: Handle,
     tasks: Mutex<JoinSet<()>>,
+    background: Background,
     /// Tells the exporters to end.
     stop: watch::Sender<()>,
     notices: broadcast::Sender<Notice>,
@@ -89,10 +91,12 @@ impl Telemetry {
         otlp: Otlp,
     ) -> Result<Arc<Self>, BindError> {
         let regions = Regions::default();
+        let background = Background::default();
         let mut tasks = JoinSet::new();
         if let Some(address) = keys.metrics_bind {
             let listener = TcpListener::bind(address).await.map_err(|e| BindError(address, e))?;
-            tasks.spawn(prometheus::serve(listener, regions.clone(), keys.dashboards.clone()));
+            let server = prometheus::serve(listener, regions.clone(), keys.dashboards.clone());
+            tasks.spawn(background.watch("metrics server", server));
         }
         let stop = watch::Sender::default();
         let notices = broadcast::Sender::new(NOTICE_CAPACITY);
@@ -103,6 +107,7 @@ impl Telemetry {
             regions,
             runtime: Handle::current(),
             tasks: tasks.into(),
+            background,
             stop,
             notices,
         }))
@@ -113,6 +118,7 @@ impl Telemetry {
     /// # Errors
     /// [`Stopped`].
     pub async fn observe(self: &Arc<Self>, mesh: &Mesh) -> Result<(), Stopped> {
+        mesh.background().include(&self.background);
         let this = Arc::clone(self);
         mesh.observe(move |node, now| Box::new(this.recorder(node, now))).await
     }
@@ -168,7 +174,10 @@ impl Telemetry {
             for (signal, collector) in TelemetrySignal::ALL.into_iter().zip(collectors) {
                 let Some(to) = collector else { continue };
                 let exporter = Exporter::new(signal, to, region.clone(), self.notices.clone());
-                self.tasks.lock().spawn_on(exporter.run(self.stop.subscribe()), &self.runtime);
+                let export = exporter.run(self.stop.subscribe());
+                self.tasks
+                    .lock()
+                    .spawn_on(self.background.watch("OTLP export", export), &self.runtime);
             }
             region
         };

@@ -142,7 +142,7 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
     if let Some(why) = warning {
         eprint(&format!("warning: {}; calls get the status 502 meanwhile\n", escaped(&why)));
     }
-    LibraryEvents::write_on_request(Log::new(None, json)?);
+    let _events = LibraryEvents::write_errors(Log::new(None, json)?);
     serving.await;
     Ok(())
 }

@@ -19,6 +19,8 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::Mesh;
+use knhk_mesh::Problem;
+use knhk_mesh::background::Background;
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::health::Health;
 use tokio::net::TcpListener;
@@ -52,6 +54,7 @@ enum Stage {
 /// The server, if the configuration asks for one. Dropping it closes the port.
 pub(crate) struct Probes {
     stage: watch::Sender<Stage>,
+    background: Background,
     _server: JoinSet<()>,
 }
 
@@ -61,6 +64,7 @@ impl Probes {
         metrics: Option<Metrics>,
     ) -> Result<Self, Failure> {
         let (sender, stage) = watch::channel(Stage::Joining);
+        let background = Background::default();
         let mut server = JoinSet::new();
         if let Some(address) = config.probes {
             let listener = TcpListener::bind(address).await.map_err(|why| {
@@ -68,17 +72,16 @@ impl Probes {
                 Failure::new(Local::Bind, &message, "choose another address: --probes IP:PORT")
             })?;
             let (health, page) = Default::default();
-            server.spawn(boxed(serve(
-                listener,
-                Arc::new(Endpoints { stage, metrics, health, page }),
-                CONNECTION_TIMEOUT,
-            )));
+            let endpoints = Arc::new(Endpoints { stage, metrics, health, page });
+            let serving = serve(listener, endpoints, CONNECTION_TIMEOUT);
+            server.spawn(background.watch("probe server", serving));
         }
-        Ok(Probes { stage: sender, _server: server })
+        Ok(Probes { stage: sender, background, _server: server })
     }
 
     /// Programs can use the node from now on.
     pub(crate) fn node_runs(&self, mesh: &Mesh) {
+        mesh.background().include(&self.background);
         self.stage.send_replace(Stage::Running(mesh.clone()));
     }
 
@@ -120,6 +123,10 @@ async fn serve(listener: TcpListener, endpoints: Arc<Endpoints>, limit: Duration
         // Let the evicted connection close its socket, and the new one read its request.
         tokio::task::yield_now().await;
     }
+}
+
+fn needs_restart(health: &Health) -> bool {
+    health.problems.iter().any(|it| matches!(it, Problem::PartFailed { restarts: false, .. }))
 }
 
 /// A value that is recomputed when it is older than [`CACHE_TTL`].
@@ -173,6 +180,9 @@ impl Endpoints {
                 let ask = async { timeout(HEALTH_TIMEOUT, mesh.health()).await.ok()?.ok() };
                 match self.health.get_or(ask).await {
                     None => not("the node does not answer"),
+                    Some(health) if path == "/livez" && needs_restart(&health) => {
+                        not("a part of the node has failed")
+                    }
                     Some(health) if path == "/livez" || health.is_ready() => ok,
                     // Only the codes are shown, because the messages name members and addresses.
                     Some(health) => {
@@ -196,6 +206,19 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_with_a_failed_part_is_not_live() {
+        let mesh = knhk_mesh_testkit::on_loopback().join().await.unwrap();
+        let (_sender, stage) = watch::channel(Stage::Running(mesh.clone()));
+        let (health, page) = Default::default();
+        let endpoints = Endpoints { stage, metrics: None, health, page };
+        assert_eq!(endpoints.answer("/livez").await.0, StatusCode::OK);
+
+        mesh.background().watch("file repair", async { panic!("injected") }).await;
+        sleep(CACHE_TTL).await;
+        assert_eq!(endpoints.answer("/livez").await.0, StatusCode::SERVICE_UNAVAILABLE);
+    }
 
     #[tokio::test]
     async fn the_oldest_silent_client_loses_its_place_to_a_probe() {

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use knhk_mesh::background::Background;
 use knhk_mesh_gateway::faults::Asked;
 use knhk_mesh_gateway::{Access, Loopback, MAX_CONNECTIONS, Nodes, Served, serve};
 use tokio::sync::mpsc;
@@ -17,7 +18,6 @@ use crate::control::former_member::AGENT_TOKENS_FILE;
 use crate::control::known_folders;
 use crate::control::socket::Socket;
 use crate::failure::{Failure, Local};
-use crate::process::boxed;
 
 /// The file in the data folder with the token for loopback.
 const TOKEN_FILE: &str = "token";
@@ -29,6 +29,7 @@ const MIN_AGENTS: usize = 128;
 /// The running server. Dropping it stops the server and removes the socket.
 pub(crate) struct Serving {
     _listeners: JoinSet<()>,
+    pub(crate) background: Background,
     socket: Socket,
     /// `None` if the server could not listen on loopback.
     pub(crate) access: Option<Access>,
@@ -53,6 +54,7 @@ impl Serving {
                 log.warn("cannot read the agent tokens", &fields);
             }
         }
+        let background = Background::default();
         let mut listeners = JoinSet::new();
         let is_wanted = fixed.is_wanted();
         let loopback = match listen(data_dir, fixed).await {
@@ -70,10 +72,10 @@ impl Serving {
         let access = loopback.as_ref().map(|loopback| loopback.access().clone());
         if let Some(loopback) = loopback {
             served = served.with_access(loopback.access().clone());
-            listeners.spawn(boxed(loopback.serve(served.clone())));
+            listeners.spawn(background.watch("HTTP server", loopback.serve(served.clone())));
         }
-        listeners.spawn(boxed(serve(listener, served)));
-        Ok(Serving { _listeners: listeners, socket, access })
+        listeners.spawn(background.watch("control socket", serve(listener, served)));
+        Ok(Serving { _listeners: listeners, background, socket, access })
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -21,7 +21,6 @@ use super::names;
 use super::staging::Staged;
 use super::transfer::{PendingUpload, Snapshot, Uploaded, blocking, unreadable};
 use crate::failure::{Failure, Local};
-use crate::process::boxed;
 
 /// The pauses after failures. None exceeds the interval of the backups.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
@@ -36,7 +35,7 @@ impl Schedule {
         let folder = config.node.data_dir.clone();
         let scheduler = Scheduler { mesh: mesh.clone(), folder, url, keys: config.backup.clone() };
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(boxed(async move {
+        let task = tokio::spawn(mesh.background().watch("scheduled backups", async move {
             let mut pending = PendingUpload::default();
             tokio::select! {
                 () = scheduler.run(&mut pending) => {}

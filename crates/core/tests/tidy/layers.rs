@@ -45,7 +45,7 @@ const BASE: Crate = Crate {
     root: "crates/base/src/lib.rs",
     layers: &[
         &["error", "dropped", "refusals", "clock", "host", "future", "permits"],
-        &["fs", "protocol"],
+        &["background", "fs", "protocol"],
     ],
     beside: &[],
 };

@@ -103,13 +103,13 @@ async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> 
     let server = Arc::new(Upstream { host: Arc::clone(&call.host), url, slots });
     let serving = accept(listener, Arc::clone(&server), refusals);
     let mut task = JoinSet::new();
-    task.spawn(async move {
+    task.spawn(call.host.node.background().watch("exposed server", async move {
         tokio::select! {
             biased;
             () = serving => {}
             () = follow_card(&server, agent, attached, &states) => {}
         }
-    });
+    }));
     let events = stream::unfold((events, task), |(mut events, task)| async move {
         events.changed().await.ok()?;
         let state = events.borrow_and_update().clone();

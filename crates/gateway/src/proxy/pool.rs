@@ -124,7 +124,7 @@ impl Pools {
         let start = || {
             let (sender, calls) = mpsc::unbounded_channel();
             let pool = Pool::new(node, name, with, &self.subscriptions);
-            (sender, JoinSet::from_iter([pool.run(calls)]))
+            (sender, JoinSet::from_iter([node.background().watch("server pool", pool.run(calls))]))
         };
         Ok(all.entry(key).or_insert_with(start).0.clone())
     }

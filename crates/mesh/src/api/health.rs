@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
 use tokio::sync::Semaphore;
@@ -71,6 +71,13 @@ impl Mesh {
         self.inner.monitor.set_gauge(kind, measure);
     }
 
+    /// Watches tasks that serve this node, so that a panic of one becomes a problem of the node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn background(&self) -> &Background {
+        &self.inner.handle.background
+    }
+
     /// Reports the cause and remedy of a failed backup as a problem of this node; `None` clears it.
     #[doc(hidden)]
     pub fn report_backups(&self, failure: Option<(String, String)>) {
@@ -101,9 +108,8 @@ impl Mesh {
         let monitor = Arc::clone(&self.inner.monitor);
         let had_one = self.handle().set_observer(Box::new(make), monitor).await.ok_or(Stopped)?;
         if !had_one {
-            tokio::spawn(boxed(
-                Arc::clone(&self.inner.monitor).report_to_observer(self.inner.handle.clone()),
-            ));
+            let reports = Arc::clone(&self.inner.monitor).report_to_observer(self.handle().clone());
+            tokio::spawn(self.background().watch("health reports", reports));
         }
         Ok(())
     }

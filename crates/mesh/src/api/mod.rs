@@ -48,7 +48,6 @@ mod writes;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
 use knhk_mesh_core::messages::Message;
@@ -121,10 +120,9 @@ impl Mesh {
 
     pub(crate) fn new(running: Running) -> Self {
         let inner = Arc::new(running);
-        tokio::spawn(boxed(tasks::export::run(
-            Arc::downgrade(&inner),
-            inner.blobs.task_rounds.subscribe(),
-        )));
+        let export =
+            tasks::export::run(Arc::downgrade(&inner), inner.blobs.task_rounds.subscribe());
+        tokio::spawn(inner.handle.background.watch("export of task contents", export));
         Mesh {
             inner,
             scope: Scope::Mesh,

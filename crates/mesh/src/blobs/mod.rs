@@ -25,7 +25,6 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -100,9 +99,10 @@ impl Blobs {
                 task_rounds: Default::default(),
                 state: Default::default(),
             });
+            let background = &blobs.handle.background;
             let mut tasks = JoinSet::new();
-            tasks.spawn(boxed(Arc::clone(&blobs).serve(requests)));
-            tasks.spawn(boxed(repair::run(Arc::clone(&blobs))));
+            tasks.spawn(background.watch("file server", Arc::clone(&blobs).serve(requests)));
+            tasks.spawn(background.watch("file repair", repair::run(Arc::clone(&blobs))));
             (blobs, tasks)
         }
     }

@@ -230,7 +230,14 @@ impl Repair {
         self.retry_at.retain(|content, at| items.contains_key(content) && Instant::now() < *at);
         self.blobs.state.lock().confirmed.retain(|(content, _), _| items.contains_key(content));
         while let Some(ended) = self.replications.try_join_next() {
-            let Ok((content, has_enough_copies)) = ended else { continue };
+            let (content, has_enough_copies) = match ended {
+                Ok(replicated) => replicated,
+                Err(error) if error.is_cancelled() => continue,
+                Err(panic) => {
+                    self.blobs.handle.background.report("file replication", &panic);
+                    continue;
+                }
+            };
             self.replicating.remove(&content);
             // Wait after a success too, because the new holder's announcement may still be in
             // transit.

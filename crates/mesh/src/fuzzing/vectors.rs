@@ -403,7 +403,7 @@ fn the_pinned_bytes_are_read_and_no_flipped_bit_or_cut_in_them_causes_a_panic() 
         let [kind, _, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let whole = HEXLOWER.decode(hex.as_bytes()).unwrap();
         assert_eq!(decode(kind, &whole).as_ref(), Some(&whole), "{line}");
-        for at in 0..whole.len() {
+        for at in (0..whole.len()).step_by(knhk_mesh_testkit::sized(7, 1)) {
             let mut bytes = whole.clone();
             bytes[at] ^= 1 << (at % 8);
             assert_ne!(decode(kind, &whole[..at]).as_ref(), Some(&whole), "{line}");

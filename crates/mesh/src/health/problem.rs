@@ -394,6 +394,25 @@ pub enum Problem {
          on an admin, or with the operator's key, takes that back"
     )]
     Frozen,
+    /// A background task of the node has ended with a panic or a fatal error.
+    #[error(
+        "a part of this node has failed: {part} ({cause}). {}. This is a bug in knhk-mesh; please \
+         report it with the node's log",
+        if *restarts {
+            "The voter restarts by itself, and this notice ends after a minute without a failure"
+        } else {
+            "Restart the node; what is in its data folder stays"
+        }
+    )]
+    #[non_exhaustive]
+    PartFailed {
+        /// The name of the task.
+        part: &'static str,
+        /// The text of the panic or the error.
+        cause: String,
+        /// Whether the node restarts that part by itself.
+        restarts: bool,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -455,6 +474,7 @@ impl Problem {
             Problem::Unmerged { .. } => "unmerged",
             Problem::Retired => "retired",
             Problem::Frozen => "frozen",
+            Problem::PartFailed { .. } => "part_failed",
             Problem::NotCounted(_) => "not_counted",
         }
     }
@@ -469,6 +489,7 @@ impl Problem {
             | Problem::PeerNotAdmitted { who, .. } => who,
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Quota(quota) => quota.kind.name(),
+            Problem::PartFailed { part, .. } => part,
             _ => "",
         }
     }

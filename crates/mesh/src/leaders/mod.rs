@@ -44,7 +44,7 @@ pub(crate) mod verifier;
 use std::path::Path;
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
 use tokio::sync::Notify;
 
@@ -134,11 +134,13 @@ impl Leaders {
             voters.resume(log.clone(), is_original, &mut tasks).await;
             if !is_original {
                 log.close().await;
-                tokio::spawn(boxed(Arc::clone(&recoveries).resume_copy(log)));
+                let resuming = Arc::clone(&recoveries).resume_copy(log);
+                tokio::spawn(context.handle.background.watch("check of a copied log", resuming));
             }
         }
         if let Some(note) = restored {
-            tokio::spawn(boxed(finish_restore(Arc::clone(&voters), Arc::clone(&client), note)));
+            let finishing = finish_restore(Arc::clone(&voters), Arc::clone(&client), note);
+            tokio::spawn(context.handle.background.watch("restore", finishing));
         }
         let diagnostics = Arc::new(Diagnostics {
             context: Arc::clone(&context),
@@ -154,16 +156,22 @@ impl Leaders {
     /// requests of peers, so none of them finds a voter that is about to stop.
     pub(crate) async fn run(
         self: Arc<Self>,
-        serving: impl Future<Output = ()>,
+        serving: BoxFuture<'static, ()>,
         announced: Arc<Notify>,
     ) {
+        let background = &self.context.handle.background;
+        let following = boxed(follow_announcements(&self.voters, &announced));
+        let reviewing = boxed(review_superseded(&self.voters, &self.client));
+
+        // A panic gives `None`, which leaves the other branches running. Only without `serving`
+        // are the voters of no use, and stopping them lets another node lead.
         tokio::select! {
             biased;
-            () = serving => {}
-            () = follow_announcements(&self.voters, &announced) => {}
-            () = repair_voters(&self.voters) => {}
-            () = review_superseded(&self.voters, &self.client) => {}
-            () = ask_voters(&self.client) => {}
+            _ = background.catch("request dispatch", serving) => {}
+            Some(()) = background.catch("group announcements", following) => {}
+            Some(()) = background.catch("voter restart", boxed(repair_voters(&self.voters))) => {}
+            Some(()) = background.catch("merge of diverged logs", reviewing) => {}
+            Some(()) = background.catch("voter status", boxed(ask_voters(&self.client))) => {}
         }
         self.voters.stop().await;
     }

@@ -7,7 +7,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_core::Stream;
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_table::Table;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -94,7 +93,8 @@ impl ClaimChanges {
     ) -> Result<Self, ClaimError> {
         let position = client.changes(&prefix, None).await?.next;
         let (changes, received) = mpsc::channel(PAGE);
-        tokio::spawn(boxed(async move {
+        let background = client.context.handle.background.clone();
+        tokio::spawn(background.watch("watch of claims", async move {
             forward_changes(&voters, &client, &prefix, position, &changes).await;
         }));
         Ok(ClaimChanges(received))

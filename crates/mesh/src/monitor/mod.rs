@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use knhk_mesh_base::background::Failure;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::{Phase, SlotUse, Status};
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
@@ -56,6 +57,8 @@ const PROBE_EVERY_PER_MEMBER: Duration = Duration::from_millis(100);
 const MEASURE_DISK_EVERY: Duration = Duration::from_secs(30);
 /// How often the observer gets a report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// How long the restart of a voter stays a problem, so that a crash loop is one without gaps.
+const REPORT_RESTART_FOR: Duration = Duration::from_secs(60);
 
 /// The most agents whose unread messages a peer is told.
 const MAX_REPORTED_AGENTS: usize = 256;
@@ -201,10 +204,25 @@ impl Monitor {
         });
     }
 
+    fn failed_parts(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for Failure { part, cause } in self.leaders.context.handle.background.failures() {
+            problems.push(Problem::PartFailed { part, cause, restarts: false });
+        }
+        if let Some((Failure { part, cause }, at)) = &*self.leaders.voters.last_failure.lock()
+            && at.elapsed() < REPORT_RESTART_FOR
+        {
+            problems.push(Problem::PartFailed { part, cause: cause.clone(), restarts: true });
+        }
+        problems
+    }
+
     fn assess(&self, view: &NodeView<'_>, status: &Status, slots: [[SlotUse; 3]; 2]) -> Health {
         let names: Names<'_> = LazyCell::new(Box::new(|| labels(&members(view.node))));
         let (claims, of_claims) = claims::assess(view, &self.leaders, &names);
-        let mut problems = writes::problems(view, status, claims, &names);
+        // A failed part comes first, because other problems may be its effects.
+        let mut problems = self.failed_parts();
+        problems.extend(writes::problems(view, status, claims, &names));
         problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
         problems.extend(self.leaders.voters.superseded.unmerged.problem());
         let (undelivered, of_mail) = mail::assess(view, &names);

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::NodeId;
@@ -118,17 +119,22 @@ pub(crate) struct CommandQueue(pub(super) mpsc::Receiver<Command>);
 pub(crate) struct NodeOwner {
     commands: mpsc::Sender<Command>,
     budgets: Arc<LinkBudgets>,
+    background: Background,
 }
 
 impl NodeOwner {
     /// Makes the command queue of a new node.
-    pub(crate) fn new(budgets: Arc<LinkBudgets>) -> (Self, CommandQueue) {
+    pub(crate) fn new(budgets: Arc<LinkBudgets>, background: Background) -> (Self, CommandQueue) {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
-        (NodeOwner { commands: sender, budgets }, CommandQueue(receiver))
+        (NodeOwner { commands: sender, budgets, background }, CommandQueue(receiver))
     }
 
     pub(crate) fn handle(&self) -> NodeHandle {
-        NodeHandle { commands: self.commands.downgrade(), budgets: Arc::clone(&self.budgets) }
+        NodeHandle {
+            commands: self.commands.downgrade(),
+            budgets: Arc::clone(&self.budgets),
+            background: self.background.clone(),
+        }
     }
 
     /// Queues a write. If the node has stopped, the write's reply channel is closed.
@@ -165,6 +171,8 @@ impl NodeOwner {
 pub(crate) struct NodeHandle {
     commands: mpsc::WeakSender<Command>,
     budgets: Arc<LinkBudgets>,
+    /// Watches the long-lived tasks of the node.
+    pub(crate) background: Background,
 }
 
 impl NodeHandle {

@@ -9,7 +9,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use tokio::task::JoinHandle;
@@ -46,16 +45,13 @@ pub(crate) fn check(seed: &str) -> Result<(), OutOfRange> {
 
 /// Resolves the seeds of a node until it is dropped.
 #[derive(Debug)]
-pub(crate) struct SeedResolver(JoinHandle<Option<()>>);
+pub(crate) struct SeedResolver(JoinHandle<()>);
 
 impl SeedResolver {
     /// Starts to resolve `seeds` for a node that listens at `local`.
     pub(crate) fn start(handle: NodeHandle, local: SocketAddr, seeds: Vec<String>) -> Self {
-        SeedResolver(tokio::spawn(boxed(resolve(
-            handle,
-            local,
-            seeds.into_iter().map(Seed::new).collect(),
-        ))))
+        let resolving = resolve(handle.clone(), local, seeds.into_iter().map(Seed::new).collect());
+        SeedResolver(tokio::spawn(handle.background.watch("seed lookup", resolving)))
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::node::Node;
 use tokio::sync::{Notify, mpsc};
 
@@ -55,6 +54,14 @@ impl Parts {
     /// dropped.
     pub(crate) fn spawn(self) {
         let Parts { mut node, clock, transport, store, others, dialler, requests, .. } = self;
+        let background = transport.background().clone();
+        if let Some(of_store) = store.background() {
+            background.include(of_store);
+        }
+        if let Some(others) = &others {
+            background.include(others.background());
+        }
+
         let hello_digest = transport.hello_digest();
         let task = NodeTask {
             watchdog: Watchdog::begin(&mut node, &clock, self.is_copy),
@@ -72,6 +79,6 @@ impl Parts {
             unused_key: self.unused_key,
             compaction: super::compaction::Compaction::default(),
         };
-        tokio::spawn(boxed(task.run()));
+        tokio::spawn(background.watch("node task", task.run()));
     }
 }

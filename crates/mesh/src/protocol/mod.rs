@@ -10,7 +10,7 @@ mod claims;
 pub(crate) mod copies;
 mod groups;
 mod inbox;
-mod raft_runtime;
+pub(crate) mod raft_runtime;
 pub(crate) mod snapshot;
 pub(crate) mod streams;
 pub(crate) mod survey;

@@ -1,11 +1,20 @@
-//! openraft's async runtime: tokio, except that a timeout of zero means none.
+//! openraft's async runtime: tokio, except that a timeout of zero means none, and that the panic
+//! of a task is reported.
 //!
 //! openraft's timeout for a vote has to be shorter than its leader lease, and is fixed at the
 //! start. A short lease would thus discard every vote that crosses a slow line (ADR 0092).
 
 use std::time::Duration;
 
+use knhk_mesh_base::background::Background;
+use knhk_mesh_base::future::boxed;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime as Tokio};
+
+tokio::task_local! {
+    /// Watches the tasks of one voter. openraft passes no context to `spawn`, so the caller of
+    /// `Raft::new` sets this, and each task hands it on to those that it starts.
+    pub(crate) static RAFT_TASKS: Background;
+}
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftRuntime;
@@ -41,7 +50,15 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Tokio::spawn(future)
+        let background = RAFT_TASKS.try_with(Background::clone).unwrap_or_default();
+        let task = boxed(RAFT_TASKS.scope(background.clone(), future));
+        Tokio::spawn(boxed(async move {
+            match background.catch("Raft", task).await {
+                Some(output) => output,
+                // openraft learns of the panic when it joins the task.
+                None => std::panic::resume_unwind(Box::new("a task of Raft has panicked")),
+            }
+        }))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

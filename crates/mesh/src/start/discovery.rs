@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use knhk_mesh_base::future::boxed;
 use tokio::task::JoinSet;
 
 use super::MeshBuilder;
@@ -73,12 +72,18 @@ impl Prepared {
     pub(super) fn follow(self, handle: &NodeHandle) -> Discovery {
         let Prepared { discovery, advertised, asks } = self;
         let mut tasks = JoinSet::new();
-        tasks.spawn(boxed(advertised.follow()));
-        let names = &discovery.resolved;
-        tasks.spawn(boxed(Arc::clone(&discovery.via).follow(handle.clone(), names.clone())));
-        tasks.spawn(boxed(Arc::clone(&discovery.invited).follow(handle.clone(), names.clone())));
+        let background = &handle.background;
+        tasks.spawn(background.watch("advertised addresses", advertised.follow()));
+
+        let via = Arc::clone(&discovery.via).follow(handle.clone(), discovery.resolved.clone());
+        tasks.spawn(background.watch("address lookup", via));
+        let invited =
+            Arc::clone(&discovery.invited).follow(handle.clone(), discovery.resolved.clone());
+        tasks.spawn(background.watch("dialling of invited nodes", invited));
+
         if let Some(port) = asks {
-            tasks.spawn(boxed(seen::follow(handle.clone(), discovery.learned.clone(), port)));
+            let observed = seen::follow(handle.clone(), discovery.learned.clone(), port);
+            tasks.spawn(background.watch("observed addresses", observed));
         }
         Discovery { _tasks: tasks, ..discovery }
     }

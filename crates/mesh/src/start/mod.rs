@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use futures_util::FutureExt;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope};
@@ -133,13 +132,14 @@ pub(crate) fn node(
         running.leaders.voters.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
         if has_pass {
             let receive = fleet::receive_applications(running.handle.clone(), secret.is_some());
-            running.tasks.spawn(receive.map(drop));
+            running.tasks.spawn(running.handle.background.watch("admission of new nodes", receive));
         }
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
         {
             let voters = Arc::clone(&running.leaders.voters);
-            running.tasks.spawn(boxed(start_first(voters, first, until)));
+            let founding = start_first(voters, first, until);
+            running.tasks.spawn(running.handle.background.watch("first Raft group", founding));
         }
         if joined.has_founded {
             match init(&running.leaders.voters, None).await {
@@ -243,7 +243,7 @@ async fn spawn_tasks(
     let node_id = node.id();
     let trust = transport.trust();
     let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
-    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets));
+    let (owner, commands) = NodeOwner::new(Arc::clone(&budgets), transport.background().clone());
     let quota = options.file_quota;
     let handle = owner.handle();
     let (incoming, asked) = mpsc::channel(MAX_REQUESTS);
@@ -360,9 +360,9 @@ fn serve_requests(
         live_logs: live_logs.clone(),
         monitor: Arc::downgrade(&monitor),
     };
-    tokio::spawn(boxed(
-        leaders.clone().run(dispatcher.serve(requests), shared.group_announced.clone()),
-    ));
+    let serving = boxed(dispatcher.serve(requests));
+    let following = leaders.clone().run(serving, shared.group_announced.clone());
+    tokio::spawn(handle.background.watch("voters", following));
     (agents, live_logs, monitor)
 }
 
@@ -375,16 +375,21 @@ fn spawn_background(
     leaders: &Arc<Leaders>,
     handle: &NodeHandle,
 ) -> JoinSet<()> {
-    tasks.spawn(boxed(Arc::clone(agents).publish(handle.clone())));
-    tasks.spawn(boxed(forwarder::run(handle.clone()).map(drop)));
-    tasks.spawn(boxed(task_storage::run(Arc::clone(blobs), Arc::clone(leaders))));
-    for scope in knhk_mesh_core::identity::Scope::ALL {
+    let background = &handle.background;
+    tasks.spawn(background.watch("agent directory", Arc::clone(agents).publish(handle.clone())));
+    tasks.spawn(background.watch("message forwarding", forwarder::run(handle.clone())));
+
+    let collecting = task_storage::run(Arc::clone(blobs), Arc::clone(leaders));
+    tasks.spawn(background.watch("garbage collection of task contents", collecting));
+    for scope in Scope::ALL {
         let context = Arc::clone(&leaders.context);
-        tasks.spawn(boxed(task_storage::fetch_missing(Arc::clone(blobs), context, scope)));
+        let fetching = task_storage::fetch_missing(Arc::clone(blobs), context, scope);
+        tasks.spawn(background.watch("download of task contents", fetching));
     }
+
     let agents = Arc::clone(agents);
     let client = Arc::clone(&leaders.client);
-    tasks.spawn(boxed(async move {
+    tasks.spawn(background.watch("agent activity", async move {
         client.holds.follow(|holders| agents.change(|table| table.set_holders(holders))).await;
     }));
     tasks

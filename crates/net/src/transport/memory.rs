@@ -107,7 +107,11 @@ impl Memory {
         let local = Arc::new(TransportState::new(settings, trust, events));
         let addr = hub.bind(&local)?;
         let runtime = Handle::current();
-        let admission_task = runtime.spawn(boxed(local.clone().watch_admission(|| {}, |_| {})));
+        let admission_task = runtime.spawn(
+            local
+                .background
+                .watch("admission checks", local.clone().watch_admission(|| {}, |_| {})),
+        );
         Ok(Memory { local, hub, addr, runtime, admission_task })
     }
 

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId};
 use knhk_mesh_core::messages::{Close, Lane};
 use tokio::sync::{mpsc, oneshot};
@@ -567,6 +568,12 @@ impl Transport {
     #[doc(hidden)]
     pub fn trust(&self) -> Arc<Trust> {
         self.local().trust.clone()
+    }
+
+    /// The failures of its tasks.
+    #[doc(hidden)]
+    pub fn background(&self) -> &Background {
+        &self.local().background
     }
 
     fn local(&self) -> &TransportState {

@@ -23,6 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::background::Background;
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::{NEVER, NotAdmitted};
 use knhk_mesh_core::identity::{NodeId, Signer};
@@ -66,6 +67,7 @@ pub(crate) struct TransportState {
     pub(crate) counters: Counters,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) trust: Arc<Trust>,
+    pub(crate) background: Background,
     pub(crate) hello_digest: Arc<HelloDigest>,
     /// Handles file transfer messages, once the owner has enabled that.
     pub(super) exchange: OnceLock<Arc<Exchange>>,
@@ -88,6 +90,7 @@ impl TransportState {
             counters: Counters::default(),
             events,
             trust,
+            background: Background::default(),
             hello_digest: Arc::default(),
             exchange: OnceLock::new(),
             streams: OnceLock::new(),

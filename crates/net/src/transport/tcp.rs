@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Signer};
 use knhk_mesh_core::messages::Close;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,8 +75,14 @@ impl Tcp {
         let local = Arc::new(TransportState::new(settings, trust, events));
         let runtime = Handle::current();
         let tasks = [
-            runtime.spawn(boxed(accept_loop(local.clone(), listener))),
-            runtime.spawn(boxed(local.clone().watch_admission(|| {}, |_| {}))),
+            runtime.spawn(
+                local.background.watch("TCP listener", accept_loop(local.clone(), listener)),
+            ),
+            runtime.spawn(
+                local
+                    .background
+                    .watch("admission checks", local.clone().watch_admission(|| {}, |_| {})),
+            ),
         ];
         Ok(Tcp { local, local_addr, runtime, tasks })
     }
@@ -91,7 +96,7 @@ impl Tcp {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        self.runtime.spawn(boxed(dial(self.local.clone(), target)));
+        self.runtime.spawn(self.local.background.watch("link", dial(self.local.clone(), target)));
     }
 
     pub(super) async fn shutdown(&self, grace: Duration) {
@@ -135,7 +140,9 @@ async fn accept_loop(local: Arc<TransportState>, listener: TcpListener) {
         };
         // To refuse a connection, the stream is dropped.
         if let Ok(half_open) = local.begin_handshake((addr.ip(), None), true, Instant::now()) {
-            tokio::spawn(boxed(accept(local.clone(), half_open, stream, addr)));
+            tokio::spawn(
+                local.background.watch("link", accept(local.clone(), half_open, stream, addr)),
+            );
         }
     }
 }
@@ -209,8 +216,11 @@ async fn run(
     if stream.set_nodelay(true).is_ok() && local.up(&link, replaced).await {
         let (from_peer, to_peer) = stream.into_split();
         let compress = local.settings.compression;
-        let mut writer =
-            tokio::spawn(boxed(write_batches(link.clone(), to_peer, compress, connection.clone())));
+        let mut writer = tokio::spawn(
+            local
+                .background
+                .watch("link", write_batches(link.clone(), to_peer, compress, connection.clone())),
+        );
         why = tokio::select! {
             why = read_batches(local, &link, from_peer) => why,
             () = connection.0.notified() => Down::Lost,

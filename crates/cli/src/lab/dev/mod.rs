@@ -61,7 +61,7 @@ pub(crate) async fn run(mut args: Dev, output: Output) -> Result<(), Failure> {
     }
 
     let log = Log::new(None, output == Output::Json)?;
-    LibraryEvents::write_on_request(log);
+    let _events = LibraryEvents::write_errors(log);
     let plan = Arc::new(Plan::new(&args, seed, log).await?);
     if args.exercise {
         exercise::network(&plan)?;
@@ -354,6 +354,9 @@ async fn serve(
     let serving =
         Serving::start(socket, served, args.data_dir.as_deref(), FixedAccess::default(), log)
             .await?;
+    for (_, node) in swarm.nodes.running() {
+        node.background().include(&serving.background);
+    }
     let page = swarm.control.insert(serving).page();
     Ok(Control::Open { flag: running::selecting_flag(&path), page })
 }

@@ -1,99 +1,153 @@
 //! Adds the `tracing` events of the library to the log. They report errors that it cannot return.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::Value as Json;
 use tracing::field::{self, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use super::filter::{Filter, is_of_project};
 use super::{Field, Log, text};
 
-/// How many events may wait for standard error. Further ones are dropped.
-const QUEUE_CAPACITY: usize = 256;
-/// How the targets of this project's crates begin.
-const PROJECT: &str = "knhk_mesh";
+/// How many events may wait for standard error. Further ones are dropped and counted.
+const QUEUE_CAPACITY: usize = 4_096;
+/// This many of those places are kept for errors, so that a flood of details displaces none.
+const RESERVED_FOR_ERRORS: usize = 256;
+/// How long the end of a command waits for standard error to take the last events.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The events of the library that are not in the log yet.
-pub(crate) struct LibraryEvents(Receiver<Entry>);
+/// The events of the library that are not in the log yet. Dropping this writes the last ones.
+pub(crate) struct LibraryEvents {
+    queue: Arc<Queue>,
+    log: Log,
+    is_writing: bool,
+}
 
 impl LibraryEvents {
     /// Collects the events from now on. `RUST_LOG=debug` adds refused requests and the errors that
     /// peers can cause, of which there may be many.
-    pub(crate) fn collect() -> Self {
-        let (events, waiting) = sync_channel(QUEUE_CAPACITY);
-        let filter = Filter::from_environment();
+    pub(crate) fn collect(log: Log) -> Self {
+        LibraryEvents::subscribe(log, Filter::from_environment(LevelFilter::INFO))
+    }
+
+    /// For commands that have no log of their own: writes only errors, unless `RUST_LOG` asks.
+    pub(crate) fn write_errors(log: Log) -> Self {
+        let mut filter = Filter::from_environment(LevelFilter::INFO);
+        if !filter.is_verbose() {
+            filter = Filter::from_environment(LevelFilter::ERROR);
+        }
+
+        let mut events = LibraryEvents::subscribe(log, filter);
+        events.begin_writing();
+        events
+    }
+
+    fn subscribe(log: Log, filter: Filter) -> Self {
+        let queue = Arc::<Queue>::default();
+        let forwarder = Forwarder { queue: Arc::clone(&queue), filter };
         // A process runs one command, so it has no subscriber yet.
-        let _ = tracing::subscriber::set_global_default(Forwarder { events, filter });
-        LibraryEvents(waiting)
+        let _ = tracing::subscriber::set_global_default(forwarder);
+        LibraryEvents { queue, log, is_writing: false }
     }
 
-    /// For commands that have no log of their own: writes the events only if `RUST_LOG` asks.
-    pub(crate) fn write_on_request(log: Log) {
-        if Filter::from_environment().has_verbose_target() {
-            LibraryEvents::collect().write_to(log);
-        }
-    }
-
-    /// Writes the collected events and all later ones to `log`.
-    pub(crate) fn write_to(self, log: Log) {
+    /// Writes the collected events and all later ones to the log.
+    pub(crate) fn begin_writing(&mut self) {
+        let queue = Arc::clone(&self.queue);
+        let log = self.log;
         // Standard error may block, and the task of the node must not.
-        let writer = std::thread::Builder::new().spawn(move || {
-            for Entry { level, message, fields } in self.0 {
-                match level {
-                    Level::ERROR | Level::WARN => log.warn(&message, &fields),
-                    Level::INFO => log.info(&message, &fields),
-                    _ => log.write("debug", &message, &fields),
-                }
+        match std::thread::Builder::new().spawn(move || queue.write_for_ever(log)) {
+            Ok(_) => self.is_writing = true,
+            Err(why) => {
+                log.warn("the errors of the library are not logged", &[("why", text(&why))]);
             }
-        });
-        if let Err(why) = writer {
-            log.warn("the errors of the library are not logged", &[("why", text(&why))]);
         }
     }
 }
 
-/// What `RUST_LOG` says about the `debug` events of this project.
-#[derive(Default)]
-struct Filter(Vec<Directive>);
+impl Drop for LibraryEvents {
+    fn drop(&mut self) {
+        // A start that fails prints only its error, unless the events may explain it.
+        if !self.is_writing && self.queue.has_error_or_requested_event() {
+            self.begin_writing();
+        }
 
-struct Directive {
-    /// How the targets begin; empty for all.
-    prefix: String,
-    is_verbose: bool,
+        if self.is_writing {
+            let mut state = self.queue.state.lock();
+            self.queue.written.wait_while_for(&mut state, |state| state.is_busy, FLUSH_TIMEOUT);
+        }
+    }
 }
 
-impl Filter {
-    fn from_environment() -> Self {
-        Filter::parse(&std::env::var("RUST_LOG").unwrap_or_default())
+#[derive(Default)]
+struct Queue {
+    state: Mutex<QueueState>,
+    added: Condvar,
+    written: Condvar,
+}
+
+#[derive(Default)]
+struct QueueState {
+    entries: VecDeque<Entry>,
+    /// The events that were dropped since the log last said so.
+    dropped: u64,
+    /// Whether an entry waits, or is being written.
+    is_busy: bool,
+}
+
+impl Queue {
+    fn push(&self, entry: Entry) {
+        let reserved = if entry.level == Level::ERROR { 0 } else { RESERVED_FOR_ERRORS };
+        let mut state = self.state.lock();
+        if state.entries.len() + reserved >= QUEUE_CAPACITY {
+            state.dropped += 1;
+            return;
+        }
+
+        state.entries.push_back(entry);
+        state.is_busy = true;
+        self.added.notify_one();
     }
 
-    /// Reads `LEVEL`, `TARGET=LEVEL` or `TARGET`, separated by commas.
-    fn parse(text: &str) -> Self {
-        let directive = |text: &str| {
-            let (prefix, level) = match text.split_once('=') {
-                Some(both) => both,
-                None if text.starts_with(PROJECT) => (text, "debug"),
-                None => ("", text),
-            };
-            let is_verbose = level.parse::<LevelFilter>().ok()? >= LevelFilter::DEBUG;
-            let is_ours = prefix.is_empty() || prefix.starts_with(PROJECT);
-            is_ours.then(|| Directive { prefix: prefix.into(), is_verbose })
-        };
-        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        Filter(parts.filter_map(directive).collect())
+    fn has_error_or_requested_event(&self) -> bool {
+        self.state
+            .lock()
+            .entries
+            .iter()
+            .any(|entry| entry.level == Level::ERROR || entry.is_requested)
     }
 
-    /// The directive with the longest prefix decides.
-    fn is_verbose(&self, target: &str) -> bool {
-        let matching = self.0.iter().filter(|directive| target.starts_with(&directive.prefix));
-        matching.max_by_key(|directive| directive.prefix.len()).is_some_and(|it| it.is_verbose)
-    }
+    fn write_for_ever(&self, log: Log) {
+        let mut state = self.state.lock();
+        loop {
+            while state.entries.is_empty() {
+                state.is_busy = false;
+                self.written.notify_all();
+                self.added.wait(&mut state);
+            }
 
-    fn has_verbose_target(&self) -> bool {
-        self.is_verbose(PROJECT) || self.0.iter().any(|it| it.is_verbose && !it.prefix.is_empty())
+            let entries = std::mem::take(&mut state.entries);
+            let dropped = std::mem::take(&mut state.dropped);
+            MutexGuard::unlocked(&mut state, || {
+                for Entry { level, message, fields, is_requested } in entries {
+                    match level {
+                        Level::ERROR | Level::WARN => log.warn(&message, &fields),
+                        // These also appear on a terminal.
+                        Level::INFO if is_requested => log.write("info", &message, &fields),
+                        Level::INFO => log.info(&message, &fields),
+                        _ => log.write("debug", &message, &fields),
+                    }
+                }
+                if dropped > 0 {
+                    log.warn("events were dropped from the log", &[("count", dropped.into())]);
+                }
+            });
+        }
     }
 }
 
@@ -102,6 +156,8 @@ struct Entry {
     level: Level,
     message: String,
     fields: Vec<Field<'static>>,
+    /// Whether it is logged only because `RUST_LOG` asks for it.
+    is_requested: bool,
 }
 
 impl Entry {
@@ -128,28 +184,41 @@ impl Visit for Entry {
     }
 }
 
-/// Takes the events of this project's crates, and ignores spans.
+/// Takes the events that the filter selects, and ignores spans.
 struct Forwarder {
-    events: SyncSender<Entry>,
+    queue: Arc<Queue>,
     filter: Filter,
 }
 
 impl Subscriber for Forwarder {
     fn enabled(&self, of: &Metadata<'_>) -> bool {
-        let is_verbose = self.filter.is_verbose(of.target());
-        let finest = if is_verbose { Level::DEBUG } else { Level::INFO };
-        of.is_event() && *of.level() <= finest && of.target().starts_with(PROJECT)
+        of.is_event() && *of.level() <= self.filter.level(of.target())
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(if self.filter.has_verbose_target() { LevelFilter::DEBUG } else { LevelFilter::INFO })
+        Some(self.filter.finest_level())
     }
 
     fn event(&self, event: &Event<'_>) {
-        let level = *event.metadata().level();
-        let mut entry = Entry { level, message: String::new(), fields: Vec::new() };
+        let of = event.metadata();
+        let level = *of.level();
+        let is_requested = level >= Level::DEBUG || !is_of_project(of.target());
+        let mut entry = Entry { level, message: String::new(), fields: Vec::new(), is_requested };
         event.record(&mut entry);
-        let _ = self.events.try_send(entry);
+
+        if !is_of_project(of.target()) {
+            // In JSON, a field of a dependency must not replace one that every line has.
+            for (name, _) in &mut entry.fields {
+                match *name {
+                    "time" => *name = "time_",
+                    "level" => *name = "level_",
+                    "event" => *name = "event_",
+                    _ => {}
+                }
+            }
+            entry.fields.push(("module", of.target().into()));
+        }
+        self.queue.push(entry);
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -170,37 +239,46 @@ mod tests {
     use super::super::{LogFormat, line};
     use super::*;
 
+    fn collect(rust_log: &str, emit: impl FnOnce()) -> QueueState {
+        let queue = Arc::<Queue>::default();
+        let filter = Filter::parse(rust_log, LevelFilter::INFO);
+        tracing::subscriber::with_default(Forwarder { queue: Arc::clone(&queue), filter }, emit);
+        std::mem::take(&mut *queue.state.lock())
+    }
+
     #[test]
-    fn rust_log_selects_the_debug_events_of_this_project() {
-        let selects = |text: &str| {
-            let filter = Filter::parse(text);
-            let selected = ["knhk_mesh", "knhk_mesh::refusals"].map(|it| filter.is_verbose(it));
-            assert_eq!(filter.has_verbose_target(), selected.contains(&true), "{text}");
-            selected
-        };
-        for text in ["debug", "DEBUG", "trace", "knhk_mesh", "quinn=off, knhk_mesh=debug"] {
-            assert_eq!(selects(text), [true, true], "{text}");
-        }
-        assert_eq!(selects("info,knhk_mesh::refusals=debug"), [false, true]);
-        assert_eq!(selects("knhk_mesh::refusals=off,debug"), [true, false]);
-        for text in ["", "info", "quinn", "quinn=debug", "debug,knhk_mesh=warn"] {
-            assert_eq!(selects(text), [false, false], "{text}");
-        }
+    fn a_flood_from_a_dependency_is_counted_and_displaces_no_error() {
+        let queued = collect("quinn=debug", || {
+            for _ in 0..QUEUE_CAPACITY {
+                tracing::debug!(target: "quinn::endpoint", event = 7, "a detail");
+            }
+            tracing::error!(target: "knhk_mesh", "a failure");
+        });
+        assert_eq!(queued.dropped, RESERVED_FOR_ERRORS as u64);
+        let fields: [Field<'_>; 2] = [("event_", 7.into()), ("module", "quinn::endpoint".into())];
+        assert_eq!(queued.entries[0].fields, fields);
+        assert_eq!(queued.entries.back().unwrap().message, "a failure");
     }
 
     #[test]
     fn only_events_of_the_library_are_logged_and_each_is_one_line() {
-        let (events, waiting) = sync_channel(2);
         let forged = "a\nwarn \u{1b}[2J";
-        tracing::subscriber::with_default(Forwarder { events, filter: Filter::default() }, || {
+        let queued = collect("", || {
             tracing::warn!(target: "quinn", "of a dependency");
             tracing::debug!(target: "knhk_mesh::leaders", "a detail");
             tracing::warn!(target: "knhk_mesh::leaders", why = %forged, tries = 3, "no {forged}");
             tracing::info!(target: "knhk_mesh", "news");
-            tracing::error!(target: "knhk_mesh", "dropped, because the queue is full");
         });
-        let [first, second] = Vec::from_iter(waiting).try_into().unwrap();
-        assert_eq!(second, Entry { level: Level::INFO, message: "news".into(), fields: vec![] });
+        let [first, second] = Vec::from(queued.entries).try_into().unwrap();
+        assert_eq!(
+            second,
+            Entry {
+                level: Level::INFO,
+                message: "news".into(),
+                fields: vec![],
+                is_requested: false
+            }
+        );
         assert_eq!(first.level, Level::WARN);
         let written =
             line(LogFormat::Text, jiff::Timestamp::MIN, "warn", &first.message, &first.fields);

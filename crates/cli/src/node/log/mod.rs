@@ -1,5 +1,6 @@
 //! The log of a node on standard error: one event a line, as text or JSON. It contains no secrets.
 
+mod filter;
 mod library;
 
 use std::fmt::Display;

@@ -159,7 +159,7 @@ pub(crate) async fn serve(
     entry: &Entry,
     greeter: Option<Greeter>,
 ) -> Result<ExitCode, Failure> {
-    let library_events = LibraryEvents::collect();
+    let mut library_events = LibraryEvents::collect(log);
     let config = load(run)?;
     config.check_runnable().map_err(|why| start::not_runnable(&why))?;
     let socket = socket::Socket::open(run.socket(&config), Kind::Node)?;
@@ -185,6 +185,7 @@ pub(crate) async fn serve(
     let data_dir = config.node.data_dir.as_deref();
     let served = super::serving::served(Nodes::new(vec![mesh.clone()]), None);
     let serving = Serving::start(socket, served, data_dir, fixed, log).await?;
+    mesh.background().include(&serving.background);
     // Before the node is ready: afterwards, a stalled disk must not block the signal handlers.
     former_member::set_handover_failure(config.node.data_dir.as_deref(), None).await;
     match greeter {
@@ -197,7 +198,7 @@ pub(crate) async fn serve(
         }
     }
     // Programs expect `ready` as the first event.
-    library_events.write_to(log);
+    library_events.begin_writing();
     warn_of_variables(log, &config, &export);
     warn_of_files(log, &config, &mesh);
     warn_of_former_keys(log, &config);

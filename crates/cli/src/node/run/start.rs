@@ -1,7 +1,7 @@
 //! Starts a node from its configuration.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Membership};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
@@ -20,8 +20,6 @@ use crate::process;
 const FIRST_PORT: u16 = 9_000;
 /// The pause before a service tries its standing invitation again.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
-/// How long a stopped node may keep its socket, which quinn closes in a task of its own.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn not_runnable(why: &Diagnostic) -> Failure {
     Failure::new(Local::NotRunnable, &why.message, &why.help)
@@ -100,18 +98,15 @@ pub(super) fn until_joined<'a>(
     let is_join = log.is_none() && entry.invited_to().is_some();
     let log = log.filter(|_| matches!(entry, Entry::Standing(_)));
     Ok(async move {
-        let mut drained_at = Instant::now();
         loop {
             match (join(config, entry, candidates).await, log) {
                 (Err(why), Some(log)) if why.is(Code::Unreachable) => {
                     log.warn("waiting for an inviter", &[("why", text(&why))]);
                 }
-                (Err(why), _) if why.is(Local::Bind) && Instant::now() < drained_at => {}
                 (Ok(mesh), _) if is_join => {
                     if confirm(&mesh, config.node.data_dir.as_deref()).await? {
                         return Ok(mesh);
                     }
-                    drained_at = Instant::now() + DRAIN_TIMEOUT;
                 }
                 (joined, _) => return joined,
             }

@@ -76,7 +76,8 @@ impl Batcher {
         let time_limit = context.settings.longest_wait();
         let signing = Signing { mesh: context.node.mesh, verifier: Arc::clone(&context.verifier) };
         let (queue, waiting) = mpsc::channel(PAGE);
-        tokio::spawn(boxed(send_all(handle, waiting, time_limit, signing)));
+        let sending = send_all(handle, waiting, time_limit, signing);
+        tokio::spawn(context.handle.background.watch("request batching", sending));
         Batcher(queue)
     }
 

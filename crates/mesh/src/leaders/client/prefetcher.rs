@@ -509,12 +509,12 @@ impl Prefetcher {
     fn start_timer(self: &Arc<Self>, state: &mut State) {
         if !std::mem::replace(&mut state.has_timer, true) {
             let prefetcher = Arc::clone(self);
-            spawn(async move {
+            spawn(self.client.context.handle.background.watch("prefetch timer", async move {
                 sleep(WINDOW).await;
                 while prefetcher.on_timer() {
                     sleep(WINDOW / 2).await;
                 }
-            });
+            }));
         }
     }
 

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -132,7 +131,8 @@ impl Client {
                 (is_due || known.fails()) && !std::mem::replace(&mut known.is_probing, true)
             });
             if begins {
-                tokio::spawn(boxed(Arc::clone(self).probe_leader(scope, leader)));
+                let probe = Arc::clone(self).probe_leader(scope, leader);
+                tokio::spawn(self.context.handle.background.watch("leader probe", probe));
             }
         }
     }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -97,7 +96,8 @@ impl Renewer {
     pub(super) fn start(context: &Arc<Context>) -> Self {
         let start = |()| {
             let (queue, waiting) = mpsc::channel(Renewals::MAX_LEASES);
-            tokio::spawn(boxed(send_all(Arc::clone(context), waiting)));
+            let sending = send_all(Arc::clone(context), waiting);
+            tokio::spawn(context.handle.background.watch("lease renewal", sending));
             queue
         };
         Renewer {

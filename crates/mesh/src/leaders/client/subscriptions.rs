@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -106,7 +105,8 @@ impl Client {
     pub(crate) fn listen(self: &Arc<Self>, queue: &Name, awaited: Awaited) -> Listener {
         let mut all = self.subscriptions.0.lock();
         let subscription = all.entry(queue.clone()).or_insert_with(|| {
-            tokio::spawn(boxed(Arc::clone(self).subscribe(queue.clone())));
+            let following = Arc::clone(self).subscribe(queue.clone());
+            tokio::spawn(self.context.handle.background.watch("queue subscription", following));
             Subscription { waiters: BTreeMap::new(), last_used: Instant::now() }
         });
         let woken = subscription.waiters.entry(awaited.clone()).or_default().subscribe();

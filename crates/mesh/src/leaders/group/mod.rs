@@ -5,6 +5,8 @@ pub(crate) mod bootstrap;
 mod choice;
 pub(crate) mod duties;
 mod exclusion;
+#[cfg(test)]
+mod failure_tests;
 pub(crate) mod following;
 pub(crate) mod hand_over;
 mod handlers;

@@ -1,5 +1,5 @@
-//! Restarts a voter after a disk error. It resumes from its file, as after a crash, so it keeps its
-//! seat, its vote and all entries that it has acknowledged.
+//! Restarts a voter after a disk error or a panic. It resumes from its file, as after a crash, so
+//! it keeps its seat, its vote and all entries that it has acknowledged.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::CACHE_BYTES;
+use openraft::error::Fatal;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::voters::{LogFault, Voters};
 use crate::fs::new_file::NewFile;
 use crate::leaders::folder::LogFolder;
 use crate::leaders::raft::log::{self, Log};
+use crate::leaders::raft::voter::Voter;
 
 /// The time between two restarts. A voter that runs for this long counts as repaired.
 const TRY_EVERY: Duration = Duration::from_secs(1);
@@ -46,15 +48,10 @@ async fn repair(voters: &Voters, scope: Scope) {
             }
             return;
         }
-        if voter.runs() {
+        if voter.runs() && voter.failure().is_none() {
             return voters.set_log_fault(scope, None);
         }
-        let why = voter.log.state().last_error.clone();
-        let why = why.unwrap_or_else(|| "its voter has stopped".into());
-        voters.set_log_fault(
-            scope,
-            Some(LogFault::Disk { group: voter.log.owner.group.clone(), why }),
-        );
+        voters.set_log_fault(scope, Some(diagnose(voters, &voter).await));
         // The next attempt waits, so that a disk that always fails is not kept busy.
         return voters.stop_voter(scope, &mut tasks).await;
     }
@@ -67,6 +64,37 @@ async fn repair(voters: &Voters, scope: Scope) {
             voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
         }
     }
+}
+
+/// Finds out why `voter` cannot go on, and makes sure that the cause is logged.
+async fn diagnose(voters: &Voters, voter: &Voter) -> LogFault {
+    let group = voter.log.owner.group.clone();
+    let mut disk_error = voter.log.state().last_error.clone();
+
+    // A panic is logged already, and any error of openraft is only its effect.
+    if voter.failure().is_none() {
+        // This joins the task of openraft, which has reported its panic by then.
+        let _ = voter.raft.shutdown().await;
+        let state = voter.raft.metrics().borrow().running_state.clone();
+        match state {
+            Err(Fatal::StorageError(error)) => {
+                disk_error.get_or_insert_with(|| error.to_string());
+            }
+            Ok(()) | Err(Fatal::Stopped) => {}
+            Err(fatal) => voter.background.report("Raft", &fatal),
+        }
+    }
+
+    if let Some(failure) = voter.failure() {
+        *voters.last_failure.lock() = Some((failure, Instant::now()));
+        return LogFault::Internal(group);
+    }
+    let Some(why) = disk_error else { return LogFault::Internal(group) };
+    // A disk that fails again at each restart is logged once.
+    if !matches!(voters.log_fault(group.scope()), Some(LogFault::Disk { .. })) {
+        tracing::error!(target: "knhk_mesh", error = why, "a storage error has stopped the voter");
+    }
+    LogFault::Disk { group, why }
 }
 
 async fn reopen(folder: &LogFolder, scope: Scope) -> io::Result<Option<(Log, bool)>> {
@@ -94,7 +122,7 @@ fn check_free_space(beside: &Path, bytes: usize) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs::File;
 
     use super::*;
@@ -106,7 +134,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    async fn until(condition: impl AsyncFn() -> bool) {
+    pub(crate) async fn until(condition: impl AsyncFn() -> bool) {
         for _ in 0..1_000 {
             if condition().await {
                 return;
@@ -118,7 +146,7 @@ mod tests {
         panic!("it did not happen");
     }
 
-    async fn nodes(folder: &TempDir, count: usize) -> Vec<Mesh> {
+    pub(crate) async fn nodes(folder: &TempDir, count: usize) -> Vec<Mesh> {
         let hub = MemoryHub::default();
         let mut nodes: Vec<Mesh> = Vec::new();
         for i in 0..count {

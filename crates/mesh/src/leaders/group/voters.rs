@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use knhk_mesh_base::background::Failure;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{Encoded, Frozen, Table};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::duties;
 use super::reconfigurer::{self, StopRequest};
@@ -41,6 +43,8 @@ pub(crate) enum LogFault {
     Disk { group: GroupId, why: String },
     /// After such an error, its file was gone. It may return with its disk.
     Missing(GroupId),
+    /// A task of its voter has panicked, which says nothing about the disk.
+    Internal(GroupId),
 }
 
 impl LogFault {
@@ -48,7 +52,9 @@ impl LogFault {
     pub(crate) fn transient(self) -> Option<GroupId> {
         match self {
             LogFault::Copy => None,
-            LogFault::Disk { group, .. } | LogFault::Missing(group) => Some(group),
+            LogFault::Disk { group, .. } | LogFault::Missing(group) | LogFault::Internal(group) => {
+                Some(group)
+            }
         }
     }
 }
@@ -75,6 +81,8 @@ pub(crate) struct Voters {
 
     running: Mutex<[Option<Arc<RunningVoter>>; 2]>,
     log_faults: Mutex<[Option<LogFault>; 2]>,
+    /// The last failure for which a voter was restarted, and its time.
+    pub(crate) last_failure: Mutex<Option<(Failure, Instant)>>,
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     pub(crate) tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     pub(crate) superseded: Superseded,
@@ -92,6 +100,7 @@ impl Voters {
             context,
             running: Mutex::default(),
             log_faults: Mutex::default(),
+            last_failure: Mutex::default(),
             tasks: Default::default(),
             superseded,
             outgoing: Mutex::default(),
@@ -171,18 +180,27 @@ impl Voters {
             let scope = log.owner.group.scope();
             let (stops, received_stops) = mpsc::channel(MAX_STOPS);
             let (voter, proposed) = Voter::new(Arc::clone(&self.context), log).await?;
-            tasks.spawn(boxed(Arc::clone(&voter).run_timers()));
-            tasks.spawn(boxed(Arc::clone(&voter).write_batches(proposed)));
-            tasks.spawn(boxed(duties::announce_and_tick(Arc::clone(&voter))));
-            tasks.spawn(boxed(reconfigurer::run(Arc::clone(&voter), received_stops)));
-            tasks.spawn(boxed(learners::track(Arc::clone(&voter))));
-            tasks.spawn(boxed(compaction::take_when_due(Arc::clone(&voter))));
-            tasks.spawn(boxed(compaction::purge_after_snapshots(Arc::clone(&voter))));
-            tasks.spawn(boxed(compaction::reclaim(Arc::clone(&voter))));
-            tasks.spawn(boxed(rollback::at_start(Arc::clone(&voter))));
-            tasks.spawn(boxed(contents::find_missing(Arc::clone(&voter))));
-            tasks.spawn(boxed(contents::confirm_copies(Arc::clone(&voter))));
+
+            let parts = [
+                ("Raft timers", boxed(Arc::clone(&voter).run_timers())),
+                ("Raft proposals", boxed(Arc::clone(&voter).write_batches(proposed))),
+                ("leader announcements", boxed(duties::announce_and_tick(Arc::clone(&voter)))),
+                ("Raft membership", boxed(reconfigurer::run(Arc::clone(&voter), received_stops))),
+                ("learner tracking", boxed(learners::track(Arc::clone(&voter)))),
+                ("Raft snapshots", boxed(compaction::take_when_due(Arc::clone(&voter)))),
+                ("log compaction", boxed(compaction::purge_after_snapshots(Arc::clone(&voter)))),
+                ("space reclamation", boxed(compaction::reclaim(Arc::clone(&voter)))),
+                ("rollback check", boxed(rollback::at_start(Arc::clone(&voter)))),
+                ("missing task contents", boxed(contents::find_missing(Arc::clone(&voter)))),
+                ("copies of task contents", boxed(contents::confirm_copies(Arc::clone(&voter)))),
+            ];
+            for (name, task) in parts {
+                #[cfg(test)]
+                let task = super::failure_tests::with_injected_panic(name, self.context.me, task);
+                tasks.spawn(voter.background.watch(name, task));
+            }
             tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
+
             let service = Service::new(Arc::clone(&voter));
             let running = RunningVoter { voter: Arc::clone(&voter), service, stops };
             self.running.lock()[scope as usize] = Some(Arc::new(running));
@@ -212,10 +230,13 @@ impl Voters {
             voter.hear_leader();
             return Ok(voter);
         }
-        let fault = self.log_fault(scope);
-        if own.is_some() || matches!(fault, Some(LogFault::Disk { group: of, .. }) if of == group) {
+        let will_restart = match self.log_fault(scope) {
+            Some(LogFault::Disk { group: of, .. } | LogFault::Internal(of)) => of == group,
+            Some(LogFault::Copy | LogFault::Missing(_)) | None => false,
+        };
+        if own.is_some() || will_restart {
             // The group may need this log for its majority.
-            return Err(io::Error::other("the log waits for its disk"));
+            return Err(io::Error::other("the voter waits for its disk, or restarts"));
         }
         let replaced = self.own_log(scope).await?;
         self.stop_voter(scope, &mut tasks).await;
@@ -235,7 +256,10 @@ impl Voters {
     /// The caller holds the lock of the scope's tasks.
     pub(crate) async fn own_log(&self, scope: Scope) -> io::Result<Option<Log>> {
         let log = match (self.voter(scope), &self.context.folder) {
-            (Some(voter), _) => Some(voter.log.clone()),
+            (Some(voter), _) => {
+                voter.log.state().check_table()?;
+                Some(voter.log.clone())
+            }
             (None, Some(folder)) => {
                 Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
             }
@@ -283,9 +307,14 @@ impl Voters {
     }
 }
 
-/// Reports when the voter has stopped by itself.
+/// Asks for a restart when openraft has stopped by itself, or a task of the voter has panicked.
 async fn report_failure(voter: Arc<Voter>) {
-    // A closed channel also means that it has stopped.
-    let _ = voter.raft.metrics().wait_for(|now| now.running_state.is_err()).await.map(drop);
+    let mut metrics = voter.raft.metrics();
+    tokio::select! {
+        biased;
+        // A closed channel also means that it has stopped.
+        _ = metrics.wait_for(|now| now.running_state.is_err()) => {}
+        () = voter.background.failed(), if voter.log.has_file() => {}
+    }
     voter.context.voter_failed.notify_one();
 }

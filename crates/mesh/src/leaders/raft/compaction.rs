@@ -53,7 +53,8 @@ pub(crate) async fn reclaim(voter: Arc<Voter>) {
         };
         // In the file, a task takes up to twice its size.
         let task_bytes = size.bytes.min(CACHE_BYTES as u64 + BYTES_PER_STORED_TASK * size.tasks);
-        let Ok(len) = voter.log.with_file(|file| Ok(file.file_len()?)).await else { return };
+        let len = voter.log.with_file(|file| Ok(file.file_len()?)).await;
+        let Some(len) = len.or_warn("the size of the Raft log cannot be read") else { continue };
         let compacts = is_quiet
             && task_bytes <= MAX_TASK_BYTES
             && len > 2 * (other_bytes + 2 * task_bytes) + SLACK_BYTES;
@@ -69,7 +70,8 @@ pub(crate) async fn reclaim(voter: Arc<Voter>) {
                 file.compact()?;
                 Ok(file.file_len()?)
             });
-            let Ok(len) = compacted.await else { return };
+            // After an error, the next attempt waits until the file has doubled.
+            let len = compacted.await.or_warn("the Raft log cannot be compacted").unwrap_or(len);
             other_bytes = len.saturating_sub(2 * task_bytes);
         }
     }

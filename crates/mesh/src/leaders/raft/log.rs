@@ -17,6 +17,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use knhk_mesh_base::background::Background;
 use knhk_mesh_table::Table;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
@@ -103,6 +104,10 @@ pub(crate) struct State {
     pub(crate) last_batch: Option<Instant>,
     /// Why a write failed. The voter stops after that.
     pub(crate) last_error: Option<String>,
+    /// Gets a panic in the code of the file. The voter of this log restarts after that.
+    pub(crate) background: Background,
+    /// Whether a panic has left the table in the middle of a batch.
+    is_half_applied: bool,
     /// A snapshot and entries before this index may have tasks of a region.
     regional_until: Option<u64>,
 }
@@ -154,6 +159,17 @@ impl State {
         if self.table.tasks.has_regional() {
             self.regional_until = self.applied.last_log_id.map(|it| it.index.saturating_add(1));
         }
+    }
+
+    /// Fails if the table must be neither saved nor copied, because it differs from that of the
+    /// other voters.
+    pub(crate) fn check_table(&self) -> io::Result<()> {
+        if self.is_half_applied {
+            return Err(io::Error::other(
+                "a panic has interrupted a change of the tasks and claims",
+            ));
+        }
+        Ok(())
     }
 
     /// Notes why the voter stops.
@@ -285,6 +301,7 @@ impl RaftSnapshotBuilder<Types> for Log {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
         let (mut meta, table) = {
             let mut state = self.state();
+            state.check_table().map_err(|error| failed(&error))?;
             state.growth = Growth::default();
             (state.applied.clone(), Arc::new(state.table.freeze()))
         };
@@ -313,6 +330,8 @@ impl RaftStateMachine<Types> for Log {
             yield_now().await;
         }
         let mut state = self.state();
+        // The lock is held throughout, so others see this flag only after a panic.
+        state.is_half_applied = true;
         let apply = |entry: Entry<Types>| {
             let id = Some(entry.log_id);
             state.note_regional_tasks();
@@ -335,6 +354,8 @@ impl RaftStateMachine<Types> for Log {
             Vec::new()
         };
         let outcomes = entries.into_iter().map(apply).collect();
+        state.is_half_applied = false;
+
         if state.table.is_open && state.inherited.is_open {
             state.inherited = Table::default();
         }

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use knhk_mesh_base::background::{Background, Failure};
 use knhk_mesh_core::rng::Rng;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use parking_lot::Mutex;
@@ -27,6 +28,7 @@ use crate::leaders::context::Context;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::Progress;
 use crate::protocol::copies::Origin;
+use crate::protocol::raft_runtime::RAFT_TASKS;
 use crate::protocol::{NodeKey, Types, VoterId};
 use proposals::Proposal;
 
@@ -37,6 +39,8 @@ const MIN_OUTAGE: Duration = Duration::from_secs(2);
 
 pub(crate) struct Voter {
     pub(crate) context: Arc<Context>,
+    /// Watches its tasks, and those of openraft.
+    pub(crate) background: Background,
     pub(crate) raft: Raft<Types>,
     pub(crate) log: Log,
     /// Its members, which the announcements of the group are checked against.
@@ -139,8 +143,17 @@ impl Voter {
             catch_up: Arc::clone(&catch_up),
             comparison: Arc::clone(&comparison),
         };
+
+        // A restart would lose a log that is only in memory. Such a voter keeps running, and its
+        // failures are those of the node.
+        let background = if log.has_file() {
+            log.state().background.clone()
+        } else {
+            context.handle.background.clone()
+        };
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
-        let raft = raft.await.map_err(io::Error::other)?;
+        let raft = RAFT_TASKS.scope(background.clone(), raft).await.map_err(io::Error::other)?;
+
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
         let timers = Mutex::new(Timers {
             leader_heard: Instant::now(),
@@ -159,6 +172,7 @@ impl Voter {
         context.announcements.trust(&own_log);
         let voter = Voter {
             context,
+            background,
             raft,
             log,
             own_log,
@@ -205,6 +219,14 @@ impl Voter {
         let index = self.members().log_id().map(|id| id.index);
         let known = self.context.announcements.of_group(&self.log.owner.group);
         !self.is_voter() && known.is_some_and(|known| Some(known.index) < index)
+    }
+
+    /// The first failure of one of its tasks, if it has to restart for that.
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        if !self.log.has_file() {
+            return None;
+        }
+        self.background.failures().into_iter().next()
     }
 
     /// Whether openraft runs. It stops after any error of the log.

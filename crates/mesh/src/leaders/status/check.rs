@@ -171,6 +171,13 @@ impl Diagnostics {
         }
         let known = self.context.announcements.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
+        if self.is_restarting(scope) {
+            return Obstacle {
+                kind: ObstacleKind::NoLeader,
+                cause: "claims are stopped while the voter of this node restarts".into(),
+                remedy: "try again; `knhk-mesh status` names the part that has failed".into(),
+            };
+        }
         let see = |&VoterAddress { id, node }: &VoterAddress| match node == self.context.me {
             true => VoterView::this_node(self.seat_state(scope, id)),
             false => {
@@ -225,6 +232,10 @@ impl Diagnostics {
         Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
     }
 
+    fn is_restarting(&self, scope: Scope) -> bool {
+        matches!(self.voters.log_fault(scope), Some(LogFault::Internal(_)))
+    }
+
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
         match (self.voters.log_fault(scope), self.voters.voter(scope)) {
             (Some(LogFault::Disk { .. }), _) => SeatState::Disk,
@@ -242,13 +253,17 @@ impl Diagnostics {
         }
     }
 
-    /// The status of the voter `id` in the group of `region`.
-    pub(crate) fn seat(&self, region: &str, id: VoterId) -> Seat {
+    /// The status of the voter `id` in the group of `region`. A voter that restarts after a panic
+    /// gives none, like one that is offline: its log is neither lost nor on a bad disk.
+    pub(crate) fn seat(&self, region: &str, id: VoterId) -> Option<Seat> {
         let scope = scope_of_region(region);
-        Seat {
+        if self.is_restarting(scope) {
+            return None;
+        }
+        Some(Seat {
             state: self.seat_state(scope, id),
             is_handing_over: Instant::now() < self.context.deadlines.lock().hands_over_until,
             announced: self.context.announced(region),
-        }
+        })
     }
 }

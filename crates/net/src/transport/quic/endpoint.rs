@@ -22,6 +22,7 @@ use super::super::tls::Tls;
 use super::super::{BindError, Profile, Settings};
 use super::SOCKET_BUFFER_BYTES;
 use super::carrier::Carriers;
+use super::closable::ClosableSocket;
 use super::faults::Network;
 use crate::dropped::Dropped;
 
@@ -37,6 +38,7 @@ const HELLO_WINDOW: VarInt = VarInt::from_u32(4 << 10);
 /// A bound endpoint and its two client configurations.
 pub(super) struct Opened {
     pub(super) endpoint: Endpoint,
+    pub(super) socket: Arc<ClosableSocket>,
     pub(super) carriers: Arc<Carriers>,
     /// Resumes sessions.
     pub(super) client: ClientConfig,
@@ -76,28 +78,14 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
 
     let failed = |source| BindError::Socket { addr: settings.bind, source };
     let carriers = Arc::<Carriers>::default();
-    let socket = socket(settings.bind, settings).map_err(failed)?;
-    let socket = carriers.wrap(socket, uses_gro(settings.profile)).map_err(failed)?;
+    let socket = ClosableSocket::new(socket(settings.bind, settings).map_err(failed)?);
+    let wrapped = carriers.wrap(socket.clone(), uses_gro(settings.profile)).map_err(failed)?;
     let mut config = endpoint_config(&settings.keypair);
     config.rng_seed(settings.network.as_ref().and_then(Network::quic_seed));
     let runtime = Arc::new(TokioRuntime);
-    let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime);
+    let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), wrapped, runtime);
     let endpoint = endpoint.map_err(failed)?;
-    Ok(Opened { endpoint, carriers, client, without_resumption })
-}
-
-/// Moves a closed endpoint to another port. Its connections drain for three probe timeouts, which
-/// is half a minute after a slow handshake, and would keep the node from starting again.
-pub(super) fn release_port(
-    endpoint: &Endpoint,
-    carriers: &Arc<Carriers>,
-    settings: &Settings,
-) -> std::io::Result<()> {
-    let other = system_socket(SocketAddr::new(settings.bind.ip(), 0), Profile::Lean)?;
-    let other = carriers.wrap(other, false)?;
-    // quinn also keeps its previous socket open.
-    endpoint.rebind_abstract(Arc::clone(&other))?;
-    endpoint.rebind_abstract(other)
+    Ok(Opened { endpoint, socket, carriers, client, without_resumption })
 }
 
 /// Derives the keys of stateless resets from the identity (RFC 9000, 10.3). A process that restarts
@@ -124,10 +112,7 @@ fn no_suite(error: NoInitialCipherSuite) -> BindError {
 }
 
 /// Opens a socket on `addr`: of the network in the settings, or of the system.
-pub(super) fn socket(
-    addr: SocketAddr,
-    settings: &Settings,
-) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
+fn socket(addr: SocketAddr, settings: &Settings) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
     match &settings.network {
         Some(network) => network.socket(addr, settings.profile),
         None => system_socket(addr, settings.profile),

@@ -22,7 +22,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::admission::NotAdmitted;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::{Close, Lane};
@@ -74,7 +73,7 @@ pub(super) async fn accept_loop(shared: Arc<Shared>) {
         let relayed = mapped.and_then(|mapped| mapped.carrier().relayed());
         match shared.local.begin_handshake((ip, relayed), proved, Instant::now()) {
             Ok(half_open) => {
-                tokio::spawn(boxed(accept(shared.clone(), half_open, incoming)));
+                tokio::spawn(shared.watch_link(accept(shared.clone(), half_open, incoming)));
             }
             Err(HandshakeRefused::NotProved) if incoming.may_retry() => {
                 let _ = incoming.retry();
@@ -437,7 +436,7 @@ async fn run(
         .as_ref()
         .is_some_and(|old| was_relayed(old) || shared.relays.is_punched(&link.node()));
     if local.up(&link, replaced).await {
-        tokio::spawn(boxed(super::writer::write_batches(
+        tokio::spawn(shared.watch_link(super::writer::write_batches(
             link.clone(),
             connection.clone(),
             local.settings.compression,

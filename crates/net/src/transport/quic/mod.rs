@@ -10,6 +10,7 @@
 
 pub mod ask;
 pub(crate) mod carrier;
+mod closable;
 mod close;
 mod congestion;
 mod endpoint;
@@ -29,7 +30,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
+use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::admission::NotAdmitted;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
@@ -48,6 +49,7 @@ use super::{BindError, Datagrams, Event, Link, Path, Profile, Settings, Target};
 use crate::admission::{Proven, Trust};
 use crate::dropped::Dropped;
 use carrier::{Carriers, MappedAddr, is_mapped};
+use closable::ClosableSocket;
 use close::code;
 use endpoint::Opened;
 use relay::Relays;
@@ -71,6 +73,7 @@ const HEAD_START_ON_LOOPBACK: Duration = Duration::from_secs(1);
 /// The QUIC transport.
 pub struct Quic {
     shared: Arc<Shared>,
+    socket: Arc<ClosableSocket>,
     local_addr: SocketAddr,
     runtime: Handle,
     tasks: [JoinHandle<()>; 3],
@@ -104,7 +107,7 @@ impl Quic {
     ) -> Result<Self, BindError> {
         let tls = Tls::new(&settings, &trust)?;
         let failed = |source| BindError::Socket { addr: settings.bind, source };
-        let Opened { endpoint, carriers, client, without_resumption } =
+        let Opened { endpoint, socket, carriers, client, without_resumption } =
             endpoint::open(&settings, &tls)?;
         let local_addr = endpoint.local_addr().map_err(failed)?;
         let relays = Relays::new(Arc::clone(&carriers));
@@ -121,12 +124,14 @@ impl Quic {
             joining: OnceLock::new(),
         });
         let runtime = Handle::current();
+        let background = &shared.local.background;
         let tasks = [
-            runtime.spawn(boxed(handshake::accept_loop(shared.clone()))),
-            runtime.spawn(boxed(rotate_keys(shared.clone()))),
-            runtime.spawn(boxed(watch_admission(shared.clone()))),
+            runtime
+                .spawn(background.watch("QUIC listener", handshake::accept_loop(shared.clone()))),
+            runtime.spawn(background.watch("TLS key rotation", rotate_keys(shared.clone()))),
+            runtime.spawn(background.watch("admission checks", watch_admission(shared.clone()))),
         ];
-        Ok(Quic { shared, local_addr, runtime, tasks })
+        Ok(Quic { shared, socket, local_addr, runtime, tasks })
     }
 
     pub(super) const fn local_addr(&self) -> SocketAddr {
@@ -143,7 +148,8 @@ impl Quic {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        self.runtime.spawn(boxed(websocket::dial(self.shared.clone(), target, false, true)));
+        let dial = websocket::dial(self.shared.clone(), target, false, true);
+        self.runtime.spawn(self.shared.watch_link(dial));
     }
 
     /// Dials all addresses of a node at once. 0-RTT would open a link over each of them, so with
@@ -152,12 +158,8 @@ impl Quic {
         let resumes = addresses.len() == 1;
         for &addr in addresses {
             let target = Target { node, addr };
-            self.runtime.spawn(boxed(websocket::dial(
-                self.shared.clone(),
-                target,
-                renews,
-                resumes,
-            )));
+            let dial = websocket::dial(self.shared.clone(), target, renews, resumes);
+            self.runtime.spawn(self.shared.watch_link(dial));
         }
     }
 
@@ -196,13 +198,9 @@ impl Quic {
         self.stop();
         self.shared.local.shutdown(grace).await;
         self.shared.endpoint.close(code(Close::Leaving), b"");
-        let is_draining =
-            tokio::time::timeout(LINGER, self.shared.endpoint.wait_idle()).await.is_err();
-        let Shared { endpoint, carriers, local, .. } = &*self.shared;
-        if is_draining && local.settings.network.is_none() {
-            let released = endpoint::release_port(endpoint, carriers, &local.settings);
-            released.or_debug("the port stays in use while connections drain");
-        }
+        // Connections that still drain after this need no port.
+        let _ = tokio::time::timeout(LINGER, self.shared.endpoint.wait_idle()).await;
+        self.socket.close();
     }
 
     fn stop(&self) {
@@ -221,6 +219,11 @@ impl Drop for Quic {
 }
 
 impl Shared {
+    /// Names a task that makes a handshake, and then serves its link.
+    fn watch_link(&self, task: impl Future + Send + 'static) -> BoxFuture<'static, ()> {
+        self.local.background.watch("link", task)
+    }
+
     /// Checks whether the peer is admitted now, however old its session is.
     fn admitted(&self, connection: &Connection) -> Result<Proven, NotAdmitted> {
         let chain = certificates_of(connection).ok_or(NotAdmitted::Signature)?;
@@ -295,7 +298,7 @@ async fn watch_admission(shared: Arc<Shared>) {
     // A new link replaces the old one.
     let on_renewal = |link: &Link| {
         let target = Target { node: Some(link.node()), addr: link.addr_to_dial() };
-        tokio::spawn(boxed(handshake::dial(shared.clone(), target, true, true)));
+        tokio::spawn(shared.watch_link(handshake::dial(shared.clone(), target, true, true)));
     };
     shared.local.clone().watch_admission(|| shared.tls.forget_sessions(), on_renewal).await;
 }

@@ -10,7 +10,6 @@
 //!
 //! The inviter dials as for a link, so the limits of handshakes and the fallback to TCP apply.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use knhk_mesh_core::admission::Invitation;
@@ -18,7 +17,6 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Close;
 use quinn::Connection;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
 
 use super::ask::{self, Answer, Question};
 use super::close::code;
@@ -26,10 +24,6 @@ use super::websocket::TcpSettings;
 use super::{Quic, Shared, endpoint};
 use crate::admission::{InvitationRefused, Membership};
 use crate::transport::{BindError, DialError, Settings};
-
-/// How long the closed endpoint may keep the port.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The invitation that a transport redeems, and where the result goes.
 pub(super) struct Joining {
@@ -93,20 +87,6 @@ impl Listener {
 
     /// Returns when the node can listen at the same address.
     pub async fn close(self) {
-        let settings = self.quic.local().settings.clone();
         self.quic.shutdown(Duration::ZERO).await;
-        drop(self);
-        // quinn closes its socket in a task of its own, and does not report when.
-        let is_taken = || {
-            endpoint::socket(settings.bind, &settings)
-                .is_err_and(|why| why.kind() == ErrorKind::AddrInUse)
-        };
-        let released = async {
-            while is_taken() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        // If it stays taken, the start of the node reports that.
-        let _ = timeout(RELEASE_TIMEOUT, released).await;
     }
 }

@@ -134,7 +134,10 @@ impl Log {
         let closed = || io::Error::other("the log is closed");
         let file = self.file.clone().ok_or_else(closed)?;
         let run = move || work(file.lock().as_mut().ok_or_else(closed)?).map_err(io::Error::other);
-        spawn_blocking(run).await?
+
+        let background = self.state().background.clone();
+        let ended = spawn_blocking(move || background.catch_blocking("Raft log file", run)).await?;
+        ended.unwrap_or_else(|| Err(io::Error::other("a panic has interrupted the write")))
     }
 
     /// Closes the file, after any write that is in progress.

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::{Instant, sleep};
@@ -157,7 +156,7 @@ pub(in super::super) fn begin(shared: &Arc<Shared>, node: NodeId, cause: Cause) 
     let Some(number) = shared.relays.begin_search(node) else { return };
     let old = shared.local.links.get(&node).map(|link| (link.acknowledged(), link));
     let seeker = Seeker { node, number, cause, old, asked: BTreeSet::new(), tried: Vec::new() };
-    tokio::spawn(boxed(seeker.run(Arc::downgrade(shared))));
+    tokio::spawn(shared.local.background.watch("relay search", seeker.run(Arc::downgrade(shared))));
 }
 
 struct Seeker {
@@ -289,6 +288,10 @@ impl Seeker {
         let target = Target { node: Some(self.node), addr: mapped.addr() };
         let silent = self.old.as_ref().filter(|_| !matches!(self.cause, Cause::Loss(_)));
         let silent = silent.map(|(acknowledged, link)| (link.id(), *acknowledged));
-        tokio::spawn(boxed(handshake::dial_unless_heard(shared.clone(), target, silent)));
+        tokio::spawn(shared.watch_link(handshake::dial_unless_heard(
+            shared.clone(),
+            target,
+            silent,
+        )));
     }
 }

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use quinn::{Connection, ConnectionStats};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -145,7 +144,7 @@ pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: N
 /// Spawns a dial. A separate function breaks the recursion of async types: the dial's future
 /// contains that of `find_direct_path`.
 fn dial(shared: &Arc<Shared>, target: Target) {
-    tokio::spawn(boxed(handshake::dial(Arc::clone(shared), target, true, false)));
+    tokio::spawn(shared.watch_link(handshake::dial(Arc::clone(shared), target, true, false)));
 }
 
 #[cfg(test)]

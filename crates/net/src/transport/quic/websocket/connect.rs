@@ -6,7 +6,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -112,7 +111,9 @@ impl Connector {
         self.names.set_refusal(host, None);
         let pump = Pump::new(&self.carriers, addr, self.local.clone());
         let mapped = Arc::clone(&pump.mapped);
-        tokio::spawn(boxed(pump.run(socket, None)));
+        // A node that only asks for admission has no transport yet, so its panic is only logged.
+        let background = self.local.as_ref().map(|it| it.background.clone()).unwrap_or_default();
+        tokio::spawn(background.watch("link over TCP", pump.run(socket, None)));
         Ok(mapped)
     }
 

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -62,7 +61,11 @@ impl Acceptor {
             };
             match self.handshakes.begin(from.ip(), true, Instant::now()) {
                 Ok(half_open) => {
-                    drop(tokio::spawn(boxed(self.clone().accept(stream, from, half_open))));
+                    drop(tokio::spawn(
+                        self.local
+                            .background
+                            .watch("link over TCP", self.clone().accept(stream, from, half_open)),
+                    ));
                 }
                 Err(_) => self.local.counters.count(Refusal::Busy),
             }

@@ -27,7 +27,6 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -137,7 +136,7 @@ impl Quic {
             let acceptor = acceptor.as_ref().map_err(|error| io::Error::other(error.to_string()));
             match acceptor.and_then(|acceptor| Ok(acceptor.clone().serve(listen::bind(addr)?))) {
                 Ok(serving) => {
-                    listeners.spawn(boxed(serving));
+                    listeners.spawn(local.background.watch("TCP listener", serving));
                     status.listening.push(addr);
                 }
                 Err(error) => status.failures.push((addr, error.to_string())),
@@ -157,7 +156,12 @@ impl Quic {
     pub(in crate::transport) fn try_udp(&self, node: NodeId, addresses: &[SocketAddr]) {
         for &addr in addresses {
             let target = Target { node: Some(node), addr };
-            self.runtime.spawn(boxed(handshake::dial(self.shared.clone(), target, true, false)));
+            self.runtime.spawn(self.shared.watch_link(handshake::dial(
+                self.shared.clone(),
+                target,
+                true,
+                false,
+            )));
         }
     }
 }
@@ -173,6 +177,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
             Fallback { shared: Arc::downgrade(&shared), target, renews, silent },
         )
     });
+    let background = shared.local.background.clone();
     // After a successful handshake, this future runs for as long as the link.
     let mut over_udp = pin!(async {
         match silent {
@@ -185,7 +190,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
             return;
         }
         if fallback.is_needed() {
-            tokio::spawn(boxed(fallback.run(connector)));
+            tokio::spawn(background.watch("link over TCP", fallback.run(connector)));
         }
     }
     over_udp.await;
