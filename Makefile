@@ -4,7 +4,7 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help demo test test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
+.PHONY: help demo test test-large test-times test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
@@ -40,8 +40,13 @@ ifeq ($(origin T),command line)
 	@set -f; .ci/test --only $$T
 else
 	@.ci/test
-	@echo "make test: all passed"
 endif
+
+test-large: ## Runs the large sizes and long waits of those tests.
+	@.ci/test --large
+
+test-times: ## Lists the tests by their CPU time.
+	@.ci/test --times
 
 test-build:
 	$(CARGO) test $(LOCKED) --workspace --tests --no-run

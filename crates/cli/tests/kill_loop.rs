@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::common::{Connection, set};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_gateway::{Change, Method, Request};
-use knhk_mesh_testkit::{Folder, Node, StopOnDrop, until, until_within};
+use knhk_mesh_testkit::{Folder, Node, StopOnDrop, sized, until, until_within};
 use serde_json::Value;
 
 const NODES: usize = 3;
@@ -183,7 +183,7 @@ impl Loop {
 #[test]
 fn no_kill_loses_an_acknowledged_write_or_counts_one_twice() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let rounds = number("KILL_ROUNDS").unwrap_or(6);
+    let rounds = number("KILL_ROUNDS").unwrap_or(sized(2, 6));
     let seed = number("KILL_SEED").unwrap_or(1);
     let folder = Folder::new();
     let mut mesh = Loop::new(&folder);

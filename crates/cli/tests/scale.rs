@@ -7,21 +7,25 @@ mod fleet;
 
 use std::time::Duration;
 
-use knhk_mesh_testkit::{Folder, json, text};
+use knhk_mesh_testkit::{Folder, json, sized, text};
 
 use crate::common::{repository, run};
 
 #[tokio::test(start_paused = true)]
-async fn more_nodes_than_a_seed_admits_at_once_join_claim_work_and_reach_one_node() {
-    let figures = fleet::run(110, &|_| ()).await;
-    assert!(figures.joined <= Duration::from_secs(30) && figures.links > 96, "{figures:?}");
+async fn many_nodes_at_once_join_claim_work_and_reach_one_node() {
+    // The third founder is the 21st node.
+    let figures = fleet::run(sized(21, 110), &|_| ()).await;
+    assert!(
+        figures.joined <= Duration::from_secs(30) && figures.links > sized(19, 96),
+        "{figures:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn voters_in_five_regions_grant_thousands_of_claims_in_a_round_trip() {
-    let load = claims::Load { nodes: 10, per_second: 4_000, seconds: 1 };
+    let load = claims::Load { nodes: 10, per_second: sized(200, 4_000), seconds: 1 };
     let figures = claims::run(&load, 0, &|_| ()).await;
-    assert!(figures.failed == 0 && figures.granted_per_second >= 3_500, "{figures:?}");
+    assert!(figures.failed == 0 && figures.granted_per_second >= sized(175, 3_500), "{figures:?}");
 }
 
 fn deployed(name: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use knhk_mesh_testkit::{Folder, Run, command, text};
+use knhk_mesh_testkit::{Folder, Run, command, sized, text};
 use serde_json::Value;
 
 use crate::common::run;
@@ -169,7 +169,7 @@ fn latencies_come_from_files_too() {
 
 #[test]
 fn the_matrix_compares_runs_with_their_bounds() {
-    let output = run("sim matrix --max 100 --seeds 2 -o json");
+    let output = run(&format!("sim matrix --max 100 --seeds {} -o json", sized(1, 2)));
     let matrix: Value = serde_json::from_slice(&output.stdout).unwrap();
     let lines = matrix["lines"].as_array().unwrap();
     // Two sizes and two fanouts, with and without faults.

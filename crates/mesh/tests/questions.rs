@@ -7,7 +7,7 @@ use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, AgentState, AskError, DirectMessage, Mesh, MeshBuilder};
 use knhk_mesh::{ReplyError, Unanswerable};
-use knhk_mesh_testkit::{InTime, on, over};
+use knhk_mesh_testkit::{InTime, on, over, sized};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
@@ -188,17 +188,18 @@ async fn the_default_limits_allow_20_000_questions_a_second() {
         }
     });
     let began = Instant::now();
-    // Without the discount, this is more than the bursts of the budget and of the read rate.
+    let each = sized(15, 150);
+    // Without the discount, the large size exceeds the bursts of the budget and of the read rate.
     let askers = (0..200).map(|_| {
         let ada = ada.clone();
         async move {
-            for _ in 0..150 {
+            for _ in 0..each {
                 ada.ask("bob", "", HOUR).await.unwrap();
             }
         }
     });
     JoinSet::from_iter(askers).join_all().await;
-    assert!(began.elapsed() < 3 * SECOND / 2, "{:?}", began.elapsed());
+    assert!(began.elapsed() < 200 * each * SECOND / 20_000, "{:?}", began.elapsed());
     assert_eq!(bob.status().await.unwrap().counters.refused_total(), 0);
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::identity::Keypair;
-use knhk_mesh_testkit::{over, virtual_clock};
+use knhk_mesh_testkit::{over, sized, virtual_clock};
 use tokio::time::{Instant, sleep, timeout};
 
 use knhk_mesh::transport::Profile;
@@ -58,7 +58,7 @@ async fn measure(name: &str, nodes: &[Mesh]) -> (Duration, u64) {
         }
         let before = crossings(nodes).await;
         let start = Instant::now();
-        nodes[10 * i].set(&key, "v").await.unwrap();
+        nodes[10 * i % nodes.len()].set(&key, "v").await.unwrap();
         for watch in &mut watches {
             timeout(LIMIT - start.elapsed(), watch.next()).await.unwrap().unwrap().unwrap();
         }
@@ -75,7 +75,7 @@ async fn measure(name: &str, nodes: &[Mesh]) -> (Duration, u64) {
 
 #[tokio::test(start_paused = true)]
 async fn leaders_make_writes_fast_and_cheap_and_nobody_depends_on_them() {
-    let (network, mut nodes) = start(90).await;
+    let (network, mut nodes) = start(sized(30, 90)).await;
     // Without a detector, the links chosen while the mesh formed may leave a region in two parts
     // that meet only through other regions. The first rotation of the links joins them.
     sleep(Duration::from_secs(35)).await;

@@ -10,7 +10,7 @@ use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::config::{Config, Detect};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, MeshBuilder, Path, Presence};
-use knhk_mesh_testkit::{InTime, eventually, on_loopback, over};
+use knhk_mesh_testkit::{InTime, eventually, on_loopback, over, sized};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -96,15 +96,16 @@ async fn two_nodes_behind_routers_with_random_ports_have_a_lasting_link_through_
         let links = home.links().await.unwrap();
         links.iter().find(|link| link.node == office.node_id()).unwrap().traffic.bytes_out
     };
-    sleep(700 * SECOND).await;
-    assert!(traffic().await > 50_000, "it is still the first link");
+    let scale = sized(1, 5);
+    sleep(140 * scale * SECOND).await;
+    assert!(traffic().await > 10_000 * u64::from(scale), "it is still the first link");
     mail_arrives(office, home).await;
     for node in [vm, home, office] {
         let overview = node.overview().await.unwrap();
         assert!(overview.members.iter().all(|member| member.presence == Presence::Here));
         assert_eq!(overview.problems, []);
     }
-    assert!(vm.relaying().await.unwrap().bytes > 100_000);
+    assert!(vm.relaying().await.unwrap().bytes > 20_000 * u64::from(scale));
     assert_eq!(home.relaying().await.unwrap().packets, 0);
 
     let began = Instant::now();

@@ -5,6 +5,8 @@ use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::drill::Byzantine;
 use knhk_mesh_sim::drill::byzantine::{ByzantineError, Figures, MIXED};
 
+use crate::common::sized;
+
 fn play(drill: &Byzantine) -> Figures {
     drill.run(&|_, _| ()).unwrap()
 }
@@ -31,7 +33,7 @@ fn liars_that_answer_first_cost_a_node_without_its_disk_no_write() {
 #[test]
 fn a_node_that_first_met_only_liars_gets_everything_in_time() {
     let kinds = vec![Kind::Eclipse];
-    let drill = Byzantine { seed: 2, runs: 2, kinds, threads: 2, ..Byzantine::default() };
+    let drill = Byzantine { seed: 2, runs: sized(1, 2), kinds, threads: 2, ..Byzantine::default() };
     assert_eq!(play(&drill).broken(), None);
 }
 

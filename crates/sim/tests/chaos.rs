@@ -3,9 +3,11 @@
 use knhk_mesh_sim::chaos::{run, scenario};
 use knhk_mesh_sim::report::Verdict;
 
+use crate::common::sized;
+
 #[test]
 fn a_handful_of_seeds_holds() {
-    for seed in 0..8 {
+    for seed in 0..sized(2, 8) {
         let report = run(seed, 20, 20, 1).unwrap();
         let missed: Vec<_> = report.targets.iter().filter(|t| t.required && !t.held).collect();
         let what = (seed, missed, &report.broken);

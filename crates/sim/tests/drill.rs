@@ -5,6 +5,8 @@ use std::time::Duration;
 use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_sim::drill::{Availability, Deployment, Figures, Partition, Side};
 
+use crate::common::sized;
+
 fn play(drill: &Partition) -> Figures {
     drill.run(&|_| ()).unwrap()
 }
@@ -20,12 +22,17 @@ fn holds(figures: &Figures) {
 
 #[test]
 fn three_of_ten_notice_refuse_and_come_back() {
-    holds(&play(&Partition { runs: 20, ..Partition::default() }));
+    holds(&play(&Partition { runs: sized(5, 20), ..Partition::default() }));
 }
 
 #[test]
 fn thirty_of_a_hundred_notice_refuse_and_come_back() {
-    holds(&play(&Partition { agents: 100, minority: 30, runs: 2, ..Partition::default() }));
+    holds(&play(&Partition {
+        agents: 100,
+        minority: 30,
+        runs: sized(1, 2),
+        ..Partition::default()
+    }));
 }
 
 #[test]
@@ -50,8 +57,8 @@ fn deployed(drill: &Partition, side: Side) -> (Figures, Availability) {
 #[test]
 fn above_64_members_the_smaller_side_stops_within_a_second_whenever_it_joined() {
     let split = Duration::from_secs(10);
-    let drill = Partition { agents: 80, minority: 20, split, ..Partition::default() };
-    for side in [Side::Oldest, Side::Newest, Side::Random] {
+    let drill = Partition { agents: sized(66, 80), minority: 20, split, ..Partition::default() };
+    for side in sized(vec![Side::Newest], vec![Side::Oldest, Side::Newest, Side::Random]) {
         let (figures, writers) = deployed(&drill, side);
         let all = format!("{side:?}: {figures:?} {writers:?}");
         assert_eq!((writers.cut_off, writers.late), (20, 0), "{all}");
@@ -64,10 +71,15 @@ fn above_64_members_the_smaller_side_stops_within_a_second_whenever_it_joined() 
 
 #[test]
 fn above_64_members_a_silent_third_delays_no_write() {
-    let split = Duration::from_secs(30);
-    let drill = Partition { agents: 90, minority: 0, silent: 0.333, split, ..Partition::default() };
+    let split = Duration::from_secs(sized(10, 30));
+    let agents = sized(66, 90);
+    let drill = Partition { agents, minority: 0, silent: 0.333, split, ..Partition::default() };
     let (_, writers) = deployed(&drill, Side::Random);
-    assert_eq!((writers.nodes, writers.refusing, writers.wait_ms.max), (60, 0, 0), "{writers:?}");
+    assert_eq!(
+        (writers.nodes, writers.refusing, writers.wait_ms.max),
+        (sized(44, 60), 0, 0),
+        "{writers:?}"
+    );
     assert!(writers.bytes_per_s.max <= 10_000, "{writers:?}");
 }
 

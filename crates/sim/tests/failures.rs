@@ -12,7 +12,7 @@ use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::network::{Cut, Group};
 use knhk_mesh_sim::{Network, NodeIx, World};
 
-use crate::common::{seconds, set, shown};
+use crate::common::{seconds, set, shown, sized};
 
 /// After this many seconds no list holds a failed member: in a mesh of up to 64, and in a larger
 /// one.
@@ -75,7 +75,7 @@ fn record_of(world: &World, i: NodeIx) -> u64 {
 
 #[test]
 fn failed_members_leave_the_lists_still_count_and_come_back() {
-    for (n, dead) in [(10, 8..10), (66, 50..55)] {
+    for (n, dead) in sized(vec![(10, 8..10)], vec![(10, 8..10), (66, 50..55)]) {
         let mut world = world(n, Detect::Auto, 1);
         all_list_all(&world);
         let dead: Vec<NodeIx> = dead.collect();
@@ -104,13 +104,13 @@ fn failed_members_leave_the_lists_still_count_and_come_back() {
 #[test]
 fn a_third_of_liars_evicts_no_live_member_and_saves_no_failed_one() {
     // Beyond 32 nodes only some of the others are observers of a member.
-    for (n, detect) in [(10, Detect::Fast), (40, Detect::Thrifty)] {
+    for (n, detect) in [(10, Detect::Fast), (sized(16, 40), Detect::Thrifty)] {
         let mut world = world(n, detect, 2);
         let liars: Vec<NodeIx> = (n - (n - 1) / 3..n).collect();
         liars.iter().for_each(|&i| world.corrupt(i, Kind::Suspect));
         let honest = honest_up(&world);
         let before: u64 = honest.iter().map(|&i| record_of(&world, i)).sum();
-        run_suspected(&mut world, 60);
+        run_suspected(&mut world, sized(20, 60));
         let after: u64 = honest.iter().map(|&i| record_of(&world, i)).sum();
         println!("{n} nodes, {} lie for 60 s: {} refutations", liars.len(), after - before);
         assert_eq!(failures(&world, &honest), 0, "{n} nodes");

@@ -3,7 +3,7 @@
 
 use core::time::Duration;
 
-use crate::common::{Author, agree_within, seconds, set, settled, shown, status};
+use crate::common::{Author, agree_within, seconds, set, settled, shown, sized, status};
 use knhk_mesh_core::config::{Config, Detect, Mode};
 use knhk_mesh_core::frame::{Kind, RecordHead, Slot};
 use knhk_mesh_core::identity::{Incarnation, Scope};
@@ -20,7 +20,7 @@ fn watching() -> Config {
 #[test]
 fn a_disk_older_than_all_goodbyes_brings_nobody_back() {
     // Seeds 7 and 8 check that two nodes do not refuse each other's repair sessions for ever.
-    (6..9).for_each(restart_with_an_old_disk);
+    sized(7..8, 6..9).for_each(restart_with_an_old_disk);
 }
 
 fn restart_with_an_old_disk(seed: u64) {

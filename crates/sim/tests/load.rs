@@ -7,7 +7,7 @@ use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::load::{Figures, Load};
 use knhk_mesh_sim::shape::Shape;
 
-use crate::common::{agree_within, ms, seconds, set, settled, shown};
+use crate::common::{agree_within, ms, seconds, set, settled, shown, sized};
 
 /// `nodes` in one region write `per_second` times in all.
 fn run(nodes: usize, per_second: usize) -> Figures {
@@ -60,8 +60,9 @@ fn honest_nodes_refuse_nothing_of_each_other_although_they_forward_frames() {
 
 #[test]
 fn on_slow_links_repair_leaves_frames_in_transit_to_the_tree() {
-    let near = run(30, 600);
-    let far = run_over("20-100ms".parse().unwrap(), 30, 600);
+    let nodes = sized(20, 30);
+    let near = run(nodes, 600);
+    let far = run_over("20-100ms".parse().unwrap(), nodes, 600);
     assert!(far.signatures_per_s <= near.signatures_per_s * 5 / 4, "{near:?} {far:?}");
 }
 

@@ -4,7 +4,7 @@ use core::time::Duration;
 use knhk_mesh_core::identity::Scope;
 use std::collections::BTreeSet;
 
-use crate::common::{Author, agree_within, neighbour, seconds, set, settled, shown, status};
+use crate::common::{Author, agree_within, neighbour, seconds, set, settled, shown, sized, status};
 use bytes::Bytes;
 use knhk_mesh_core::admission::{Denial, NEVER, Pass, Terms};
 use knhk_mesh_core::config::{Admission, Config, Detect, Mode};
@@ -94,7 +94,7 @@ fn fifty_join_and_keep_their_links_within_bounds() {
 #[test]
 fn a_mesh_that_forms_ends_few_of_its_first_links() {
     let config = Config { detect: Detect::Auto, ..Config::default() };
-    for (n, least) in [(40, 39 * 40 / 2), (150, 150 * 6)] {
+    for (n, least) in [(40, 39 * 40 / 2), sized((90, 90 * 6), (150, 150 * 6))] {
         let mut world = World::new(3, config.clone(), Network::default(), 16);
         let mut seen: BTreeSet<_> = BTreeSet::new();
         while world.len() < n {

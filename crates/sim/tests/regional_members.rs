@@ -18,7 +18,7 @@ use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::network::{Cut, Group};
 use knhk_mesh_sim::{Network, NodeIx, World};
 
-use crate::common::{agree_within, key, seconds, set, settled, shown};
+use crate::common::{agree_within, key, seconds, set, settled, shown, sized};
 
 /// A mesh of `n` nodes in the regions a, b and c, in turn.
 fn world(n: usize, detect: Detect, seed: u64) -> World {
@@ -100,7 +100,9 @@ fn a_node_that_reaches_only_other_regions_is_partitioned_and_fails_for_all() {
 
 #[test]
 fn the_members_of_a_region_confirm_its_failures_for_the_whole_mesh() {
-    for (n, detect, bound) in [(15, Detect::Fast, 90), (210, Detect::Auto, 180)] {
+    for (n, detect, bound) in
+        [(15, Detect::Fast, 90), sized((30, Detect::Thrifty, 180), (210, Detect::Auto, 180))]
+    {
         let mut world = world(n, detect, 3);
         world.kill(4);
         world.run_for(seconds(bound));
@@ -133,7 +135,7 @@ fn liars_of_other_regions_evict_nobody() {
 
 #[test]
 fn each_node_keeps_two_links_with_other_regions_and_replaces_them() {
-    for detect in [Detect::Fast, Detect::Off] {
+    for detect in [sized(Detect::Thrifty, Detect::Fast), Detect::Off] {
         let mut world = world(30, detect, 5);
         // Links end only when the mesh has formed.
         world.run_for(seconds(20));

@@ -5,7 +5,7 @@ use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_sim::network::{Cut, Group};
 use knhk_mesh_sim::{NodeIx, World};
 
-use crate::common::{seconds, settled};
+use crate::common::{seconds, settled, sized};
 
 const NODES: usize = 50;
 
@@ -32,7 +32,7 @@ fn healthy(world: &World) -> usize {
 #[test]
 fn a_node_notices_a_partition_although_all_its_neighbours_are_on_its_side() {
     for (detect, limit) in [(Detect::Fast, seconds(1)), (Detect::Thrifty, seconds(10))] {
-        for seed in 0..4 {
+        for seed in 0..sized(2, 4) {
             let (mut world, ring) = ring(detect, seed);
             // Neither side has two thirds.
             let (one, other) = ring.split_at(17);

@@ -3,7 +3,9 @@
 
 use core::time::Duration;
 
-use crate::common::{Author, agree_within, key, neighbour, seconds, set, settled, shown, status};
+use crate::common::{
+    Author, agree_within, key, neighbour, seconds, set, settled, shown, sized, status,
+};
 use knhk_mesh_core::config::{Admission, Config, Detect};
 use knhk_mesh_core::crdt::{Op, ValueKind};
 use knhk_mesh_core::error::WriteError;
@@ -172,8 +174,8 @@ fn deletions_of_the_keys_of_others_come_back_after_seven_days() {
     assert!((0..2).all(|i| (0..10).all(|n| shown(&world, i, &format!("task-{n}")).is_none())));
 }
 
-/// Node 2 is away for three days with the old state. Meanwhile the slots hold other keys, and their
-/// author starts again, once without its disk.
+/// Node 2 is away for hours or days with the old state. Meanwhile the slots hold other keys, and
+/// their author starts again, once without its disk.
 #[test]
 fn what_was_deleted_stays_deleted_whoever_comes_back() {
     let mut world = settled(4, Config { interval: seconds(2), ..Config::default() }, 5);
@@ -194,7 +196,7 @@ fn what_was_deleted_stays_deleted_whoever_comes_back() {
         }
         world.kill(0);
         world.restart(0, round != 1, &[1, 3]);
-        world.run_for(seconds(24 * 3_600));
+        world.run_for(seconds(sized(2, 24) * 3_600));
     }
     assert_written(&mut world, 0);
     world.restart_from(2, disk, &[0, 1, 3]);

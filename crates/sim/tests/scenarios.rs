@@ -1,6 +1,6 @@
 //! The basic scenarios of a mesh on the in-memory driver: many real nodes, virtual time.
 
-use crate::common::{incr, key, seconds, set, settled, settled_over};
+use crate::common::{incr, key, seconds, set, settled, settled_over, sized};
 use knhk_mesh_core::config::{Config, Delivery};
 use knhk_mesh_core::crdt::Op;
 use knhk_mesh_core::identity::Scope;
@@ -51,7 +51,7 @@ fn a_hundred_nodes_agree_with_about_one_copy_each() {
 
 #[test]
 fn repair_alone_meets_the_bounds_with_a_third_silent_and_loss() {
-    for seed in 0..5 {
+    for seed in 0..sized(1, 5) {
         let config = Config { delivery: Delivery::RoundsOnly, ..Config::default() };
         let network = Network { loss: 0.1, ..Network::default() };
         let mut world = settled_over(network, 60, config, seed);
@@ -69,8 +69,8 @@ fn thirty_percent_loss_only_delays() {
     let mut rounds = Vec::new();
     for seed in 0..5 {
         let network = Network { loss: 0.3, ..Network::default() };
-        let mut world = settled_over(network, 100, Config::default(), seed);
-        for writer in 42..50 {
+        let mut world = settled_over(network, sized(20, 100), Config::default(), seed);
+        for writer in sized(12..20, 42..50) {
             world.write(writer, &set("k", &writer.to_string()));
             rounds.push(rounds_to(&mut world, "k", &writer.to_string()));
             world.run_for(seconds(5));
@@ -108,22 +108,23 @@ fn both_halves_of_a_split_go_on_and_agree_after_the_heal() {
 
 #[test]
 fn what_was_deleted_stays_deleted_after_three_hours_apart() {
-    let mut world = settled(10, Config::default(), 4);
+    let nodes = sized(4, 10);
+    let mut world = settled(nodes, Config::default(), 4);
     world.write(0, &set("k", "v"));
     world.run_for(seconds(2));
-    world.split(5);
+    world.split(nodes / 2);
     world.write(1, &Op::Delete { key: key("k") });
     world.run_for(seconds(3 * 3_600));
     let wall = world.clock().wall;
     assert!(world.node(1).store(Scope::Mesh).get(&key("k"), wall).is_none());
     assert!(
-        world.node(7).store(Scope::Mesh).get(&key("k"), wall).is_some(),
+        world.node(nodes * 3 / 4).store(Scope::Mesh).get(&key("k"), wall).is_some(),
         "the other half has not heard of it"
     );
     world.heal(2);
     world.run_for(seconds(10));
     let wall = world.clock().wall;
-    assert!((0..10).all(|i| world.node(i).store(Scope::Mesh).get(&key("k"), wall).is_none()));
+    assert!((0..nodes).all(|i| world.node(i).store(Scope::Mesh).get(&key("k"), wall).is_none()));
     assert!(world.agrees());
 }
 

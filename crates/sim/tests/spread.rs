@@ -6,6 +6,8 @@ use knhk_mesh_sim::adversary::{self, Kind};
 use knhk_mesh_sim::report::{Report, Verdict};
 use knhk_mesh_sim::spread::{Spread, SpreadError, run};
 
+use crate::common::sized;
+
 fn report(spread: &Spread) -> Report {
     run(spread, &mut |_| ()).unwrap()
 }
@@ -24,7 +26,8 @@ fn hard(agents: u32, seed: u64) -> Spread {
 
 #[test]
 fn equal_options_lead_to_equal_reports_on_any_number_of_threads() {
-    for spread in [Spread { agents: 3_000, ..Spread::default() }, hard(3_000, 4)] {
+    let agents = sized(1_000, 3_000);
+    for spread in [Spread { agents, ..Spread::default() }, hard(agents, 4)] {
         let first = report(&spread);
         for threads in 1..=3 {
             let mut other = report(&Spread { threads, ..spread.clone() });
@@ -39,7 +42,7 @@ fn equal_options_lead_to_equal_reports_on_any_number_of_threads() {
 #[test]
 fn repair_alone_meets_the_bounds_with_a_third_silent_and_loss() {
     for agents in [10, 100, 1_000] {
-        for seed in 0..10 {
+        for seed in 0..sized(3, 10) {
             let report = report(&hard(agents, seed));
             assert_eq!(report.verdict, Verdict::Pass, "{}", report.reproduce);
         }

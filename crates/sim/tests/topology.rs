@@ -3,7 +3,7 @@
 
 use core::time::Duration;
 
-use crate::common::{ms, seconds, set, shown, status};
+use crate::common::{ms, seconds, set, shown, sized, status};
 use knhk_mesh_core::config::{Config, Delivery, Strategy};
 use knhk_mesh_core::telemetry::{Cause, Event, Regrouping};
 use knhk_mesh_sim::adversary::Kind;
@@ -111,9 +111,9 @@ fn an_exchange_takes_less_than_half_as_long_as_with_random_peers() {
 
 /// The median and the longest time in which a write reaches all honest nodes, after a third of the
 /// nodes fell silent.
-fn delivery_times(strategy: Strategy, delivery: Delivery) -> [Duration; 2] {
+fn delivery_times(strategy: Strategy, delivery: Delivery, seeds: u64) -> [Duration; 2] {
     let mut times = Vec::new();
-    for seed in 0..4 {
+    for seed in 0..seeds {
         let mut world = measured(60, Config { strategy, delivery, ..Config::default() }, seed);
         // The tree loses its spare links first, so that the silent nodes cut it.
         world.write(0, &set("key", "first"));
@@ -137,9 +137,10 @@ fn delivery_times(strategy: Strategy, delivery: Delivery) -> [Duration; 2] {
 
 #[test]
 fn delivery_with_a_third_silent_is_as_with_random_peers() {
+    let seeds = sized(2, 4);
     for delivery in [Delivery::TreeAndRounds, Delivery::RoundsOnly] {
-        let random = delivery_times(Strategy::Random, delivery);
-        let hybrid = delivery_times(Strategy::Hybrid, delivery);
+        let random = delivery_times(Strategy::Random, delivery, seeds);
+        let hybrid = delivery_times(Strategy::Hybrid, delivery, seeds);
         println!("{delivery:?}, median and longest: random {random:?}, hybrid {hybrid:?}");
         assert!(hybrid[0] <= random[0].mul_f64(1.1));
         // The longest of forty times varies much more than their median.

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use crate::common::{ms, seconds, set, settled, shown};
+use crate::common::{ms, seconds, set, settled, shown, sized};
 use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::identity::ScopeId;
 use knhk_mesh_core::messages::{Lane, Message};
@@ -39,7 +39,7 @@ fn burst(world: &mut World, rng: &mut Rng, value: &str) -> Duration {
 
 #[test]
 fn no_update_waits_for_a_round_although_several_nodes_write_at_once_after_joining() {
-    for (n, seeds) in [(10, 0..10), (50, 0..3)] {
+    for (n, seeds) in [(10, 0..sized(3, 10)), (50, 0..sized(1, 3))] {
         for seed in seeds {
             let mut world = joined(n, seed);
             let mut rng = Rng::new(seed);

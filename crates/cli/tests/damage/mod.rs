@@ -5,7 +5,7 @@ mod site;
 use std::fs;
 
 use knhk_mesh_core::rng::Rng;
-use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, sized, text, until};
 use redb::{Database, TableDefinition};
 use sha2::{Digest as _, Sha256};
 
@@ -62,8 +62,8 @@ fn assert_untouched(site: &Site, files: &Files, case: &str) {
     }
 }
 
-/// Damages the folder in a hundred ways. `KNHK_DAMAGE_SEED` selects other ones.
-fn no_damage_gives_a_wrong_answer(killed: bool) {
+/// Damages the folder in 100 / `stride` ways. `KNHK_DAMAGE_SEED` selects other ones.
+fn no_damage_gives_a_wrong_answer(killed: bool, stride: usize) {
     let seed = std::env::var("KNHK_DAMAGE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut rng = Rng::new(2 * seed + u64::from(killed));
     let site = Site::new(killed);
@@ -71,9 +71,16 @@ fn no_damage_gives_a_wrong_answer(killed: bool) {
     assert!(FILES_OF_A_START.iter().all(|name| whole.contains_key(*name)), "{:?}", whole.keys());
     let names = Vec::from_iter(whole.keys().filter(|name| !whole[*name].is_empty()));
     for round in 0..100 {
-        let name = names[round % names.len()];
+        let file = round % names.len();
+        let turn = round / names.len();
+        // So each file is damaged, and each kind of damage occurs.
+        if !(file + turn + usize::from(killed)).is_multiple_of(stride) {
+            continue;
+        }
+
+        let name = names[file];
         let mut files = whole.clone();
-        let how = damage(files.get_mut(name).unwrap(), round / names.len(), &mut rng);
+        let how = damage(files.get_mut(name).unwrap(), turn, &mut rng);
         let case = format!("seed {seed}, {name}, {how}");
         site.put(&files);
         let found = site.doctor(name);
@@ -103,12 +110,12 @@ fn no_damage_gives_a_wrong_answer(killed: bool) {
 
 #[test]
 fn no_flipped_bit_or_cut_after_a_stop_gives_a_wrong_answer() {
-    no_damage_gives_a_wrong_answer(false);
+    no_damage_gives_a_wrong_answer(false, sized(5, 1));
 }
 
 #[test]
 fn no_flipped_bit_or_cut_after_a_kill_gives_a_wrong_answer() {
-    no_damage_gives_a_wrong_answer(true);
+    no_damage_gives_a_wrong_answer(true, sized(5, 1));
 }
 
 /// Damages `file`, checks that `doctor` and the start give `advice`, and moves the file away.
@@ -300,7 +307,7 @@ fn a_kill_at_any_operation_of_the_migration_loses_nothing() {
     let disk = crate::disk::faulty_disk();
     let older = make_older(&site);
     assert_eq!(site.doctor(""), None);
-    for last in 0.. {
+    for last in (0..).step_by(sized(7, 1)) {
         assert!(last < 1_000, "the migration never ends");
         site.put(&older);
         let mut first = site.command(&["up", BIND[0], BIND[1], "-o", "json"]);

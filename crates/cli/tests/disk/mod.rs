@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::preload_library;
 use crate::common::{Connection, set};
-use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
+use knhk_mesh_testkit::{Folder, Node, Run, command, sized, text, until};
 use rustix::process::Signal;
 
 /// Long enough for a request to reach its node.
@@ -72,7 +72,7 @@ fn a_signal_ends_a_node_whose_start_waits_for_the_disk() {
 fn a_node_that_was_killed_anywhere_in_its_first_start_starts_again_and_writes() {
     let folder = Folder::new();
     let disk = faulty_disk();
-    for last in 0.. {
+    for last in (0..).step_by(sized(3, 1)) {
         assert!(last < 1_000, "the start never ends");
         let data = folder.path(&last.to_string());
         let mut first = command();

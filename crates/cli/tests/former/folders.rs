@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use knhk_mesh_testkit::{Node, Run, await_agreement, text};
+use knhk_mesh_testkit::{Node, Run, await_agreement, sized, text};
 
 use super::Released;
 
@@ -150,7 +150,7 @@ fn the_upgrade_survives_a_kill_before_each_change_of_a_file() {
     let original = Released::unpack(&["ada"]).read("ada/state.redb");
 
     let mut kills_after_the_rename = 0;
-    for kill_at in 1.. {
+    for kill_at in (1..).step_by(sized(4, 1)) {
         assert!(kill_at < 1_000, "the upgrade never ends");
         let old = Released::unpack(&["ada"]);
         let mut command = old.command();
@@ -162,7 +162,7 @@ fn the_upgrade_survives_a_kill_before_each_change_of_a_file() {
         assert_records_of_ada(&old.start("ada", "open.yaml", None));
         assert_eq!(old.read("ada/state-5034089.redb"), original, "killed at {kill_at}");
         assert!(!old.folder.path("ada/state-5034089-2.redb").exists());
-        if kills_after_the_rename == 2 {
+        if kills_after_the_rename == sized(1, 2) {
             assert!(kill_at > 10, "the upgrade makes more changes than {kill_at}");
             break;
         }

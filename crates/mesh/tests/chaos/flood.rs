@@ -11,6 +11,7 @@ use knhk_mesh::{Identity, Mesh};
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::identity::Signer;
 use knhk_mesh_core::messages::Lane;
+use knhk_mesh_testkit::sized;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep};
 
@@ -138,7 +139,9 @@ fn a_member_that_floods_is_held_to_its_budget_and_others_hardly_notice() {
         let mut swarm = Swarm::configured(NODES, seed(), config).await;
         let secret = |kind: Kind| [0xb0 + kind as u8; 32];
         let liar = |kind: Kind| Keypair::from_secret(&secret(kind));
-        for kind in Kind::ALL {
+        // The first two are a flood of valid frames, and one of forged frames.
+        let kinds = &Kind::ALL[..sized(2, Kind::ALL.len())];
+        for &kind in kinds {
             // First it is an ordinary member.
             let member = swarm.start(Identity::New(liar(kind)), 90 + kind as u64).await;
             sleep(Duration::from_secs(2)).await;
@@ -146,7 +149,7 @@ fn a_member_that_floods_is_held_to_its_budget_and_others_hardly_notice() {
         }
         // Their goodbyes reach every node.
         sleep(Duration::from_secs(30)).await;
-        for kind in Kind::ALL {
+        for &kind in kinds {
             // The tree has another shape after each flood.
             let calm = times(&mut swarm, LENGTH / 3).await;
             let calm = calm[calm.len() / 2];

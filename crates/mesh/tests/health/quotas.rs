@@ -10,7 +10,7 @@ use knhk_mesh::tasks::NewTask;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, Mesh, SendError, WriteError};
-use knhk_mesh_testkit::{InTime, agree, eventually, on, problem_names, virtual_clock};
+use knhk_mesh_testkit::{InTime, agree, eventually, on, problem_names, sized, virtual_clock};
 use tokio::time::sleep;
 
 use super::{TTL, is_well, node, node_with, shows};
@@ -171,14 +171,15 @@ async fn unfinished_tasks_warn_at_their_author_and_at_the_leader() {
     ada.init_leaders(None).await.unwrap();
     let bob = on(&hub, 2).name("bob").seed(ada.local_addr()).join().await.unwrap();
     eventually(|| async { bob.workers().await.is_ok() }).await;
+    let scale = sized(1, 4);
     // A sixth of it is for one queue.
-    ada.set_task_budget(384 << 20, 1 << 20).await.unwrap();
+    ada.set_task_budget((96 * scale) << 20, 1 << 20).await.unwrap();
     let tasks = |count| Vec::from_iter((0..count).map(|_| NewTask::new(vec![7; 4_000])));
-    bob.queue("q").add_all(tasks(12_000)).await.unwrap();
+    bob.queue("q").add_all(tasks(3_000 * scale)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     assert!((0.7..0.8).contains(&quota(&bob, QuotaKind::Tasks(Scope::Mesh)).await.share()));
     assert!(!problem_names(&bob).await.contains(&"quota"));
-    bob.queue("q").add_all(tasks(1_000)).await.unwrap();
+    bob.queue("q").add_all(tasks(250 * scale)).await.unwrap();
     for node in [&ada, &bob] {
         assert!(shows(node, "quota").await.contains("tasks of bob in the queue q use 8"));
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use knhk_mesh::Mesh;
 use knhk_mesh::transport::quic::faults::Conditions;
 use knhk_mesh_core::rng::Rng;
+use knhk_mesh_testkit::sized;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -158,7 +159,7 @@ async fn history(seed: u64, bug: Option<Bug>) -> Vec<Belief> {
 #[tokio::test(start_paused = true)]
 async fn two_fences_of_a_claim_are_never_valid_at_once() {
     let mut fences = 0;
-    for seed in 0..runs("HISTORIES", 4) {
+    for seed in 0..runs("HISTORIES", sized(1, 4)) {
         let history = history(seed, None).await;
         fences += history.len();
         println!("seed {seed}: {fences} fences so far");

@@ -26,7 +26,7 @@ use knhk_mesh::identity::Keypair;
 use knhk_mesh::leaders::{ClaimState, FoundError};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Claim, ClaimError, Mesh};
-use knhk_mesh_testkit::{InTime, START, eventually, keep_alive, over};
+use knhk_mesh_testkit::{InTime, START, eventually, keep_alive, over, sized};
 use tokio::time::{Instant, sleep, timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -173,8 +173,9 @@ async fn a_killed_leader_is_replaced_in_time() {
 async fn a_destroyed_founder_is_replaced_and_its_return_changes_nothing() {
     let mut cluster = Cluster::new("aaaa", 4, 1).await;
     cluster.complete(1, None, 3).await;
-    // The new voter needs a snapshot for this many entries.
-    for task in 0..1_200 {
+    // At the large size, the new voter needs a snapshot.
+    let tasks = sized(50, 1_200);
+    for task in 0..tasks {
         // Each claim waits for several disks and threads, which a loaded machine makes slow.
         keep_alive();
         cluster.nodes[0].claim(&task.to_string(), HOUR).await.unwrap().done().await.unwrap();
@@ -198,7 +199,7 @@ async fn a_destroyed_founder_is_replaced_and_its_return_changes_nothing() {
         cluster.restart(i, true).await;
     }
     assert!(is_taken(&cluster.nodes[0], "task").await);
-    assert_eq!(cluster.nodes[0].claims("").await.unwrap().len(), 1_201);
+    assert_eq!(cluster.nodes[0].claims("").await.unwrap().len(), tasks + 1);
 }
 
 #[tokio::test(start_paused = true)]

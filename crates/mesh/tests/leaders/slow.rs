@@ -6,7 +6,7 @@ use knhk_mesh::Mesh;
 use knhk_mesh::config::Config;
 use knhk_mesh::tasks::{Attempt, NewTask, TaskError};
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
-use knhk_mesh_testkit::{InTime, eventually, over, problem_names};
+use knhk_mesh_testkit::{InTime, eventually, over, problem_names, sized};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, address};
@@ -109,7 +109,7 @@ async fn voters_on_slow_lines_elect_a_leader_and_commit() {
 /// At some of these delays, a late append makes one follower refuse its vote to the other.
 #[tokio::test(start_paused = true)]
 async fn a_failed_election_does_not_wait_for_a_leader_that_has_become_slow() {
-    for delay_ms in (440..=580).step_by(20) {
+    for delay_ms in (440..=580).step_by(sized(60, 20)) {
         let cluster = Cluster::without_disks("aaa").await;
         cluster.net.set_one_way(|_, _, _| Duration::from_millis(20));
         let leader = cluster.leader_of(&cluster.complete(0, None, 3).await);
@@ -147,7 +147,7 @@ async fn delay_and_loss_cause_no_election() {
     let group = cluster.complete(0, None, 3).await;
     let node = &cluster.nodes[(cluster.leader_of(&group) + 1) % 3];
     let mut held = claim(node, "job").await.unwrap();
-    for _ in 0..runs("SLOW_MINUTES", 5) * 12 {
+    for _ in 0..runs("SLOW_MINUTES", sized(1, 5)) * 12 {
         sleep(seconds(5)).await;
         held.renew().await.unwrap();
     }

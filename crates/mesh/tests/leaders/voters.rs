@@ -10,7 +10,7 @@ use knhk_mesh::clock::WallMs;
 use knhk_mesh::key_file;
 use knhk_mesh::leaders::{ObstacleKind, WhyKept};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh_testkit::{eventually, over, started};
+use knhk_mesh_testkit::{eventually, over, sized, started};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -127,7 +127,7 @@ async fn restart_all(regions: &'static str, seed: u64, downtime: Duration) -> Du
 #[tokio::test(start_paused = true)]
 async fn a_rolling_restart_fails_no_claim_at_a_running_node() {
     for seed in 0..runs("RESTARTS", 1) {
-        for regions in ["aaaaa", "aaa", "aa", "abc"] {
+        for regions in sized(vec!["aaa", "aa", "abc"], vec!["aaaaa", "aaa", "aa", "abc"]) {
             let longest = restart_all(regions, seed, seconds(seed % 3)).await;
             println!("{regions}: {longest:?} at most");
         }
@@ -190,7 +190,7 @@ async fn the_group_shrinks_to_the_founder_when_the_others_stop_and_grows_again()
 async fn all_nodes_stop_quickly_in_any_order_and_grant_claims_when_they_are_back() {
     let mut cluster = Cluster::new("aaaaa", 5, 1).await;
     let orders: [&[usize]; 5] = [&[0, 1, 2, 3], &[4, 3, 2, 1], &[2, 0, 4, 1], &[0, 1], &[]];
-    for (round, order) in orders.into_iter().enumerate() {
+    for (round, order) in orders.into_iter().step_by(sized(2, 1)).enumerate() {
         let timed = Cluster::without_disks("aaaaa").await;
         timed.complete(0, None, 3).await;
         let began = Instant::now();

@@ -2,6 +2,10 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of test files")]
 
+// The whole test kit would make these tests wait for the build of the node.
+#[path = "../../../testkit/src/size.rs"]
+mod size;
+
 use core::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +16,8 @@ use knhk_mesh_core::identity::{Incarnation, Keypair, Scope, ScopeId};
 use knhk_mesh_core::node::Status;
 use knhk_mesh_core::time::{Hlc, WallMs};
 use knhk_mesh_sim::{Network, World};
+
+pub use size::sized;
 
 pub fn key(text: &str) -> Key {
     Key::try_from(text).unwrap()
