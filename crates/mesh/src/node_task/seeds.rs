@@ -50,8 +50,9 @@ pub(crate) struct SeedResolver(JoinHandle<()>);
 impl SeedResolver {
     /// Starts to resolve `seeds` for a node that listens at `local`.
     pub(crate) fn start(handle: NodeHandle, local: SocketAddr, seeds: Vec<String>) -> Self {
-        let resolving = resolve(handle.clone(), local, seeds.into_iter().map(Seed::new).collect());
-        SeedResolver(tokio::spawn(handle.background.watch("seed lookup", resolving)))
+        let background = handle.background.clone();
+        let resolving = resolve(handle, local, seeds.into_iter().map(Seed::new).collect());
+        SeedResolver(tokio::spawn(background.watch("seed lookup", resolving)))
     }
 }
 
