@@ -88,6 +88,22 @@ def test_the_drills_work_by_keyboard(machine, page, axe):
     expect(page.locator("#problems")).to_be_empty()
 
 
+def test_a_drill_applies_to_the_node_that_was_chosen_just_before(machine, page):
+    machine.dev("--agents", "3")
+    page.goto(machine.json("page")["url"])
+    shows(page, "#verdict", "3 of 3 nodes converged")
+    page.select_option("#selection", "node-002")
+    shows(page, "#detail", "node-002 is linked with node-")
+    # Within one script, the page is not drawn between the choice and the click.
+    page.evaluate("""() => {
+        const selection = document.getElementById("selection");
+        selection.value = "node-001";
+        selection.dispatchEvent(new Event("change"));
+        document.getElementById("kill").click();
+    }""")
+    shows(page, "#problems", "Killed: node-001.")
+
+
 def test_a_node_shows_the_work_of_others_as_text_and_keeps_its_inbox(ada, bob, page, axe):
     markup = "<img src=x onerror=alert(1)>"
     bob.run("attach", "tester", "--state", "working", "--note", markup)

@@ -72,18 +72,25 @@ function verdict() {
     return html("p", { id: "verdict" }, badge(tone, `${converged} of ${asked} converged`));
 }
 
-// A drill applies to the chosen node or region, or else to random nodes.
-function drills(chosen) {
-    const node = picture.nodes.find(({ name }) => name === chosen);
-    const whom = (random) => (node ? { nodes: [chosen] } : chosen ? { region: chosen } : random);
+const chosenAmong = (places) => places.find(({ name }) => name === currentRoute().query.chosen);
+
+// A drill applies to the chosen node or region, or else to random nodes. The choice is read at the
+// click, because the view may not have been drawn since it has changed.
+function whom(random) {
+    const place = chosenAmong(placesOf(picture));
+    if (!place) return random;
+    return picture.nodes.length ? { nodes: [place.name] } : { region: place.name };
+}
+
+function drills() {
     const control = (id, text, act) =>
         html("button", { id, onclick: () => run(() => act().then(() => "")) }, text);
-    const sender = { node: node?.number ?? picture.viewer_number };
+    const sender = () => ({ node: chosenAmong(picture.nodes)?.number ?? picture.viewer_number });
     return html(
         "span",
         { id: "drills" },
         control("publish", "Send a message", () =>
-            request("topics/page", sender, { method: "POST", body: "hello" }),
+            request("topics/page", sender(), { method: "POST", body: "hello" }),
         ),
         control("kill", "Kill", () => post("faults", {}, { kill: whom({ count: 1 }) })),
         control("partition", "Partition", () =>
@@ -148,7 +155,7 @@ function stage(chosen, linked) {
             "div",
             { id: "controls" },
             select("selection", "Node or region", options, chosen, choose),
-            picture.faults && !session.rights.token && drills(chosen),
+            picture.faults && !session.rights.token && drills(),
             linked &&
                 html(
                     "p",
