@@ -16,6 +16,8 @@ pub(super) struct Filter {
     /// The events of this project that are always logged.
     default: LevelFilter,
     directives: Vec<Directive>,
+    /// The parts whose level is unknown.
+    pub(super) skipped: Vec<String>,
 }
 
 struct Directive {
@@ -33,6 +35,7 @@ impl Filter {
     /// because the variable may be meant for another program.
     pub(super) fn parse(text: &str, default: LevelFilter) -> Self {
         let mut directives = Vec::new();
+        let mut skipped = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let (target, level) = match part.split_once('=') {
                 Some(both) => both,
@@ -42,9 +45,11 @@ impl Filter {
             if let Ok(level) = level.trim().parse() {
                 // The crate `quinn-proto` logs as `quinn_proto`.
                 directives.push(Directive { prefix: target.trim().replace('-', "_"), level });
+            } else {
+                skipped.push(part.to_owned());
             }
         }
-        Filter { default, directives }
+        Filter { default, directives, skipped }
     }
 
     /// The finest level that is logged for `target`. The directive with the longest prefix decides.
@@ -102,6 +107,7 @@ mod tests {
             let levels = targets.map(|target| filter.level(target));
             assert_eq!(levels.map(|level| level.to_string()).join(" "), expected, "{text}");
             assert_eq!(filter.is_verbose(), !expected.starts_with("info info"), "{text}");
+            assert_eq!(filter.skipped.is_empty(), text != "quinn=loud", "{text}");
             assert!(levels.iter().all(|level| *level <= filter.finest_level()), "{text}");
         }
     }

@@ -50,9 +50,15 @@ impl LibraryEvents {
 
     fn subscribe(log: Log, filter: Filter) -> Self {
         let queue = Arc::<Queue>::default();
+        let skipped = filter.skipped.join(",");
         let forwarder = Forwarder { queue: Arc::clone(&queue), filter };
         // A process runs one command, so it has no subscriber yet.
         let _ = tracing::subscriber::set_global_default(forwarder);
+
+        if !skipped.is_empty() {
+            let help = "the levels are off, error, warn, info, debug and trace";
+            tracing::warn!(target: "knhk_mesh", skipped, help, "RUST_LOG has an unknown level");
+        }
         LibraryEvents { queue, log, is_writing: false }
     }
 
