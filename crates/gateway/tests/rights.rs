@@ -77,6 +77,8 @@ struct Declared {
     method: Method,
     path: String,
     right: String,
+    /// Whether it is a long poll.
+    waits: bool,
 }
 
 impl Declared {
@@ -85,7 +87,10 @@ impl Declared {
             Some((start, _)) => format!("{start}{end}"),
             None => self.path.clone(),
         };
-        let request = Request::new(self.method.clone(), &target);
+        let mut request = Request::new(self.method.clone(), &target);
+        if self.waits {
+            request = request.with("wait_ms", "0");
+        }
         if body.is_null() { request } else { request.json(body) }
     }
 }
@@ -101,7 +106,9 @@ async fn declared(node: &Node) -> Vec<Declared> {
             let right = about["x-right"].as_str().filter(|right| !right.is_empty());
             let right = right.unwrap_or_else(|| panic!("{id} declares no right")).into();
             let method = method.to_uppercase().parse().unwrap();
-            all.push(Declared { id, method, path: path.clone(), right });
+            let mut parameters = about["parameters"].as_array().into_iter().flatten();
+            let waits = parameters.any(|parameter| parameter["name"] == "wait_ms");
+            all.push(Declared { id, method, path: path.clone(), right, waits });
         }
     }
     all

@@ -55,15 +55,15 @@ fn ephemeral_pods_lack_the_role_for_backups_and_an_agent_with_a_token_lacks_the_
 #[ignore = "needs helm: make chart-test"]
 fn the_quota_of_files_leaves_room_for_a_backup_unless_it_is_given() {
     let config = json!({ "backup": { "to": "s3://safe" } });
-    let sized = |size| json!({ "lasting": { "config": config, "storage": { "size": size } } });
+    let with_size = |size| json!({ "lasting": { "config": config, "storage": { "size": size } } });
     let variables = json!([{ "name": "KNHK_MESH_BACKUP__TO", "value": "s3://safe" }]);
     let given = json!({ "storage": { "file_quota_mib": 0 } });
     for (values, quota) in [
         (json!({}), None),
         (json!({ "config": config }), Some(10_240)),
         (json!({ "lasting": { "extraEnv": variables } }), Some(10_240)),
-        (sized("1.5Gi"), Some(614)),
-        (sized("1Ti"), Some(10_240)),
+        (with_size("1.5Gi"), Some(614)),
+        (with_size("1Ti"), Some(10_240)),
         (json!({ "config": given, "lasting": { "config": config } }), Some(0)),
     ] {
         let objects = render(&values);
