@@ -34,7 +34,12 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
     write_keys(&ada);
     let (bob, _) =
         start(folder, "bob", &["join", greeting["invitation"].as_str().unwrap()], joiner);
-    until("all keys", || (bob.json(&["status"])["records"].as_u64()? > KEYS as u64).then_some(()));
+
+    // An unoptimised release needs seconds of CPU time, so the timeout is for a stall.
+    let mut records = 0;
+    while records <= KEYS as u64 {
+        records = until("further keys", || bob.json(&["status"])["records"].as_u64().filter(|now| *now > records));
+    }
     [ada, bob]
 }
 
