@@ -99,6 +99,11 @@ pub(crate) fn from_base32(text: &str) -> Option<Vec<u8>> {
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
+    /// The time from which it was derived, in milliseconds since 1970.
+    pub(crate) fn started_ms(self) -> u64 {
+        ((u128::from(self.0) * 1_000) >> 24) as u64
+    }
+
     /// The incarnation of a process that starts at `wall`, where `last` is the highest earlier one
     /// that is known. It contains the seconds since 1970 with a fraction of 24 bits, and is above
     /// `last` in any case.

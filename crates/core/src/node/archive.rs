@@ -83,7 +83,7 @@ impl Node {
             let slots = self.replicas[scope as usize].writer.slots.retained();
             self.retention_notes(scope, &Vec::from_iter(slots))
         });
-        archived.chain(notes)
+        archived.chain(notes).chain(self.writer.gaps.as_ref().and_then(|gaps| gaps.note()))
     }
 
     /// About the size of [`Node::archived`] in bytes.

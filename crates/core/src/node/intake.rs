@@ -122,6 +122,8 @@ impl Node {
         }
         let mesh = self.settings.mesh;
         let job = match self.store(scope).knows(&message)? {
+            // A record that has lost its slot looks like an outdated one.
+            Known::Duplicate if self.is_in_gap(scope, fields) => Job::new(message, mesh),
             Known::Duplicate => return Ok(Checked::Duplicate(Box::new(message))),
             Known::Header(header) => Job::new(message, mesh).with_known_header(&header),
             Known::Nothing => Job::new(message, mesh),
@@ -211,6 +213,7 @@ impl Node {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
         self.prepare_access(now, scope, &fields.author, sink);
+        self.return_displaced(now, scope, message, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
@@ -228,6 +231,7 @@ impl Node {
         if author == self.id() {
             self.on_own_record(now, via, lane, scope, message, sink);
             self.rescue(now, scope, displaced);
+            self.rewrite_displaced(now, scope, message);
         }
         self.drop_erased(now, scope, &author, &mut changed);
         if changed.is_empty() {

@@ -102,6 +102,7 @@ impl Node {
         self.compare_topics(now, Scope::Mesh, &[peer], false, sink);
         self.region_known(now, peer, sink);
         self.mail_link_up(now, &node, sink);
+        self.send_unreturned(&node, sink);
         if self.recovery.is_some() {
             self.request_own_records(now, peer, node, is_seed, sink);
         }

@@ -47,6 +47,7 @@ mod restore;
 mod retention;
 mod retirement;
 mod rights;
+mod rollback;
 mod saved_topics;
 mod send_budget;
 mod slot_limits;
@@ -99,6 +100,7 @@ use presence::Presences;
 use recovery::Recovery;
 pub use retirement::NotRetired;
 use retirement::Retirements;
+pub use rollback::Rollback;
 use send_budget::SendBudget;
 pub use slots::SlotUse;
 pub use status::{Standing, Status};
@@ -233,6 +235,7 @@ impl Node {
             (node.phase, node.recovery) = (Phase::Denied, None);
         }
         node.restore_others(now, restored.others.into_iter().chain(others));
+        node.open_gaps(restored.incarnation.is_some());
         node.restore_times(now);
         node.restore_version();
         node.restore_presence();

@@ -73,6 +73,7 @@ impl Node {
             let message = Unverified::read(bytes);
             let Ok(message) = message else {
                 self.restore_retention(bytes);
+                self.writer.gaps.get_or_insert_default().restore(bytes);
                 continue;
             };
             let header = Arc::clone(message.header());
@@ -114,6 +115,11 @@ impl Node {
     /// Called when the node has caught up with a peer. Drops the records of others if its disk was
     /// outdated.
     pub(super) fn caught_up(&mut self, scope: Scope, sink: &mut dyn Sink) {
+        if scope == Scope::Mesh
+            && let Some(gaps) = &mut self.writer.gaps
+        {
+            gaps.end_note(sink);
+        }
         if self.store(scope).forgets_before().is_none_or(|time| time <= self.disk_time) {
             return;
         }

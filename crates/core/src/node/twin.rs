@@ -44,11 +44,17 @@ pub(super) struct Twin {
     leaves_at: Option<Time>,
 }
 
-/// A record of this process that one of its twin replaces.
+/// A record whose slot another process with this key has taken.
 pub(super) struct Displaced {
     head: RecordHead,
     agent: String,
     payload: Vec<u8>,
+}
+
+impl Displaced {
+    pub(super) fn of(record: &Record<'_>) -> Self {
+        Displaced { head: record.head, agent: record.agent.into(), payload: record.payload.into() }
+    }
 }
 
 impl Twin {
@@ -76,7 +82,7 @@ fn was_unknown(old: &Record<'_>, new: &Record<'_>, by: Incarnation) -> bool {
             _ => old.head.hlc > new.head.hlc,
         };
     }
-    let started = ((u128::from(by.0) * 1_000) >> 24) as u64;
+    let started = by.started_ms();
     let (WallMs(old), WallMs(new)) = (old.head.hlc.wall(), new.head.hlc.wall());
     let margin = MAX_AHEAD.as_millis() as u64;
     new.abs_diff(started) <= CAUGHT_UP_MS || old.saturating_add(margin) >= started.min(new)
@@ -183,22 +189,22 @@ impl Node {
             let is_lost = is_at_risk
                 && was_unknown(&old.record, &new, fields.incarnation)
                 && writer.needs(ctx, &old);
-            let Record { head, agent, payload, .. } = old.record;
-            is_lost.then(|| Displaced { head, agent: agent.into(), payload: payload.into() })
+            is_lost.then(|| Displaced::of(&old.record))
         };
         message.leaves().iter().filter_map(displaced).collect()
     }
 
     /// Rewrites displaced records. It uses the last free slots, because the twin takes the first
-    /// ones.
-    pub(super) fn rescue(&mut self, now: Now, scope: Scope, displaced: Vec<Displaced>) {
+    /// ones. Returns whether all have found a slot.
+    pub(super) fn rescue(&mut self, now: Now, scope: Scope, displaced: Vec<Displaced>) -> bool {
         if displaced.is_empty() {
-            return;
+            return true;
         }
         let leaves_at = &mut self.writer.twin.leaves_at;
         *leaves_at = leaves_at.map(|_| now.mono + HAND_OVER);
         let (writer, ctx) = self.writer_and_context(now, scope);
         let mut pools = [Slot::SMALL, Slot::LARGE].map(|all| all.rev().map(Slot).map(SlotId::from));
+        let mut has_all = true;
         for Displaced { head, agent, payload } in displaced {
             let pool =
                 &mut pools[usize::from(payload.len() > Slot(Slot::SMALL.start).max_payload())];
@@ -206,8 +212,11 @@ impl Node {
             let slot = unused.or_else(|| writer.take_slot(ctx, payload.len(), false).ok());
             if let Some(slot) = slot {
                 writer.push(slot, &head, &agent, &payload, None, ctx.now);
+            } else {
+                has_all = false;
             }
         }
+        has_all
     }
 }
 

@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::frames::{NextFrame, Sending, Unsigned};
 use super::publisher::end_of_log;
+use super::rollback::{Gaps, Unreturned};
 use super::slot_limits::Agreements;
 use super::slots::{SlotContext, Slots};
 use super::tidy::Tidy;
@@ -75,6 +76,9 @@ pub(super) struct Writer {
     /// Whether the disk is known to have the incarnations of all earlier processes.
     knows_past: bool,
     pub(super) twin: Twin,
+    /// `None` at the first start, and after a recovery.
+    pub(super) gaps: Option<Box<Gaps>>,
+    pub(super) unreturned: Option<Box<Unreturned>>,
 }
 
 struct Storing {
@@ -167,6 +171,8 @@ impl Writer {
             since: now,
             knows_past: false,
             twin: Twin::default(),
+            gaps: None,
+            unreturned: None,
         }
     }
 
@@ -188,7 +194,12 @@ impl Writer {
         let tolerance = if is_later { Duration::ZERO } else { CLOCK_TOLERANCE };
         let up = now.mono.since(self.since).saturating_sub(tolerance);
         let since = now.wall.0.saturating_sub(up.as_millis() as u64);
-        stamp.wall().0 > since && stamp.ahead_of(now.wall) <= MAX_AHEAD && !up.is_zero()
+        // A record that is written again keeps its old stamp, but not its incarnation.
+        let began = fields.incarnation.started_ms();
+        let began_meanwhile = is_later && since < began && began <= now.wall.0;
+        (began_meanwhile || stamp.wall().0 > since)
+            && stamp.ahead_of(now.wall) <= MAX_AHEAD
+            && !up.is_zero()
     }
 
     /// The number of writes that wait for the disk.
@@ -304,6 +315,9 @@ impl Node {
         self.twin_timeout(now, sink);
         if self.writer.next_timeout(self.phase).is_some_and(|at| at <= now.mono) {
             self.writer.incarnation_sent = true;
+            if let Some(note) = self.writer.gaps.as_deref().and_then(Gaps::note) {
+                sink.keep(&note);
+            }
             let records = self.writer.recovered.clone();
             self.persist(Vec::new(), records, sink);
         }

@@ -1,0 +1,300 @@
+//! A disk that has gone back in time lacks the node's latest records, and takes their slots for
+//! free. If the node writes before it has them back, it displaces them at every peer (ADR 0131).
+//!
+//! ```text
+//!   a peer: a new incarnation displaces a value ──> it returns that record to its author
+//!   the author: its disk never had that record  ──> it writes the record to a free slot
+//! ```
+//!
+//! A *gap* is the range between the last record on the disk and the incarnation of the next start.
+//! The gaps are kept with the records of others until the node has caught up, because it may
+//! restart while it is offline:
+//!
+//! ```text
+//!   u8 0xed, and for each gap: u8 scope, u64 incarnation and u64 seq of its start, u64 its end
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::twin::Displaced;
+use super::{Node, Now, Phase, Scope};
+use crate::codec::{Reader, Writer};
+use crate::crdt::ValueKind;
+use crate::crdt::value::Subject;
+use crate::frame::{Header, Record, SlotId, Verified};
+use crate::identity::{Incarnation, NodeId, Seq};
+use crate::messages::{Lane, Message, Sink};
+use crate::time::Time;
+
+/// No message has this tag, so nodes of other releases skip the note.
+const TAG: u8 = 0xed;
+/// Two for each start without a peer. Beyond it, the oldest are forgotten.
+const MAX_GAPS: usize = 512;
+/// The most keys that a [`Rollback`] names. Further ones are only counted.
+const MAX_NAMED: usize = 10;
+/// The most bytes that wait for a link with their authors, about 8,000 short records. Beyond it,
+/// the oldest are dropped.
+const MAX_UNRETURNED_BYTES: usize = 4 << 20;
+
+/// The position of a record among those of its author.
+type Position = (Incarnation, Seq);
+
+#[derive(Clone, Copy)]
+struct Gap {
+    scope: Scope,
+    start: Position,
+    end: Incarnation,
+}
+
+/// What a node has displaced of its own records, because its disk lacked them.
+#[doc(hidden)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Rollback {
+    /// The number of records that were written again.
+    pub rewritten: u64,
+    /// The number of those that are lost: shares of counters, and records that found no slot.
+    pub lost: u64,
+    /// The keys of the first lost ones.
+    pub lost_keys: Vec<Bytes>,
+    /// When the last one was found.
+    pub noticed: Option<Time>,
+}
+
+/// Displaced records of other nodes, until there is a link with their authors.
+#[derive(Default)]
+pub(super) struct Unreturned {
+    messages: VecDeque<(NodeId, Scope, Bytes)>,
+    bytes: usize,
+}
+
+impl Unreturned {
+    fn push(&mut self, author: NodeId, scope: Scope, message: Bytes) {
+        self.bytes += message.len();
+        self.messages.push_back((author, scope, message));
+        while self.bytes > MAX_UNRETURNED_BYTES
+            && let Some((_, _, oldest)) = self.messages.pop_front()
+        {
+            self.bytes -= oldest.len();
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Gaps {
+    all: Vec<Gap>,
+    /// Whether the next start has to know them.
+    are_stored: bool,
+    /// The newest record from a gap that has arrived for each slot. Several peers may send one, and
+    /// it must not come back after the node has deleted it.
+    arrived: BTreeMap<(Scope, SlotId), Position>,
+    report: Rollback,
+}
+
+impl Gaps {
+    fn contain(&self, scope: Scope, position: Position) -> bool {
+        self.all
+            .iter()
+            .any(|gap| gap.scope == scope && gap.start <= position && position.0 < gap.end)
+    }
+
+    /// The note for the next start, if that needs one.
+    pub(super) fn note(&self) -> Option<Bytes> {
+        if !self.are_stored {
+            return None;
+        }
+        let mut note = Writer::default();
+        note.u8(TAG);
+        for Gap { scope, start: (incarnation, seq), end } in &self.all {
+            note.u8(*scope as u8).u64(incarnation.0).u64(seq.0).u64(end.0);
+        }
+        Some(note.into_vec().into())
+    }
+
+    /// Reads `bytes` if they are such a note. It replaces the notes before it.
+    pub(super) fn restore(&mut self, bytes: &[u8]) {
+        let [TAG, rest @ ..] = bytes else { return };
+        let mut note = Reader::new(rest);
+        self.all.clear();
+        while let Some(gap) = read_gap(&mut note) {
+            self.all.push(gap);
+        }
+    }
+
+    /// The node has what its peers have, so the next start needs none of these gaps.
+    pub(super) fn end_note(&mut self, sink: &mut dyn Sink) {
+        if core::mem::take(&mut self.are_stored) {
+            sink.keep(&Bytes::from_static(&[TAG]));
+        }
+    }
+}
+
+fn read_gap(note: &mut Reader<'_>) -> Option<Gap> {
+    let scope = *Scope::ALL.get(usize::from(note.u8().ok()?))?;
+    let start = (Incarnation(note.u64().ok()?), Seq(note.u64().ok()?));
+    Some(Gap { scope, start, end: Incarnation(note.u64().ok()?) })
+}
+
+/// Whether a write to such a value builds on the author's last one, instead of replacing it.
+const fn accumulates(kind: ValueKind) -> bool {
+    matches!(kind, ValueKind::Counter | ValueKind::Max | ValueKind::Min)
+}
+
+impl Node {
+    /// What this process has displaced of the node's own records.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rollback(&self) -> Option<&Rollback> {
+        self.writer.gaps.as_ref().map(|gaps| &gaps.report)
+    }
+
+    /// Adds the gaps of this start. A node that recovers has its records back before it writes.
+    pub(super) fn open_gaps(&mut self, has_run_before: bool) {
+        let earlier = self.writer.gaps.take();
+        if !has_run_before || self.recovery.is_some() {
+            return;
+        }
+
+        let mut gaps = earlier.unwrap_or_default();
+        for scope in Scope::ALL {
+            let start = match self.store(scope).head(&self.id()) {
+                Some(head) => (head.fields.incarnation, head.fields.seq_end()),
+                None => (Incarnation(0), Seq(0)),
+            };
+            gaps.all.push(Gap { scope, start, end: self.writer_incarnation() });
+        }
+        gaps.all.drain(..gaps.all.len().saturating_sub(MAX_GAPS));
+        gaps.are_stored = self.replicas[Scope::Mesh as usize].gossip.is_catching_up();
+        self.writer.gaps = Some(gaps);
+    }
+
+    /// Whether the frame with this header is the node's own, and its disk never had it.
+    pub(super) fn is_in_gap(&self, scope: Scope, fields: &Header) -> bool {
+        let Some(gaps) = &self.writer.gaps else { return false };
+        fields.author == self.id() && gaps.contain(scope, (fields.incarnation, fields.seq_lo))
+    }
+
+    /// Sends the author of `message` the records of its earlier starts that `message` is about to
+    /// displace. Usually it has replaced them on purpose, and ignores them.
+    pub(super) fn return_displaced(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        message: &Verified,
+        sink: &mut dyn Sink,
+    ) {
+        let Header { author, incarnation, .. } = &message.header().fields;
+        if *author == self.id() {
+            return;
+        }
+
+        let store = self.store(scope);
+        let mut displaced = Vec::new();
+        for leaf in message.leaves() {
+            let slot = SlotId::of(message.record_bytes(leaf));
+            if let Some(entry) = store.entry_in(author, slot)
+                && let Some(old) = store.live_record(entry)
+                && old.incarnation < *incarnation
+                && !old.record.expired(self.mesh_time(now))
+                && let Some(subject) = old.subject()
+                && let Some(new) = message.record(leaf)
+                && (accumulates(subject.kind)
+                    || Subject::of(new.head.kind, new.payload) != Some(subject))
+                && !displaced.contains(&entry)
+            {
+                displaced.push(entry);
+            }
+        }
+
+        if !displaced.is_empty() {
+            for bytes in store.export(&displaced, usize::MAX).messages {
+                self.writer.unreturned.get_or_insert_default().push(*author, scope, bytes);
+            }
+            self.send_unreturned(author, sink);
+        }
+    }
+
+    /// Sends `to` its displaced records, if there is a link.
+    pub(super) fn send_unreturned(&mut self, to: &NodeId, sink: &mut dyn Sink) {
+        let Some(link) = self.peer(to).and_then(|peer| self.links.get(peer)) else { return };
+        let Some(Unreturned { messages, bytes }) = self.writer.unreturned.as_deref_mut() else {
+            return;
+        };
+        messages.retain(|(author, scope, message)| {
+            if author != to || link.in_scope(*scope).is_none() {
+                return true;
+            }
+            sink.send(&[link.peer], Lane::Bulk, &Message::Signed(message.clone()));
+            *bytes -= message.len();
+            false
+        });
+    }
+
+    /// Writes the records of `message` again that are from a gap, and have lost their slots.
+    pub(super) fn rewrite_displaced(&mut self, now: Now, scope: Scope, message: &Verified) {
+        let fields = &message.header().fields;
+        if !self.is_in_gap(scope, fields) || !matches!(self.phase, Phase::Starting | Phase::Ready) {
+            return;
+        }
+        let Some(mut gaps) = self.writer.gaps.take() else { return };
+
+        // The last record that a frame has for a slot is the one that counts.
+        for leaf in message.leaves().iter().rev() {
+            let slot = SlotId::of(message.record_bytes(leaf));
+            let position = (fields.incarnation, message.seq(leaf));
+            if gaps.arrived.get(&(scope, slot)) >= Some(&position) {
+                continue;
+            }
+            gaps.arrived.insert((scope, slot), position);
+
+            let Some(record) = message.record(leaf) else { continue };
+            let Some(subject) = Subject::of(record.head.kind, record.payload) else { continue };
+            if !self.is_displaced(now, scope, (slot, position), &record, subject) {
+                continue;
+            }
+
+            // A share does not show which increments it includes, so a copy could count twice.
+            let is_rewritten = subject.kind != ValueKind::Counter
+                && self.rescue(now, scope, vec![Displaced::of(&record)]);
+            let report = &mut gaps.report;
+            report.noticed = Some(now.mono);
+            if is_rewritten {
+                report.rewritten += 1;
+            } else {
+                report.lost += 1;
+                if report.lost_keys.len() < MAX_NAMED {
+                    report.lost_keys.push(Bytes::copy_from_slice(subject.key));
+                }
+            }
+        }
+        self.writer.gaps = Some(gaps);
+    }
+
+    /// Whether a later start has taken the slot of `record`, and no own record replaces it.
+    fn is_displaced(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        (slot, position): (SlotId, Position),
+        record: &Record<'_>,
+        subject: Subject<'_>,
+    ) -> bool {
+        let (writer, context) = self.writer_and_context(now, scope);
+        if writer.own_record(context, slot).is_none_or(|there| there.incarnation <= position.0) {
+            return false;
+        }
+
+        let (_, records) = writer.records_about(context, &[subject]);
+        for own in records {
+            if own.author != context.me || own.subject() != Some(subject) {
+                continue;
+            }
+            let is_copy = own.record.head.hlc == record.head.hlc;
+            if is_copy || (own.record.head.hlc > record.head.hlc && !accumulates(subject.kind)) {
+                return false;
+            }
+        }
+        true
+    }
+}
