@@ -682,6 +682,12 @@ export interface components {
              */
             held_claims: number;
             /**
+             * Format: uint64
+             * @description How many of the tasks a damaged disk has lost. Each is in its queue as a failed task.
+             * @default 0
+             */
+            lost_tasks: number;
+            /**
              * @description `copy`, `backup`, `nothing`, or `other_recovery` if another node was first and has the
              *     numbers.
              */

@@ -323,7 +323,9 @@ fn describe(request: &Request) -> Cow<'static, str> {
             Rpc::Append { .. } => "Raft append",
             Rpc::Snapshot { .. } => "Raft snapshot",
             Rpc::Campaign { .. } => "Raft leadership transfer",
-            Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } => "start a group",
+            Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } | Rpc::FoundWithSettings(_) => {
+                "start a group"
+            }
         },
         Request::Join { .. } => "join a group",
         Request::Stop { .. } => "remove a stopping voter",

@@ -17,9 +17,10 @@ use super::file::{self, FILE_NAME, Records, StateFile};
 use super::packed::{PackedFiles, check_note, unpack_note};
 use super::restored::NoteHead;
 use super::with_files::{self, Head};
-use super::{database, legacy};
+use super::{database, legacy, logged};
 use crate::fs::StoreError;
-use crate::fs::new_file::NewFile;
+use crate::fs::advice::RESTORING;
+use crate::fs::new_file::{self, NewFile};
 
 /// The node's own records in a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +62,8 @@ pub struct Contents {
     pub files: u64,
     /// The number of files that it names and lacks: no node sent them, or they exceed the quota.
     pub files_missing: u64,
+    /// The number of tasks that a damaged disk has lost. Only the node that writes it counts them.
+    pub lost_tasks: u64,
 }
 
 impl Contents {
@@ -75,6 +78,7 @@ impl Contents {
             has_keys: keys,
             files: 0,
             files_missing: 0,
+            lost_tasks: 0,
         }
     }
 
@@ -114,9 +118,20 @@ pub enum BackupError {
         /// The system's error.
         reason: String,
     },
+    /// No leader answered, and the node's own copy of the claims and tasks could not be read.
+    #[error(
+        "no leader answers, and the tasks in the data folder {folder} cannot be read: {reason}"
+    )]
+    Source {
+        /// The data folder.
+        folder: PathBuf,
+        /// The system's error.
+        reason: String,
+    },
 }
 
-/// Why nothing was restored. The data folder was not changed.
+/// Why nothing was restored. After a failure of the disk, the data folder may have a part of the
+/// backup. No node starts there until the restore is repeated.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -207,17 +222,38 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
         let own = Summary { records: found.records.len() as u64, incarnation };
         Ok(Contents::new(node, mesh, own, &check_note(copy, from)?, packed.has_keys()))
     };
-    if let Some(head) = head {
+    Ok(Some(read_database(from, describe)?.with_files(head.unwrap_or_default())))
+}
+
+/// Verifies the database in the backup `from`, and passes it to `read`. It writes nothing.
+fn read_database<T: Send>(
+    from: &Path,
+    read: impl FnOnce(&redb::Database) -> Result<T, StoreError> + Send,
+) -> Result<T, RestoreError> {
+    if let Some(head) = Head::of(from) {
         let backup = std::fs::File::open(from);
         let backup =
             backup.map_err(|reason| RestoreError::Copy(database::unusable(from, reason)))?;
         let section = head.database_in(&backup);
-        let examined = database::examine(section, from, file::FORMAT_KNOWN, describe);
-        return Ok(Some(examined.map_err(RestoreError::Copy)?.0.with_files(head)));
+        let examined = database::examine(section, from, file::FORMAT_KNOWN, read);
+        return Ok(examined.map_err(RestoreError::Copy)?.0);
     }
-    let contents = database::look(from, file::FORMAT_KNOWN, describe);
+    let found = database::look(from, file::FORMAT_KNOWN, read);
     let missing = || database::unusable(from, io::ErrorKind::NotFound.into());
-    contents.and_then(|found| found.ok_or_else(missing)).map(Some).map_err(RestoreError::Copy)
+    found.and_then(|found| found.ok_or_else(missing)).map_err(RestoreError::Copy)
+}
+
+/// Adds the claims and tasks of the backup `from` to the folder of a stopped node, for the next
+/// recovery. The caller has checked with [`inspect`] that it is a backup of that node.
+#[doc(hidden)]
+pub fn restore_queues(from: &Path, folder: &Path) -> Result<(), RestoreError> {
+    let failed = |why: io::Error| RestoreError::Io { path: folder.into(), reason: why.to_string() };
+    with_files::unpack(from, folder)?;
+
+    let name = crate::restored::FILE;
+    let reason = "They are the claims and tasks of a backup that was restored before another one";
+    knhk_mesh_base::fs::aside::set_aside(folder, name, &[name], reason).map_err(failed)?;
+    read_database(from, |backup| Ok(unpack_note(backup, folder)))?.map_err(failed)
 }
 
 /// Like [`restore`]. `former` is the id that the mesh had in release 5034089, if it is known.
@@ -235,13 +271,18 @@ pub fn restore_for(
     let failed = |reason: String| RestoreError::Io { path: to.clone(), reason };
     file::create_folder(folder).map_err(|error| failed(error.to_string()))?;
     if Head::of(from).is_none() && legacy::is_format_2(from) {
+        logged::set_aside(folder).map_err(|error| failed(error.to_string()))?;
         return legacy::restore(from, &to, node, former, trust);
     }
+    new_file::remove_leftovers(&to);
     let (copy, mut file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
     // Verify a copy, because redb writes to the file and the backup may be on a read-only medium.
-    with_files::database(from)
-        .and_then(|mut backup| io::copy(&mut backup, &mut file))
-        .map_err(|reason| RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }))?;
+    with_files::database(from).and_then(|mut backup| io::copy(&mut backup, &mut file)).map_err(
+        |reason| match reason.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failed(reason.to_string()),
+            _ => RestoreError::Copy(StoreError::Unusable { path: from.into(), reason }),
+        },
+    )?;
     drop(file);
     let read = file::catch_panic(from, || {
         let store = file::open_existing(copy.temporary(), from)?;
@@ -255,9 +296,17 @@ pub fn restore_for(
     let (store, incarnation, packed) = read.map_err(RestoreError::Copy)?;
     // A new file, because the free pages of the copy would still hold the keys.
     let (new, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+    // The backup may be the folder's own database, whose log is damaged.
+    let pending = logged::salvage(folder, &store).map_err(RestoreError::Copy)?;
     let records =
-        store.copy_to(&Records::new(), file, trust).map_err(|error| failed(error.to_string()))?;
+        store.copy_to(&pending, file, trust).map_err(|error| failed(error.to_string()))?;
     with_files::unpack(from, folder)?;
+
+    // No node starts beside the marker, because it would take half a folder for a new one.
+    let marker = folder.join(RESTORING);
+    if !marker.exists() {
+        new_file::replace(&marker, b"").map_err(|error| failed(error.to_string()))?;
+    }
     // The store comes last, so that the same command completes a restore that was interrupted.
     let unpacked = packed.unpack(folder).and_then(|()| unpack_note(store.database(), folder));
     unpacked
@@ -266,5 +315,7 @@ pub fn restore_for(
         io::ErrorKind::AlreadyExists => RestoreError::Exists { path: to.clone() },
         _ => failed(error.to_string()),
     })?;
+    let ended = logged::set_aside(folder).and_then(|()| std::fs::remove_file(&marker));
+    ended.and_then(|()| new_file::sync_folder_of(&marker)).map_err(|it| failed(it.to_string()))?;
     Ok(Summary { records, incarnation })
 }

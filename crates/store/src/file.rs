@@ -363,6 +363,9 @@ pub fn is_copy(folder: &Path, restored: &Restored) -> bool {
 /// Opens or creates the file in `folder`. One of another node or mesh is left untouched.
 pub(super) fn open_in(folder: &Path, node: NodeId, mesh: MeshId) -> Result<Database, StoreError> {
     let path = folder.join(FILE_NAME);
+    if !path.try_exists().unwrap_or(true) {
+        logged::set_aside(folder).map_err(|reason| database::unusable(folder, reason))?;
+    }
     database::create(&path)?;
     let accept = |copy: &Database| compare(copy, &path, Some(node), Some(mesh));
     Ok(database::open(&path, &path, FORMAT_KNOWN, accept)?.0)

@@ -53,7 +53,9 @@ use wal::WalFile;
 pub use crate::fs::StoreError;
 pub use database::CHECK_THREAD;
 pub use file::{Age, age_of_state, create_folder, damaged, inspect, is_copy};
-pub use others::{Messages, inspect as inspect_others};
+pub use others::{
+    Messages, extract as extract_others, inspect as inspect_others, prepend as prepend_others,
+};
 pub use others_thread::{OthersFile, OthersThread, Request};
 
 /// The error for a state file in `folder` that is intact, but has invalid signatures.

@@ -10,6 +10,7 @@
 //! Releases that do not know the log refuse format 4. An entry is a list of keys and values, each
 //! preceded by its length as u32, little endian.
 
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use super::backup::{self, BackupError, Summary};
 use super::file::{Changes, Records, StateFile, damaged, failure};
 use super::wal::{Generation, Wal, WalFile};
 use crate::dropped::Dropped;
-use crate::fs::StoreError;
+use crate::fs::{StoreError, aside};
 
 /// The log inside the data folder.
 pub(super) const FILE_NAME: &str = "state.wal";
@@ -35,6 +36,21 @@ pub(super) fn log_in(folder: &Path) -> WalFile {
 pub(super) fn inspect(folder: &Path, generation: Generation) -> Result<(), StoreError> {
     let log = log_in(folder);
     replay(&log.read(generation)?, &log.path).map(drop)
+}
+
+/// Keeps the log in `folder` from being overwritten by that of another database.
+pub(super) fn set_aside(folder: &Path) -> io::Result<()> {
+    let reason = "state.wal has the last writes of a state.redb that was lost or replaced. Peers \
+                  return those that they have got. Any other write since the last clean stop may \
+                  be lost, so check the values of this node";
+    aside::set_aside(folder, "state", &[FILE_NAME], reason).map(drop)
+}
+
+/// What is intact of the log in `folder`, if that continues `file`.
+pub(super) fn salvage(folder: &Path, file: &StateFile) -> Result<Records, StoreError> {
+    let Some(generation) = file.log_generation()? else { return Ok(Records::new()) };
+    let log = log_in(folder);
+    replay(&log.salvage(generation), &log.path)
 }
 
 /// An open store. It must not be used after an error; opening it again recovers it.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
-//! checked again. The file is cut at the first entry that is not valid.
+//! checked again. A start drops the entries that are not valid, and keeps those after them.
 //!
 //! The version in a batch header is the file's format version. A file with an entry of a newer
 //! version is not opened.
@@ -87,7 +87,13 @@ impl Log {
     pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
         let path = folder.join(FILE_NAME);
         let failed = |reason| unusable(&path, reason);
-        let Read { valid, uncompressed, damaged } = read(folder, &key)?;
+        let Read { mut valid, uncompressed, damaged, salvaged } = read(folder, &key)?;
+        if !salvaged.is_empty() {
+            let mut intact = File::open(&path).map_err(failed)?.take(valid).chain(&salvaged[..]);
+            new_file::replace_with(&path, |file| io::copy(&mut intact, file).map(drop))
+                .map_err(failed)?;
+            valid += salvaged.len() as u64;
+        }
         let file = private().write(true).open(&path).map_err(failed)?;
         file.set_len(valid).map_err(failed)?;
         remove_next(folder);
@@ -195,6 +201,25 @@ pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
     file
 }
 
+/// The entries with those messages of the file in `folder` that are wanted. Changes nothing.
+pub fn extract(
+    folder: &Path,
+    node: &Keypair,
+    mesh: MeshId,
+    is_wanted: impl FnMut(&Bytes) -> bool,
+) -> io::Result<Vec<u8>> {
+    let key = key_of(node, mesh);
+    let all = Messages::of(File::open(folder.join(FILE_NAME))?, u64::MAX, key.clone());
+    Ok(encode(&key, &Vec::from_iter(all.filter(is_wanted))))
+}
+
+/// Puts `entries` before those of the file in `folder`, which must not be open.
+pub fn prepend(folder: &Path, entries: &[u8]) -> io::Result<()> {
+    let path = folder.join(FILE_NAME);
+    let kept = new_file::read(&path, u64::MAX)?.unwrap_or_default();
+    new_file::replace(&path, &[entries, &kept].concat())
+}
+
 /// Removes the file of an unfinished compaction, which may fill the disk.
 pub(super) fn remove_next(folder: &Path) {
     // Usually there is none.
@@ -246,6 +271,32 @@ struct Read {
     valid: u64,
     uncompressed: u64,
     damaged: u64,
+    /// The valid entries after the damage.
+    salvaged: Vec<u8>,
+}
+
+impl Read {
+    /// Finds the valid entries in the rest of the file. Their authors may be gone for good.
+    fn salvage(&mut self, path: &Path, key: &hmac::Key) -> io::Result<()> {
+        let mut file = File::open(path)?;
+        file.seek(SeekFrom::Start(self.valid))?;
+        let mut rest = Vec::new();
+        file.read_to_end(&mut rest)?;
+
+        let rest = Bytes::from(rest);
+        let mut offset = 0;
+        while offset < rest.len() {
+            if let Ok(Some(batch)) = entry(&rest.slice(offset..), key) {
+                let end = offset + TAG_BYTES + batch.len();
+                self.salvaged.extend(&rest[offset..end]);
+                self.uncompressed += batch::body_bytes(&messages_of(&batch)) as u64;
+                offset = end;
+            } else {
+                offset += 1;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
@@ -277,8 +328,12 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
             }
         }
     };
-    let expected = if is_whole { noted } else { noted.max(size) };
-    Ok(Read { damaged: expected.saturating_sub(found.valid), ..found })
+    if found.valid < size {
+        found.salvage(&path, key).or_warn("the rest of others.log cannot be read");
+    }
+    let expected = if is_whole && found.salvaged.is_empty() { noted } else { noted.max(size) };
+    let kept = found.valid + found.salvaged.len() as u64;
+    Ok(Read { damaged: expected.saturating_sub(kept), ..found })
 }
 
 /// Reads the next entry, or as much of it as the file has.

@@ -451,7 +451,7 @@ mod tests {
             (zeros, 1, 1, 0),
             (flipped(len - 1), 1, 1, len - first),
             (flipped(first), 1, 1, len - first),
-            (flipped(0), 1, 0, len),
+            (flipped(0), 1, 1, first),
             (whole.clone(), 9, 0, len),
         ] {
             std::fs::write(&path, &bytes).unwrap();

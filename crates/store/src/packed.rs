@@ -113,9 +113,7 @@ impl PackedFiles {
     /// Writes the files into `folder`. It can be repeated after an interruption.
     pub(super) fn unpack(&self, folder: &Path) -> io::Result<()> {
         if let Some(log) = self.0.get(others::FILE_NAME) {
-            let path = folder.join(others::FILE_NAME);
-            let kept = new_file::read(&path, u64::MAX)?.unwrap_or_default();
-            new_file::replace(&path, &[&log[..], &kept].concat())?;
+            others::prepend(folder, log)?;
         }
         for name in [KEY_FILE, PEERS].into_iter().chain(KEYS) {
             let path = folder.join(name);
@@ -174,5 +172,6 @@ pub(super) fn check_note(backup: &Database, path: &Path) -> Result<NoteHead, Sto
 /// Writes that file into `folder`.
 pub(super) fn unpack_note(backup: &Database, folder: &Path) -> io::Result<()> {
     let mut note = note_in(backup).map_err(io::Error::other)?;
+    new_file::remove_leftovers(&folder.join(restored::FILE));
     new_file::replace_with(&folder.join(restored::FILE), |file| io::copy(&mut note, file).map(drop))
 }

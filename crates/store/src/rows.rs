@@ -50,7 +50,17 @@ pub fn log_of(path: &Path) -> WalFile {
 
 /// All rows of the database at `path`, with those that are only in its log. Changes nothing.
 pub fn read(database: &Database, path: &Path, log: &WalFile) -> Result<Rows, StoreError> {
-    let Changes { removed, mut inserted } = logged(database, path, log)?.unwrap_or_default();
+    read_with(database, path, logged(database, path, log)?.unwrap_or_default())
+}
+
+/// The same with what is intact of a log that may be damaged or missing.
+pub fn salvage(database: &Database, path: &Path, log: &WalFile) -> Result<Rows, StoreError> {
+    let entries = generation_of(database, path)?.map(|generation| log.salvage(generation));
+    read_with(database, path, replay(&entries.unwrap_or_default(), &log.path)?)
+}
+
+fn read_with(database: &Database, path: &Path, changes: Changes) -> Result<Rows, StoreError> {
+    let Changes { removed, mut inserted } = changes;
     let stored = (|| {
         let rows = match database.begin_read()?.open_table(ROWS) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(()),
@@ -69,10 +79,14 @@ pub fn read(database: &Database, path: &Path, log: &WalFile) -> Result<Rows, Sto
 
 /// What the log adds to the database; `None` if the database is complete.
 fn logged(database: &Database, path: &Path, log: &WalFile) -> Result<Option<Changes>, StoreError> {
+    let Some(generation) = generation_of(database, path)? else { return Ok(None) };
+    replay(&log.read(generation)?, &log.path).map(Some)
+}
+
+fn generation_of(database: &Database, path: &Path) -> Result<Option<Generation>, StoreError> {
     let format = database::format_of(database).map_err(|error| failure(path, error))?;
     let generation = wal::generation_in(database, FORMAT_LOGGED + with_blocks(format));
-    let generation = generation.map_err(|error| failure(path, error))?;
-    generation.map(|generation| replay(&log.read(generation)?, &log.path)).transpose()
+    generation.map_err(|error| failure(path, error))
 }
 
 fn with_blocks(format: Option<u64>) -> u64 {

@@ -128,6 +128,22 @@ impl WalFile {
         self.load(generation, false).map(|(_, entries)| entries)
     }
 
+    /// The intact entries of `generation`, also those after a damaged one. Changes nothing.
+    pub fn salvage(&self, generation: Generation) -> Vec<Bytes> {
+        let file = Bytes::from(fs::read(&self.path).unwrap_or_default());
+        let mut entries = Vec::new();
+        let mut offset = HEADER_BYTES;
+        while offset < file.len() {
+            if let Some(payload) = entry_at(&file, offset, generation) {
+                entries.push(file.slice_ref(payload));
+                offset += entry_len(payload.len());
+            } else {
+                offset += ALIGNMENT;
+            }
+        }
+        entries
+    }
+
     /// Opens the log, and returns the entries of `generation`. It has no capacity for more until
     /// [`Wal::restart`], because valid entries may follow a torn one.
     pub fn recover(&self, generation: Generation) -> Result<(Wal, Vec<Bytes>), StoreError> {

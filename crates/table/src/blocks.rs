@@ -12,7 +12,7 @@ use std::io;
 use std::num::NonZeroU32;
 use std::sync::{Arc, OnceLock};
 
-use crate::protocol::tasks::Task;
+use crate::protocol::tasks::{Task, TaskSpec};
 use crate::protocol::{Name, hash_prefix};
 
 /// The most bytes of a block.
@@ -29,6 +29,8 @@ pub trait BlockStore: Send + Sync {
     fn retain(&self, index: u32);
     /// Removes one. A block without references is free.
     fn release(&self, index: u32);
+    /// Called when a table could not read a task, and has recorded that as its fault.
+    fn on_fault(&self) {}
 }
 
 /// A reference to a block.
@@ -113,6 +115,19 @@ impl Block {
 }
 
 impl Location {
+    pub(crate) fn report_fault(&self) {
+        self.block.store.on_fault();
+    }
+
+    /// The id in a damaged record, if that still begins like one of a task in `queue`.
+    pub(crate) fn unverified_id(&self, queue: &Name) -> Option<String> {
+        let mut bytes = vec![0; self.len.get() as usize];
+        self.block.store.read(self.block.index, self.offset, &mut bytes).ok()?;
+        let (name, _number, id): (Name, u64, String) =
+            postcard::from_bytes(bytes.get(HEAD_BYTES..)?).ok()?;
+        (name == *queue && TaskSpec::is_id(&id)).then_some(id)
+    }
+
     pub(crate) fn read(&self) -> io::Result<Task> {
         let mut bytes = vec![0; self.len.get() as usize];
         self.block.store.read(self.block.index, self.offset, &mut bytes)?;

@@ -16,7 +16,7 @@ mod sorted;
 pub mod protocol;
 
 pub use blocks::{BLOCK_BYTES, BlockStore};
-pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Table};
+pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Salvage, Table};
 pub use tasks::difference::Difference;
 pub use tasks::paging::CACHE_BYTES;
 pub use tasks::prefetch::Pending;

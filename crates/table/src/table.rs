@@ -6,8 +6,10 @@
 
 mod events;
 mod exclusion;
+mod export;
 mod merge;
 mod renewals;
+mod salvage;
 mod snapshot;
 mod version_2;
 
@@ -18,15 +20,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::quotas::Use;
-use crate::protocol::tasks::Part;
 use crate::protocol::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
     StoredLease, VoterAddress,
 };
 use crate::tasks::Tasks;
+pub use export::Commands;
 pub use renewals::Renewal;
+pub use salvage::Salvage;
 pub use snapshot::{Decoder, Encoded, Frozen};
-pub use version_2::Commands;
 
 /// How long nobody gets a claim that is done.
 const DONE_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -126,6 +128,16 @@ impl Table {
             Command::Throttles(all) if !self.is_open && self.version() >= 4 => {
                 self.tasks.import_throttles(all);
             }
+            Command::Settings(all) if (!self.is_open || all.is_empty()) && self.version() >= 4 => {
+                self.tasks.set_version_5(true);
+                for settings in all {
+                    self.tasks.import_settings(settings, self.clock);
+                }
+            }
+            Command::ChangeBudget { change, unix_ms } if self.version() >= 4 => {
+                self.tasks.set_version_5(true);
+                self.tasks.change_budget(change, unix_ms);
+            }
             Command::Exclude(nodes) => self.exclude(nodes),
             Command::Moved { region } => self.tasks.forget_region(&region),
             Command::Begin { random } => {
@@ -138,6 +150,7 @@ impl Table {
             }
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
             Command::Budget(_) | Command::Throttles(_) => {}
+            Command::Settings(_) | Command::ChangeBudget { .. } => {}
         }
         Outcome::Applied
     }
@@ -329,17 +342,6 @@ impl Table {
     pub fn leases_of(&self, region: &str) -> Vec<Lease> {
         let leases = self.leases.values().filter(|lease| lease.name.region == region);
         leases.map(|lease| lease.seen_at(self.clock)).collect()
-    }
-
-    /// Initialises the table from a backup. A table that is open already is newer, and stays as it
-    /// is.
-    pub fn open_with(&mut self, leases: Vec<Lease>, tasks: impl Iterator<Item = Part>) {
-        let is_open = self.is_open;
-        for part in tasks.take_while(|_| !is_open) {
-            self.execute(Command::Tasks(part));
-            self.tasks.page_out();
-        }
-        self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
     }
 
     /// The claims of `region`, or all that this group decides about, for a new group of `epoch`.

@@ -16,42 +16,50 @@ pub fn newer(path: &Path, found: u64, known: u64) -> String {
     )
 }
 
+/// The file that is in a data folder while a restore is incomplete.
+pub const RESTORING: &str = "restoring";
+
+/// How claims and tasks go on at a node that has lost its log. `stem` is the name of its files.
+pub fn for_lost_log(stem: &str) -> String {
+    let scope = if stem == "leaders" { "" } else { " --scope region" };
+    format!(
+        "If most voters are other nodes, they send the claims and tasks again within a minute. If \
+         not, those stay stopped until you run `knhk-mesh leaders recover --yes{scope}`. If no \
+         other member has a copy, that begins without any, and finished work can run again. To \
+         avoid that, first stop the node and run `knhk-mesh restore BACKUP --queues`"
+    )
+}
+
+/// The same if its tasks or its write-ahead log are damaged, so that the rest can be read.
+pub fn for_damaged_log(stem: &str) -> String {
+    let scope = if stem == "leaders" { "" } else { " --scope region" };
+    format!(
+        "The node takes a sound copy by itself, from most voters or from a learner. If tasks stay \
+         stopped although all members run, run `knhk-mesh leaders recover --yes{scope}`, which \
+         keeps all that is readable"
+    )
+}
+
 /// The remedy for the damaged file at `path`, which depends on its name.
 pub fn for_damage(path: &Path) -> String {
-    let recover = |what: &str, scope| {
-        format!(
-            "move {what} away and start the node again. If most voters are other nodes, they send \
-             the claims again within a minute. If not, claims stay stopped until you run \
-             `knhk-mesh leaders recover --yes{scope}`. If no other member has a copy, that forgets \
-             which tasks are done, so that they can run again, unless you first put a copy of the \
-             file in its place"
-        )
-    };
-    let recover_log = |name, scope| {
-        format!(
-            "it holds the latest claims and tasks of {name}.redb. If this folder is a copy, copy \
-             both files again while the node is stopped. Otherwise {}",
-            recover(&format!("{name}.redb"), scope)
-        )
-    };
-    let recover_tasks = |name, scope| {
-        format!(
-            "it holds the tasks of {name}.redb. If this folder is a copy, copy both files again \
-             while the node is stopped. Otherwise {}",
-            recover(&format!("{name}.redb"), scope)
-        )
-    };
+    let stem = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
-        "leaders.redb" => recover("it", ""),
-        "leaders-region.redb" => recover("it", " --scope region"),
-        "leaders.wal" => recover_log("leaders", ""),
-        "leaders-region.wal" => recover_log("leaders-region", " --scope region"),
-        "leaders.tasks" => recover_tasks("leaders", ""),
-        "leaders-region.tasks" => recover_tasks("leaders-region", " --scope region"),
+        "leaders.redb" | "leaders-region.redb" => format!(
+            "move it away and start the node again, which sets {stem}.wal and {stem}.tasks \
+             aside. {}",
+            for_lost_log(stem)
+        ),
+        "leaders.wal" | "leaders-region.wal" | "leaders.tasks" | "leaders-region.tasks" => format!(
+            "if this folder is a copy, copy {stem}.redb, {stem}.wal and {stem}.tasks again while \
+             the node is stopped. Otherwise start the node, which sets these files aside. {}",
+            for_damaged_log(stem)
+        ),
+        RESTORING => "run the same `knhk-mesh restore` again".into(),
         "state.wal" => "it holds the latest writes of the node. If this folder is a copy, copy \
             state.redb and state.wal again while the node is stopped. Otherwise move state.redb \
-            away, which lacks only those writes, and run `knhk-mesh restore FILE` with it: the \
-            node then gets its newest records from its peers. If it has no peers, add `--newest`"
+            away to some FILE, and run `knhk-mesh restore FILE`, which also takes all that is \
+            readable of state.wal. The node then gets the rest from its peers. If it has no \
+            peers, add `--newest`; the damaged writes are then lost"
             .into(),
         "membership" => "put a copy of it back. Or move it away, and run `knhk-mesh up` if the \
             folder has the file operator.key, and otherwise `knhk-mesh join` with a new invitation"

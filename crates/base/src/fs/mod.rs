@@ -2,6 +2,7 @@
 //! advice for a damaged file.
 
 pub mod advice;
+pub mod aside;
 pub mod key_file;
 pub mod new_file;
 pub mod sealed;

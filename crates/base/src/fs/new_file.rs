@@ -98,6 +98,31 @@ pub fn replace_with(
     sync_folder_of(path)
 }
 
+/// The temporary files of `name`, of this or any other process.
+pub fn temporaries_of(name: &Path) -> Vec<PathBuf> {
+    let (Some(folder), Some(start)) = (name.parent(), name.file_name()) else { return Vec::new() };
+    let start = format!("{}.", start.to_string_lossy());
+    let mut all = Vec::new();
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if let Some(rest) = entry.file_name().to_string_lossy().strip_prefix(&start)
+            && let Some((random, end)) = rest.split_at_checked(16)
+            && random.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && end.rsplit('.').next() == Some("new")
+        {
+            all.push(entry.path());
+        }
+    }
+    all
+}
+
+/// Deletes the temporary files of `name` that killed processes have left.
+pub fn remove_leftovers(name: &Path) {
+    for path in temporaries_of(name) {
+        // One that stays only takes space.
+        let _ = fs::remove_file(path);
+    }
+}
+
 /// An empty file without a name, on the disk of `beside`. It is gone when it is closed.
 pub fn unnamed(beside: &Path) -> io::Result<File> {
     Ok(NewFile::create(beside)?.1)

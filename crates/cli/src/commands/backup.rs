@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use indicatif::ProgressBar;
-use knhk_mesh_gateway::operations::{BackUp, ListFiles};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use knhk_mesh::storage::{aside, new_file};
+use knhk_mesh_gateway::operations::{BackUp, GetStatus};
+use tokio::time::{Instant, sleep};
 
 use super::{absolute_path, print_json, until_interrupted};
 use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure};
-use crate::flags::{ConnectionFlags, InScope, ScopeFlag};
+use crate::flags::ConnectionFlags;
 use crate::node::config::{self, NodeFlags};
 use crate::node::node_yaml;
 use crate::output::formatting::counted;
@@ -21,13 +23,17 @@ use crate::output::{eprint, stdout};
 use crate::s3::staging::Staged;
 use crate::s3::{self, S3Flags};
 
+const REDRAW_EVERY: Duration = Duration::from_millis(200);
+/// After so long without progress, the node has as long again to answer a request.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Copy what a running node holds into a new file or a bucket
     ///
     /// The file has the records of all members, the node's messages, the claims and the files. With
-    /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. If the mesh has
-    /// files, the command takes as long as it needs, unless --timeout is given.
+    /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. The command
+    /// takes as long as it needs, unless --timeout is given.
     ///
     /// With s3://BUCKET/PREFIX, the backup has the keys, is encrypted with the secret, and gets a
     /// new name under the prefix, which is printed. The section `backup` of the configuration makes
@@ -121,26 +127,32 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
 }
 
 async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure> {
-    let file = absolute_path(file)?.display().to_string();
-    let request = BackUp::new(knhk_mesh_gateway::Backup::new(file, backup.with_keys));
-    let mut link = Link::to(&backup.connection)?;
-    let spinner = match link.connection.timeout.is_none() && has_files(&backup.connection).await? {
-        true => ProgressBar::new_spinner().with_message("copying the files"),
-        false => ProgressBar::hidden(),
-    };
-    if !spinner.message().is_empty() {
-        link.connection.timeout = Some(Duration::MAX);
-        spinner.enable_steady_tick(Duration::from_millis(100));
+    let file = absolute_path(file)?;
+    let wanted = knhk_mesh_gateway::Backup::new(file.display().to_string(), backup.with_keys);
+    let link = Link::to(&backup.connection)?;
+    let mut writing = link.clone();
+    if link.connection.timeout.is_none() {
+        // A node that does not answer now gets only the usual time.
+        link.json(GetStatus::new()).await?;
+        writing.connection.timeout = Some(Duration::MAX);
     }
-    let answer = link.json(request).await;
-    spinner.finish_and_clear();
-    let answer = answer?;
+    let answer = tokio::select! {
+        answer = writing.json(BackUp::new(wanted)) => answer?,
+        failure = show_progress(link, &file) => return Err(failure),
+    };
+
     if json {
         return print_json(&answer);
     }
     // A node of release 0.1.0 never stores claims, and lacks the field.
     let lacks_claims = answer.parse()?.claims.is_none() && answer.text().contains("\"claims\":");
     eprint(&remarks(backup, lacks_claims));
+    if let lost @ 1.. = answer.parse()?.lost_tasks {
+        eprint(&format!(
+            "warning: the backup lacks {} that a damaged disk has lost. Keep earlier backups.\n",
+            counted(lost as usize, "task")
+        ));
+    }
     if let missing @ 1.. = answer.parse()?.files_missing {
         eprint(&format!(
             "The backup lacks {}: start the holders, or raise `storage.file_quota_mib` on this \
@@ -151,17 +163,30 @@ async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure
     Ok(())
 }
 
-async fn has_files(connection: &ConnectionFlags) -> Result<bool, Failure> {
-    for scope in [ScopeFlag::Mesh, ScopeFlag::Region] {
-        let link = Link::in_scope(&InScope { scope, connection: connection.clone() })?;
-        match link.call(ListFiles::new().limit(1_usize)).await {
-            // A node of release 0.1.0 has none.
-            Err(why) if why.is(Code::NoSuchPath) => break,
-            Ok(files) if files.is_empty() => {}
-            found => return found.map(|_| true),
+/// Shows how much the node has written beside `file`. Returns only if that stands still and the
+/// node does not answer either.
+async fn show_progress(mut link: Link, file: &Path) -> Failure {
+    let style = ProgressStyle::with_template("{spinner} backing up: {bytes} written in {elapsed}");
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_spinner());
+    let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
+    link.connection.timeout.get_or_insert(STALL_TIMEOUT);
+
+    let mut size = 0;
+    let mut changed = Instant::now();
+    loop {
+        sleep(REDRAW_EVERY).await;
+        let before = size;
+        size = new_file::temporaries_of(file).iter().map(|part| aside::size_of_all(part)).sum();
+        bar.inc(u64::saturating_sub(size, before));
+        if size != before {
+            changed = Instant::now();
+        } else if changed.elapsed() >= STALL_TIMEOUT {
+            if let Err(failure) = link.json(GetStatus::new()).await {
+                return failure;
+            }
+            changed = Instant::now();
         }
     }
-    Ok(false)
 }
 
 /// What a person has to know about the file.

@@ -22,10 +22,11 @@ pub(crate) const START_AGAIN: &str =
 /// The file with the hashes of agent tokens.
 pub(crate) const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// Name prefixes of the files that belong to one node key.
-pub(crate) const IDENTITY_FILES: [&str; 8] = [
+pub(crate) const IDENTITY_FILES: [&str; 9] = [
     "state.",
     "others.",
     "leaders",
+    "region",
     "peers",
     "invitations",
     AGENT_TOKENS_FILE,

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use knhk_mesh::key_file::KEY_FILE;
+use knhk_mesh::storage::{RESTORING, aside, new_file};
 
 use super::key;
 use crate::control::former_member::{AGENT_TOKENS_FILE, IDENTITY_FILES};
@@ -11,27 +12,32 @@ use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
 use crate::output::eprint;
 
+/// Fails if a node runs in `folder`.
+pub(super) fn require_stopped(folder: &Path) -> Result<(), Failure> {
+    if is_in_use(folder) {
+        let message = format!("the node of {} is running", folder.display());
+        return Err(Failure::new(Code::Conflict, &message, "stop it first; nothing was changed"));
+    }
+    Ok(())
+}
+
 /// The files that were moved aside. Dropping it moves them back.
 pub(super) struct Replaced {
     folder: PathBuf,
     aside: PathBuf,
     names: Vec<String>,
+    /// Whether this restore has made the marker, which has the name of the folder `aside`.
+    owns_marker: bool,
 }
 
 impl Replaced {
     /// Moves the node in `folder` aside, except the file `backup`. Its key stays, so that
     /// the backup of another node is refused. So do its invitations and stored files.
     pub(super) fn begin(folder: &Path, backup: &Path) -> Result<Self, Failure> {
-        if is_in_use(folder) {
-            let message = format!("the node of {} is running", folder.display());
-            return Err(Failure::new(
-                Code::Conflict,
-                &message,
-                "stop it first; nothing was changed",
-            ));
-        }
+        require_stopped(folder)?;
         let aside = folder.join(format!("replaced-{}", key::now().0));
-        let mut replaced = Replaced { folder: folder.into(), aside, names: Vec::new() };
+        let mut replaced =
+            Replaced { folder: folder.into(), aside, names: Vec::new(), owns_marker: false };
         let stays = [KEY_FILE, "membership", "invitations", AGENT_TOKENS_FILE];
         let starts = IDENTITY_FILES.into_iter().filter(|start| !stays.contains(start));
         let starts: Vec<_> = starts.chain(["topics.", "restored"]).collect();
@@ -47,39 +53,52 @@ impl Replaced {
             Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
+        let mut names = Vec::new();
         for entry in entries {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_backup = entry.path().canonicalize().ok() == backup.canonicalize().ok();
             if !is_backup && starts.iter().any(|start| name.starts_with(start)) {
-                fs::create_dir_all(&self.aside)?;
-                fs::rename(entry.path(), self.aside.join(&name))?;
-                self.names.push(name);
+                names.push(name);
             }
+        }
+
+        // After an interruption, the rest of the former node joins the files that have moved.
+        let marker = self.folder.join(RESTORING);
+        if let Ok(earlier) = fs::read_to_string(&marker) {
+            let is_name =
+                earlier.strip_prefix("replaced-").is_some_and(|it| it.parse::<u64>().is_ok());
+            let earlier = self.folder.join(earlier);
+            if is_name && names.iter().all(|name| !earlier.join(name).exists()) {
+                self.aside = earlier;
+            }
+        } else {
+            new_file::replace(
+                &marker,
+                self.aside.file_name().unwrap_or_default().as_encoded_bytes(),
+            )?;
+            self.owns_marker = true;
+        }
+
+        // The node will delete the stored files that the backup does not name.
+        if !names.is_empty()
+            && let Err(why) = aside::link_all(&self.folder.join("files"), &self.aside.join("files"))
+        {
+            eprint(&format!("warning: files that are newer than the backup are not kept: {why}\n"));
+        }
+        for name in names {
+            aside::move_durably(&self.folder.join(&name), &self.aside.join(&name))?;
+            self.names.push(name);
         }
         Ok(())
     }
 
     /// Leaves the files where they are now. Returns that folder, if there are any.
     pub(super) fn keep(mut self) -> Option<PathBuf> {
-        std::mem::take(&mut self.names).first()?;
-        // The node will delete the stored files that the backup does not name.
-        if let Err(why) = link_all(&self.folder.join("files"), &self.aside.join("files")) {
-            eprint(&format!("warning: files that are newer than the backup are not kept: {why}\n"));
-        }
-        Some(self.aside.clone())
-    }
-}
-
-/// Makes hard links of all that is in the folder `from`, if that exists.
-fn link_all(from: &Path, to: &Path) -> io::Result<()> {
-    if from.is_dir() {
-        fs::create_dir_all(to)?;
-        let mut names = fs::read_dir(from)?.map(|entry| entry.map(|entry| entry.file_name()));
-        names.try_for_each(|name| name.and_then(|it| link_all(&from.join(&it), &to.join(&it))))
-    } else if from.exists() {
-        fs::hard_link(from, to)
-    } else {
-        Ok(())
+        self.names.clear();
+        self.owns_marker = false;
+        // Only the restore of a backup of the first release leaves it.
+        let _ = fs::remove_file(self.folder.join(RESTORING));
+        self.aside.exists().then(|| self.aside.clone())
     }
 }
 
@@ -88,6 +107,11 @@ impl Drop for Replaced {
         // What cannot be moved back stays in the folder aside.
         for name in &self.names {
             let _ = fs::rename(self.aside.join(name), self.folder.join(name));
+        }
+        if self.owns_marker {
+            // It has only links.
+            let _ = fs::remove_dir_all(self.aside.join("files"));
+            let _ = fs::remove_file(self.folder.join(RESTORING));
         }
         let _ = fs::remove_dir(&self.aside);
     }

@@ -10,10 +10,10 @@ use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
-use knhk_mesh::storage::text_file;
+use knhk_mesh::storage::{RESTORING, text_file};
 use serde_json::{Value, json};
 
-use super::replaced::Replaced;
+use super::replaced::{Replaced, require_stopped};
 use crate::control::{running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::node::config::{self, NodeFlags};
@@ -46,6 +46,9 @@ pub(crate) struct Restore {
     /// Move what the stopped node has stored into DIR/replaced-TIME first
     #[arg(long)]
     replace: bool,
+    /// Take only the tasks and claims, for `leaders recover`. The stopped node keeps its values
+    #[arg(long, conflicts_with_all = ["newest", "replace"])]
+    queues: bool,
     #[command(flatten)]
     s3: S3Flags,
 }
@@ -66,20 +69,29 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
     let staged =
         is_piped.then(|| from_stdin(folder.as_deref().ok_or_else(no_folder)?)).transpose()?;
     let source = staged.as_ref().map_or_else(|| restore.file.clone(), Staged::path);
+    let from_plain = if restore.queues { queues_from_file } else { from_file };
     if s3::url(&source).is_none() && !s3::is_encrypted(&source) {
-        return from_file(restore, &config, (&source, json!({})), json);
+        return from_plain(restore, &config, (&source, json!({})), json);
     }
     let folder = folder.ok_or_else(no_folder)?;
     // Check this before the download, which may take long.
-    if !restore.replace && folder.join("state.redb").symlink_metadata().is_ok() {
+    if !restore.queues
+        && !replaces(restore, &folder)
+        && folder.join("state.redb").symlink_metadata().is_ok()
+    {
         return Err(occupied(&folder));
     }
     s3::restore(&source, &folder, &config.backup, |file, origin| {
         if !json {
             eprint(&where_from(&origin));
         }
-        from_file(restore, &config, (file, origin), json)
+        from_plain(restore, &config, (file, origin), json)
     })
+}
+
+/// A restore that was interrupted near its end has left a store, which the next one replaces.
+fn replaces(restore: &Restore, folder: &Path) -> bool {
+    restore.replace || (folder.join(RESTORING).exists() && folder.join("state.redb").exists())
 }
 
 /// Copies standard input into `folder`, because a backup is not read in order.
@@ -139,7 +151,8 @@ fn from_file(
     let folder = config.node.data_dir.clone().or_else(default).ok_or_else(no_folder)?;
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
-    let replaced = restore.replace.then(|| Replaced::begin(&folder, file)).transpose()?;
+    let replaced =
+        replaces(restore, &folder).then(|| Replaced::begin(&folder, file)).transpose()?;
     let restored = if has_keys {
         let whole = backup::restore_with_keys(file, &folder, trust);
         whole.map(|contents| (contents.node, contents.own))
@@ -156,7 +169,7 @@ fn from_file(
         _ => refused(&error),
     })?;
     if let Some(kept) = replaced.and_then(Replaced::keep).filter(|_| !json) {
-        eprint(&format!("The former files are in {}.\n", kept.display()));
+        eprint(&format!("The former files, with all later values, are in {}.\n", kept.display()));
     }
     if let Some(twin) = running::twin_of(&folder).filter(|_| !json) {
         eprint(&format!("warning: {twin}\n"));
@@ -193,6 +206,45 @@ fn from_file(
     Ok(())
 }
 
+/// Like [`from_file`], for `--queues`.
+fn queues_from_file(
+    _: &Restore,
+    config: &NodeConfig,
+    (file, mut result): (&Path, Value),
+    json: bool,
+) -> Result<(), Failure> {
+    let folder = config.node.data_dir.clone().or_else(socket::default_data_dir);
+    let folder = folder.ok_or_else(no_folder)?;
+    let conflict = |message: &str, help| Err(Failure::new(Code::Conflict, &message, help));
+    require_stopped(&folder)?;
+    if !folder.join("state.redb").exists() {
+        return conflict("the data folder has no node", "restore all, without --queues");
+    }
+    let contents = backup::inspect(file).map_err(|error| refused(&error))?;
+    let Some(Contents { node, claims: Some(claims), .. }) = contents else {
+        return conflict("the backup has no claims and no queues", "use another backup");
+    };
+    let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
+    if key_file::load(&key).map_err(|error| no_key(&error, file))?.node_id() != node {
+        return conflict("the backup is of another node", "restore it at the node that made it");
+    }
+
+    backup::restore_queues(file, &folder).map_err(|error| refused(&error))?;
+
+    let flag = running::selecting_flag(&socket::in_folder(&folder));
+    let recover = format!("knhk-mesh leaders recover --yes{flag}");
+    if json {
+        result["node"] = node.to_string().into();
+        result["claims"] = claims.into();
+        result["recover"] = recover.into();
+        return stdout::print_line(&result);
+    }
+    stdout::print_line(&format!(
+        "The queues and claims of the backup are restored, and count unless a member has a newer \
+         copy. Start the node, and if tasks are stopped, run:\n\n  {recover}"
+    ))
+}
+
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
         Some(count) => format!(
@@ -201,7 +253,10 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
              were done later can run again.",
             counted(count as usize, "claim")
         ),
-        None => "The backup has no claims and no queues, so finished work can run again.".into(),
+        None => {
+            "The backup has no claims and no queues. If they are lost, finished work can run again."
+                .into()
+        }
     };
     let files = match contents.map_or((0, 0), |contents| (contents.files, contents.files_missing)) {
         (0, 0) => String::new(),

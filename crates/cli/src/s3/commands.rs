@@ -74,7 +74,7 @@ async fn upload(
         at: names::time_after(before.first().and_then(|one| one.name.as_ref())),
         is_scheduled: false,
         could_write: health.can_write,
-        has_claims: done.claims.is_some() || health.claims == "off",
+        has_claims: (done.claims.is_some() || health.claims == "off") && done.lost_tasks == 0,
         files_missing: done.files_missing,
     };
     let bar = bar("uploading", Some(0));

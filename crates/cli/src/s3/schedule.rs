@@ -166,7 +166,8 @@ impl Scheduler {
         let file = blocking(move || staged.take()).await?;
         let done = done.map_err(|why| failed(&why))?;
         let file = file.map_err(|error| unreadable(&error))?;
-        let has_claims = done.claims.is_some() || health.claims == Claims::Off;
+        let has_claims =
+            (done.claims.is_some() || health.claims == Claims::Off) && done.lost_tasks == 0;
         let (could_write, files_missing) = (health.can_write, done.files_missing);
         let snapshot =
             Snapshot { file, at, is_scheduled: true, could_write, has_claims, files_missing };

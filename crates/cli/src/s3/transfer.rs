@@ -62,7 +62,7 @@ pub(super) struct Snapshot {
     pub(super) is_scheduled: bool,
     /// Whether the node accepted writes. If not, it may have lacked records.
     pub(super) could_write: bool,
-    /// Whether the file has the claims, or the mesh has none.
+    /// Whether the file has all claims and tasks, or the mesh has none.
     pub(super) has_claims: bool,
     pub(super) files_missing: u64,
 }

@@ -38,7 +38,9 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
     // An unoptimised release needs seconds of CPU time, so the timeout is for a stall.
     let mut records = 0;
     while records <= KEYS as u64 {
-        records = until("further keys", || bob.json(&["status"])["records"].as_u64().filter(|now| *now > records));
+        records = until("further keys", || {
+            bob.json(&["status"])["records"].as_u64().filter(|now| *now > records)
+        });
     }
     [ada, bob]
 }

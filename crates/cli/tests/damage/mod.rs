@@ -1,5 +1,8 @@
 //! Data folders with files that are damaged, newer or older.
 
+mod each_file;
+#[cfg(target_os = "linux")]
+mod interrupted;
 mod site;
 
 use std::fs;
@@ -90,6 +93,20 @@ fn no_damage_gives_a_wrong_answer(killed: bool, stride: usize) {
                 assert!(is_fatal, "{case}: doctor missed {said}");
                 assert!(said.contains(name.as_str()) && !said.contains("newer"), "{case}: {said}");
                 assert!(site.files()[name] == files[name], "{case}: it was changed");
+            }
+            Ok(started) if found.is_some() && name.ends_with(".wal") => {
+                assert!(!is_fatal, "{case}: it started in spite of {found:?}");
+                let scope = if name == "leaders.wal" { "mesh" } else { "region" };
+                assert_eq!(site.claim("task", scope), NO_LEADER, "{case}");
+                drop(started);
+                let aside = site.path(name).with_extension("aside-1");
+                assert!(
+                    fs::read(aside.join(name)).unwrap() == files[name],
+                    "{case}: it was changed"
+                );
+                let database = name.replace("wal", "redb");
+                fs::rename(aside.join(&database), site.path(&database)).unwrap();
+                fs::remove_dir_all(aside).unwrap();
             }
             Ok(started) => {
                 assert!(!is_fatal, "{case}: it started in spite of {found:?}");
@@ -202,15 +219,16 @@ fn the_only_voter_grants_nothing_after_damage_until_it_is_told_to_and_a_copy_kee
 fn a_missing_write_ahead_log_of_claims_is_named_and_the_advice_works() {
     let site = Site::new(true);
     fs::remove_file(site.path("leaders.wal")).unwrap();
-    let files = site.files();
-    for said in [site.doctor("leaders.wal").unwrap().0, site.up().err().unwrap()] {
-        assert!(said.contains("leaders.wal is damaged") && said.contains("missing"), "{said}");
-        assert!(said.contains("move leaders.redb away"), "{said}");
-    }
-    assert_untouched(&site, &files, "leaders.wal");
-    fs::rename(site.path("leaders.redb"), site.folder.path("moved")).unwrap();
+    let database = fs::read(site.path("leaders.redb")).unwrap();
+    let (said, is_fatal) = site.doctor("leaders.wal").unwrap();
+    assert!(said.contains("leaders.wal is damaged") && said.contains("missing"), "{said}");
+    assert!(said.contains("start the node") && !is_fatal, "{said}");
+
     let _started = site.up().unwrap();
     assert_eq!(site.claim("task", "mesh"), NO_LEADER);
+    assert!(site.ask(&["leaders", "recover", "--yes"]).status.success());
+    site.finish("new", "mesh");
+    assert!(fs::read(site.path("leaders.aside-1/leaders.redb")).unwrap() == database);
 }
 
 #[test]

@@ -122,7 +122,7 @@ const GROUP: Crate = Crate {
         &["duties", "regions"],
         &["reconfigurer"],
         &["voters"],
-        &["bootstrap", "following", "hand_over", "handlers", "repair"],
+        &["bootstrap", "following", "hand_over", "handlers", "rebuild", "repair"],
     ],
     beside: &[],
 };

@@ -54,6 +54,9 @@ pub struct BackedUp {
     /// The number of files that it lacks: no node sent them, or they exceed the quota of the node.
     #[serde(default)]
     pub files_missing: u64,
+    /// The number of tasks that it lacks, because a damaged disk has lost them.
+    #[serde(default)]
+    pub lost_tasks: u64,
 }
 
 operation! {
@@ -77,7 +80,8 @@ async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Erro
     let done = call.node.back_up_with(&file, keys).await.map_err(|error| failed(&error))?;
     let (records, incarnation) = (done.own.records, done.own.incarnation.0);
     let (claims, files, files_missing) = (done.claims, done.files, done.files_missing);
-    Ok(BackedUp { file, records, incarnation, claims, with_keys, files, files_missing })
+    let lost_tasks = done.lost_tasks;
+    Ok(BackedUp { file, records, incarnation, claims, with_keys, files, files_missing, lost_tasks })
 }
 
 fn failed(error: &BackupError) -> Error {
@@ -90,6 +94,10 @@ fn failed(error: &BackupError) -> Error {
             "start the node with --data-dir, so that it keeps its records on disk",
         ),
         BackupError::Failed => failed(Code::DiskFailed, "check the disk of the node"),
+        BackupError::Source { .. } => failed(
+            Code::DiskFailed,
+            "free space on the disk of that folder or repair it, or back up another node",
+        ),
         BackupError::Busy => failed(Code::Busy, "try again later"),
         _ => failed(
             Code::Output,

@@ -81,6 +81,6 @@ async fn set_budget(SetBudget { change }: SetBudget, call: Call) -> Result<Budge
         let help = "nothing was changed: read the results and clear their queues, or use --force";
         return Err(Error::with_code(Code::Conflict, message, help));
     }
-    with_advice(&call, call.node.set_task_budget(bytes, tasks).await).await?;
+    with_advice(&call, call.node.change_task_budget(change.bytes, change.tasks).await).await?;
     get_budget(GetBudget::new(), call).await
 }

@@ -296,6 +296,10 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             (Code::Denied, "run it at an admin or a voter; `knhk-mesh leaders` lists the voters")
         }
         TaskError::State(_) => (Code::Conflict, "to do the work again, add a task with a new id"),
+        TaskError::NoRate => (Code::Conflict, "give it a rate too"),
+        TaskError::Destroyed => {
+            (Code::Conflict, "add it again, with its id, dependencies and options")
+        }
         TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
         TaskError::OtherBody(_) => (
             Code::Conflict,

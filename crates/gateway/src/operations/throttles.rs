@@ -122,21 +122,18 @@ async fn set_throttle(
 ) -> Result<Queue, Error> {
     let ThrottleChange { rate, burst, concurrency, lift_hold } = change;
     let queue = call.node.queue(&name);
+    let mut change = tasks::ThrottleChange::default();
+    change.rate = rate.as_deref().map(parse_rate).transpose()?;
+    change.burst = burst;
+    change.concurrency = concurrency.map(|concurrency| match concurrency {
+        Concurrency::Limit(limit) => Some(limit),
+        Concurrency::Off(_) => None,
+    });
+
+    // A change without an effect needs neither a right of the node nor a commit.
     let old = with_advice(&call, queue.obstacles().await).await?.throttle;
-    let mut new = old;
-    new.rate = rate.map_or(Ok(old.rate), |text| parse_rate(&text))?;
-    if let Some(burst) = burst {
-        let help = "give it a rate too";
-        let lacks_rate = || Error::with_code(crate::Code::Conflict, "a burst needs a rate", help);
-        new.rate = Some(new.rate.ok_or_else(lacks_rate)?.burst(burst));
-    }
-    new.concurrency = match concurrency {
-        Some(Concurrency::Limit(limit)) => Some(limit),
-        Some(Concurrency::Off(_)) => None,
-        None => old.concurrency,
-    };
-    if new != old {
-        with_advice(&call, queue.set_throttle(new).await).await?;
+    if change.applied_to(old) != Some(old) {
+        with_advice(&call, queue.change_throttle(change).await).await?;
     }
     if lift_hold {
         with_advice(&call, queue.lift_hold().await).await?;

@@ -44,6 +44,9 @@ pub struct Recovery {
     /// Whether there are such nodes, and no other member has offered a copy either.
     #[serde(default)]
     pub was_alone: bool,
+    /// How many of the tasks a damaged disk has lost. Each is in its queue as a failed task.
+    #[serde(default)]
+    pub lost_tasks: u64,
 }
 
 impl From<leaders::Copies> for Copies {
@@ -64,6 +67,16 @@ impl From<leaders::Recovery> for Recovery {
             _ => ("nothing", None),
         };
         let (source, unreached) = (source.into(), recovery.unreached);
-        Recovery { source, from, tasks, done_tasks, held_claims, done_claims, unreached, was_alone }
+        Recovery {
+            source,
+            from,
+            tasks,
+            done_tasks,
+            held_claims,
+            done_claims,
+            unreached,
+            was_alone,
+            lost_tasks: recovery.lost_tasks,
+        }
     }
 }

@@ -14,7 +14,7 @@ use super::backup_files::needed_contents;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
-use crate::leaders::recovery::backup::save_claims;
+use crate::leaders::recovery::backup::{SaveError, save_claims};
 use crate::storage::backup::{BackupError, Contents, Keys, Summary, own_records};
 use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
@@ -66,8 +66,15 @@ impl Mesh {
             // The claims come first, so that the backup has every write that preceded a claim's
             // completion.
             let leaders = &self.inner.leaders;
-            let claims = save_claims(&leaders.voters, &leaders.client, &to).await;
-            let claims = claims.map_err(|error| failed(error.to_string()))?;
+            // The file has a name while it grows, so that the caller can show the progress.
+            let (staged, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
+            let claims = match save_claims(&leaders.voters, &leaders.client, file).await {
+                Ok(claims) => claims,
+                Err(SaveError::Destination(error)) => return Err(failed(error.to_string())),
+                Err(SaveError::Source(error)) => {
+                    return Err(BackupError::Source { folder, reason: error.to_string() });
+                }
+            };
             let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,
@@ -81,11 +88,13 @@ impl Mesh {
             let node = self.node_id();
             let mesh = self.mesh_id();
 
-            let contents = Contents::new(node, mesh, summary, &note.head(), keys == Keys::Included);
+            let mut contents =
+                Contents::new(node, mesh, summary, &note.head(), keys == Keys::Included);
+            contents.lost_tasks = note.claims.as_ref().map_or(0, |saved| saved.tasks.lost);
             let pack = move || {
                 let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
                 files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;
-                drop(files);
+                drop((files, staged));
                 // The running node has changed since, so the list of files comes from the backup's
                 // records.
                 let own = own_records(new.temporary()).map_err(io::Error::other)?;

@@ -49,6 +49,7 @@ fn parse(number: u64, text: &[u8]) -> Result<(Place, Line), &'static str> {
         };
     };
     let record = record.as_str().and_then(Record::decode).ok_or("its record is damaged")?;
+    fields.retain(|name, _| !unmerged::PROGRESS_FIELDS.contains(&&name[..]));
     let original = record.fields().and_then(|start| serde_json::from_str(&(start + "}")).ok());
     match original == Some(fields) {
         true => Ok((place, Line::Record(record.into()))),
@@ -83,6 +84,8 @@ struct Place {
     /// The queue and the id of its task, if they are valid names.
     task: Option<String>,
     is_result: bool,
+    is_settings: bool,
+    has_progress: bool,
 }
 
 impl Place {
@@ -91,7 +94,13 @@ impl Place {
         let queue = text("queue");
         let id = text("id");
         let task = check_queue(queue).and(check_id(id)).ok().map(|()| format!("{queue} {id}"));
-        Place { number, task, is_result: text("kind") == "result" }
+        Place {
+            number,
+            task,
+            is_result: text("kind") == "result",
+            is_settings: text("kind") == "settings",
+            has_progress: unmerged::PROGRESS_FIELDS.iter().any(|name| fields.contains_key(*name)),
+        }
     }
 }
 
@@ -103,6 +112,14 @@ impl Merged {
             MergeOutcome::Unmerged if line.is_result => {
                 self.other_results += 1;
                 "the mesh keeps another result, or has retried, cancelled or replaced the task"
+            }
+            MergeOutcome::Unmerged if line.is_settings => {
+                "the mesh needs an upgrade first, or the limit does not fit its tasks; set it with \
+                 `task throttle` or `task budget`"
+            }
+            MergeOutcome::Unmerged if line.has_progress => {
+                "the mesh has gone on with this task, has no capacity for it, or needs an upgrade; \
+                 the line shows its checkpoint, question and replies"
             }
             MergeOutcome::Unmerged => {
                 "the mesh has another task with this id, or its quota is full; add it again"

@@ -8,6 +8,8 @@ mod progress_vectors;
 #[cfg(test)]
 mod result_vectors;
 #[cfg(test)]
+mod settings_vectors;
+#[cfg(test)]
 mod task_vectors;
 #[cfg(test)]
 mod vectors;
@@ -116,7 +118,7 @@ fn exercise(mut table: Table) {
     let all = Name { region: String::new(), text: String::new() };
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
-    let commands = table.successor_commands(None, 1, 7);
+    let commands = table.successor_commands(None, 1, 7, 5);
     Table::default().apply(&Batch {
         after: 0,
         elapsed: Duration::ZERO,

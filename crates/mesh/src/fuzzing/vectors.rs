@@ -15,7 +15,7 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Stored
 
 use super::decode;
 use crate::agents::index_of;
-use crate::leaders::raft::log::{Meta, Owner};
+use crate::leaders::raft::log::{Meta, Owner, Source};
 use crate::protocol::copies::{Learners, LogPosition, Offer, Origin, Trailer};
 use crate::protocol::quotas::{GroupQuotas, Size, Use};
 use crate::protocol::renewals::{LeaseGroup, Renewals};
@@ -358,7 +358,13 @@ fn samples() -> BTreeSet<String> {
         ("entry", entries()),
         ("table", vec![("empty", encode(&Table::default())), ("each_state", encode(&table()))]),
         ("snapshot", vec![("row", encode(&(meta(), &encode(&Table::default())[..])))]),
-        ("owner", vec![("row", encode(&Owner { group: group(), id: 7, created }))]),
+        (
+            "owner",
+            vec![(
+                "row",
+                encode(&Owner { group: group(), id: 7, created, source: Source::Unknown }),
+            )],
+        ),
         ("vote", vec![("row", encode(&vote()))]),
         ("stream", stream_messages()),
     ];
@@ -374,6 +380,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::merge_vectors::all())
         .chain(super::result_vectors::all())
         .chain(super::progress_vectors::all())
+        .chain(super::settings_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
         .chain(of_renewals())

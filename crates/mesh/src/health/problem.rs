@@ -339,7 +339,8 @@ pub enum Problem {
     /// A copy of the claims and tasks on this node had diverged, and some of it was not merged.
     #[error(
         "this node has work that was not merged, and that the mesh may lack (tasks: {tasks}, \
-         results: {results}, done claims: {claims}). {}",
+         results: {results}, done claims: {claims}{}). {}",
+        if *settings > 0 { format!(", settings: {settings}") } else { String::new() },
         match file {
             Some(file) => format!(
                 "{} lists them. Remove the lines that are not needed, run `knhk-mesh leaders \
@@ -360,6 +361,8 @@ pub enum Problem {
         claims: usize,
         /// The list, if the node has a data folder.
         file: Option<PathBuf>,
+        /// The number of throttles, budgets and counts of forgotten tasks.
+        settings: usize,
     },
     /// The node is fetching records that it lacks, so reads may miss keys or show old values.
     #[error(
@@ -412,6 +415,48 @@ pub enum Problem {
         cause: String,
         /// Whether the node restarts that part by itself.
         restarts: bool,
+    },
+    /// The data folder has files that the node could not use.
+    #[error(
+        "{} has {:.1} MB of files that were set aside. {reason}. Delete that folder when you no \
+         longer need them",
+        folder.display(),
+        (*bytes as f64 / 1e6).max(0.1)
+    )]
+    #[non_exhaustive]
+    SetAside {
+        /// Where they are.
+        folder: PathBuf,
+        /// Their size.
+        bytes: u64,
+        /// Why they are there, and what to do.
+        reason: String,
+    },
+    /// A running voter has found its tasks damaged, and has restarted.
+    #[error(
+        "{0}. The voter of this node has stepped down, and rebuilds the file by itself. Check the \
+         disk; this notice ends after ten minutes"
+    )]
+    TasksDamaged(String),
+    /// A file that the node has open was deleted.
+    #[error(
+        "{} was deleted, and its content is lost when this node stops. Run `knhk-mesh backup FILE` \
+         now, stop the node, and run `knhk-mesh restore FILE --replace`",
+        .0.display()
+    )]
+    FileDeleted(PathBuf),
+    /// The data folder had gone back in time, and the node has written over its own later records.
+    #[error(
+        "the data folder of this node lacked its latest writes, and it wrote before its peers had \
+         returned them. {lost} of them may be lost, under these keys: {keys}. Check those values; \
+         this notice ends after an hour"
+    )]
+    #[non_exhaustive]
+    WritesDisplaced {
+        /// The number of records that could not be written again.
+        lost: u64,
+        /// The first of their keys, quoted.
+        keys: String,
     },
 }
 
@@ -475,6 +520,9 @@ impl Problem {
             Problem::Retired => "retired",
             Problem::Frozen => "frozen",
             Problem::PartFailed { .. } => "part_failed",
+            Problem::SetAside { .. } => "set_aside",
+            Problem::TasksDamaged(_) | Problem::FileDeleted(_) => "damaged_file",
+            Problem::WritesDisplaced { .. } => "writes_displaced",
             Problem::NotCounted(_) => "not_counted",
         }
     }
@@ -490,6 +538,9 @@ impl Problem {
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Quota(quota) => quota.kind.name(),
             Problem::PartFailed { part, .. } => part,
+            Problem::SetAside { folder: path, .. } | Problem::FileDeleted(path) => {
+                path.to_str().unwrap_or_default()
+            }
             _ => "",
         }
     }

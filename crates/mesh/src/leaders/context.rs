@@ -142,6 +142,15 @@ impl Context {
         self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
     }
 
+    /// 5 if all members read that protocol version, and otherwise 4.
+    pub(crate) async fn version_of_all(&self) -> Result<u8, Stopped> {
+        let all_read_5 = self.handle.read(|view| {
+            view.node.announced_by_members().all(|(_, told)| told.protocol >= 5)
+                && view.node.mesh_version() >= 5
+        });
+        Ok(if all_read_5.await.ok_or(Stopped)? { 5 } else { 4 })
+    }
+
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
     }

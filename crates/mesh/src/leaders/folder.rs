@@ -28,6 +28,11 @@ impl LogFolder {
     }
 }
 
+/// The name of the files of the log of `scope`, without their extensions.
+pub(crate) const fn stem_of(scope: Scope) -> &'static str {
+    ["leaders", "leaders-region"][scope as usize]
+}
+
 /// Where the bytes of a table go while they arrive: beside `blocks`, or into memory.
 pub(crate) fn begin_download(blocks: Option<&Arc<BlockFile>>) -> io::Result<SnapshotData> {
     Ok(match blocks {

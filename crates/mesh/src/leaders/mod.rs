@@ -50,6 +50,7 @@ use tokio::sync::Notify;
 
 use crate::dropped::Dropped;
 use crate::fs::{StoreError, blocking};
+use crate::storage::database::unusable;
 use crate::storage::restored::Note;
 use client::Client;
 use client::prefetcher::Prefetcher;
@@ -57,10 +58,11 @@ use client::voter_status::ask_voters;
 use context::Context;
 use folder::LogFolder;
 use group::following::follow_announcements;
+use group::rebuild::rebuild_damaged_logs;
 use group::repair::repair_voters;
 use group::voters::Voters;
 use merge::superseded::Superseded;
-use raft::log::Log;
+use raft::log::{Found, Log};
 use recovery::Recoveries;
 use recovery::restore::finish_restore;
 use recovery::review::review_superseded;
@@ -95,17 +97,31 @@ impl Logs {
         let folder = LogFolder::new(folder);
         let mut logs = Vec::new();
         for scope in Scope::ALL {
-            logs.extend(Log::open(&folder, scope).await?);
+            if let Found::Log(log, is_original) = Log::open_or_set_aside(&folder, scope).await? {
+                logs.push((*log, is_original));
+            }
         }
         blocking(move || {
             let restored = Note::read(&folder.path)?;
-            let superseded = Superseded::read(&folder);
+            let superseded =
+                Superseded::read(&folder).map_err(|why| unusable(&folder.path, why))?;
             for scope in Scope::ALL {
                 folder.blocks(scope).trim().or_warn("the free blocks of tasks are not returned");
             }
             Ok(Logs { folder: Some(folder), logs, restored, superseded })
         })
         .await
+    }
+
+    /// The region of its regional log, if it has one.
+    pub(crate) fn region(&self) -> Option<String> {
+        self.logs.iter().map(|(log, _)| log.owner.group.region.clone()).find(|it| !it.is_empty())
+    }
+
+    pub(crate) async fn close(self) {
+        for (log, _) in &self.logs {
+            log.close().await;
+        }
     }
 }
 
@@ -161,6 +177,7 @@ impl Leaders {
     ) {
         let background = &self.context.handle.background;
         let following = boxed(follow_announcements(&self.voters, &announced));
+        let rebuilding = boxed(rebuild_damaged_logs(&self.voters));
         let reviewing = boxed(review_superseded(&self.voters, &self.client));
 
         // A panic gives `None`, which leaves the other branches running. Only without `serving`
@@ -170,6 +187,7 @@ impl Leaders {
             _ = background.catch("request dispatch", serving) => {}
             Some(()) = background.catch("group announcements", following) => {}
             Some(()) = background.catch("voter restart", boxed(repair_voters(&self.voters))) => {}
+            Some(()) = background.catch("rebuild of damaged logs", rebuilding) => {}
             Some(()) = background.catch("merge of diverged logs", reviewing) => {}
             Some(()) = background.catch("voter status", boxed(ask_voters(&self.client))) => {}
         }

@@ -16,6 +16,7 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::Act { action: TaskAction::Cancel | TaskAction::Retry, .. } => Verb::Manage,
         TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
         TaskOp::Reply { .. } | TaskOp::Throttle(_) | TaskOp::LiftHold => Verb::Manage,
+        TaskOp::ChangeThrottle(_) => Verb::Manage,
         TaskOp::Withdraw { .. } => Verb::Add,
         TaskOp::Checkpoint { .. } | TaskOp::WorkerEnded { .. } => Verb::Work,
         TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Log { .. } => Verb::Work,

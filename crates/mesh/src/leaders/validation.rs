@@ -18,7 +18,7 @@ use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
 };
-use crate::protocol::throttle::Throttle;
+use crate::protocol::throttle::{Rate, Throttle, ThrottleChange};
 use crate::protocol::{Action, ClaimError, ClaimState, Holder, Name};
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
@@ -72,12 +72,9 @@ pub(crate) fn check_queue(name: &str) -> Checked {
     require(is_name(name), "the name of a queue has 1 to 64 letters, digits, - _ and .")
 }
 
-/// Ids are shown to language models and put into environment variables, so they allow no free text.
 pub(crate) fn check_id(id: &str) -> Checked {
-    let may_follow = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
-    let begins_well = id.starts_with(|first: char| first.is_ascii_alphanumeric());
     require(
-        begins_well && id.len() <= 128 && id.bytes().all(may_follow),
+        TaskSpec::is_id(id),
         "the id of a task has 1 to 128 letters, digits, - _ . / and :, first a letter or a digit",
     )
 }
@@ -104,6 +101,12 @@ fn check_throttle(throttle: Throttle) -> Checked {
         "a rate and a burst are at least 1; a concurrency of 0 pauses a queue",
     )?;
     require(TTLS.contains(&rate.period), "the period of a rate is from one second to one day")
+}
+
+fn check_throttle_change(change: ThrottleChange) -> Checked {
+    // What the change leaves out is valid already.
+    let valid = Throttle::default().rate(Rate::new(1, Duration::from_secs(1)));
+    change.applied_to(valid).map_or(Ok(()), check_throttle)
 }
 
 fn check_question(text: &str) -> Checked {
@@ -191,13 +194,20 @@ fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
 
 fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
     match item {
-        MergeItem::Task { task, .. } => check_merged_task(task),
+        MergeItem::Settings(settings) => {
+            require(settings.name.region == queue.region, "only settings of the scope are merged")?;
+            if !settings.name.text.is_empty() {
+                check_queue(&settings.name.text)?;
+            }
+            settings.budget.value.map_or(Ok(()), check_budget)?;
+            check_throttle(settings.throttle())
+        }
         MergeItem::Done { lease, .. } => {
             let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();
             require(is_done && lease.name.region == queue.region, "only a done claim is merged")?;
             check_claim(&lease.name, &lease.holder, Action::Done)
         }
-        _ => Ok(()),
+        _ => item.task().map_or(Ok(()), check_merged_task),
     }
 }
 
@@ -261,6 +271,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
             check_id(id).and(check_signer(&reply.by, holder)).and(check_reply(reply))
         }
         TaskOp::Throttle(throttle) => check_throttle(*throttle),
+        TaskOp::ChangeThrottle(change) => check_throttle_change(*change),
         TaskOp::Withdraw { ids, .. } => check_ids(ids),
         TaskOp::Act { id, action: TaskAction::Fail(_, error) | TaskAction::GiveUp(_, error) } => {
             check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))

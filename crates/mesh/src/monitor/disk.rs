@@ -1,4 +1,5 @@
-//! Measures the free space for the data folder, outside the node task, because a disk may hang.
+//! Measures the free space for the data folder, and looks at its files. That happens outside the
+//! node task, because a disk may hang.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::damage;
 use crate::fs::space::Space;
-use crate::health::{Quota, QuotaKind};
+use crate::health::{Problem, Quota, QuotaKind};
+use crate::leaders::group::voters::Voters;
 use crate::storage::blob_store::BlobStore;
 
 /// The quotas cover only the last so many bytes and inodes of a disk. A large one may well be four
@@ -17,9 +20,10 @@ const LAST_INODES: u64 = 50_000;
 /// How long a report waits for a measurement. After that, the last one counts.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct State {
     space: Option<Space>,
+    problems: Vec<Problem>,
     measured: Option<Instant>,
     is_measuring: bool,
 }
@@ -29,17 +33,19 @@ pub(super) struct Disk(watch::Sender<State>);
 
 impl Disk {
     /// Starts a measurement, unless one is under way or has ended within `fresh`.
-    pub(super) fn measure(&self, store: &Arc<BlobStore>, fresh: Duration) {
+    pub(super) fn measure(&self, store: &Arc<BlobStore>, voters: &Arc<Voters>, fresh: Duration) {
         let begins = self.0.send_if_modified(|state| {
             state.measured.is_none_or(|at| at.elapsed() >= fresh)
                 && !std::mem::replace(&mut state.is_measuring, true)
         });
         if begins {
             let (state, store) = (self.0.clone(), Arc::clone(store));
+            let voters = Arc::clone(voters);
             tokio::task::spawn_blocking(move || {
                 let space = store.usable_space();
+                let problems = damage::in_folder(&voters);
                 let measured = Some(Instant::now());
-                state.send_replace(State { space, measured, is_measuring: false });
+                state.send_replace(State { space, problems, measured, is_measuring: false });
             });
         }
     }
@@ -47,6 +53,10 @@ impl Disk {
     /// Waits a short time for the measurement that is under way.
     pub(super) async fn measured(&self) {
         let _ = timeout(TIMEOUT, self.0.subscribe().wait_for(|state| !state.is_measuring)).await;
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        self.0.borrow().problems.clone()
     }
 
     pub(super) fn quotas(&self) -> Vec<Quota> {

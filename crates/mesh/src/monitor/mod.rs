@@ -11,6 +11,7 @@
 mod causes;
 mod claims;
 mod credentials;
+mod damage;
 mod disk;
 mod mail;
 mod quotas;
@@ -137,7 +138,10 @@ impl Monitor {
     }
 
     fn measure_disk(&self, fresh: Duration) {
-        self.blobs.store.iter().for_each(|store| self.disk.measure(store, fresh));
+        self.blobs
+            .store
+            .iter()
+            .for_each(|store| self.disk.measure(store, &self.leaders.voters, fresh));
     }
 
     /// Probes the voters and the disk, and waits a short time for their answers.
@@ -225,6 +229,8 @@ impl Monitor {
         problems.extend(writes::problems(view, status, claims, &names));
         problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
         problems.extend(self.leaders.voters.superseded.unmerged.problem());
+        problems.extend(self.disk.problems());
+        problems.extend(damage::recent(view, &self.leaders.voters));
         let (undelivered, of_mail) = mail::assess(view, &names);
         problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
         let quotas = quotas::all(view, slots, self, &undelivered, &names);

@@ -7,7 +7,7 @@ use knhk_mesh_core::error::{MissingRight, in_words};
 use knhk_mesh_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::quotas::Size;
+use super::quotas::{BudgetChange, Size};
 use super::renewals::Renewals;
 use super::tasks::{TaskQuery, TaskRequest};
 use super::{Action, ClaimState, GroupId, Holder, Lease, Name, NodeKey};
@@ -42,6 +42,8 @@ pub(crate) enum Query {
     Renew(Renewals),
     /// Sets the budget of the table in the scope of a name. Since version 4.
     SetBudget { name: Name, budget: Size },
+    /// Changes some limits of that budget. Since version 5.
+    ChangeBudget { name: Name, change: BudgetChange },
 }
 
 /// One of the actions of a [`Query::Claims`].

@@ -66,6 +66,8 @@ pub(crate) enum Rpc {
     Campaign(Vote<VoterId>),
     /// The same as [`Rpc::FoundGroup`] for tasks, which come first. Since version 2.
     FoundWith(super::tasks::Part),
+    /// The same for the commands that carry the settings of queues. Since version 5.
+    FoundWithSettings(super::Command),
 }
 
 /// The status of a voter, as its own node reports it.

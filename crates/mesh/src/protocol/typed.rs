@@ -16,9 +16,10 @@ use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
-use super::quotas::{GroupQuotas, Size, Use};
+use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
+use super::settings::Settings;
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::throttle::Obstacles;
@@ -281,6 +282,10 @@ pub(crate) fn set_budget(name: Name, budget: Size) -> Typed<Outcome, Query> {
     typed!(Query::SetBudget { name, budget }, Answer::Outcome(outcome) => outcome)
 }
 
+pub(crate) fn change_budget(name: Name, change: BudgetChange) -> Typed<Outcome, Query> {
+    typed!(Query::ChangeBudget { name, change }, Answer::Outcome(outcome) => outcome)
+}
+
 // Queries about a queue.
 
 /// `query` is one of those that are answered with counts.
@@ -307,6 +312,10 @@ pub(crate) fn tasks(query: TaskQuery) -> Typed<Vec<Task>, TaskQuery> {
 
 pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, TaskQuery> {
     typed!(TaskQuery::Queues, Answer::TaskReply(TaskReply::Queues(page)) => page)
+}
+
+pub(crate) fn settings(after: Option<String>) -> Typed<Vec<Settings>, TaskQuery> {
+    typed!(TaskQuery::Settings { after }, Answer::TaskReply(TaskReply::Settings(page)) => page)
 }
 
 pub(crate) fn obstacles(after: String) -> Typed<Vec<Obstacles>, TaskQuery> {

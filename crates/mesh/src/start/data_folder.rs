@@ -20,7 +20,8 @@ use crate::admission::{AdmissionError, Invitations, Membership, OPERATOR_FILE};
 use crate::fs::key_file::{self, KeyFileError};
 use crate::fs::text_file::{self, Condition};
 use crate::fs::{StoreError, advice};
-use crate::leaders::raft::log::inspect as inspect_log;
+use crate::leaders::folder::LogFolder;
+use crate::leaders::raft::log::Log;
 use crate::node_task::PeerCache;
 use crate::storage::{Age, age_of_state, inspect_others};
 use crate::transport::BindError;
@@ -45,7 +46,7 @@ pub struct Finding {
 pub enum Verdict {
     /// An older release wrote it, and it is migrated.
     Older,
-    /// It is damaged. What is lost comes back from peers, so the node starts.
+    /// It is damaged, and the node starts. What is lost comes back from peers, if they have it.
     Mended,
     /// It is damaged, and the node does not start.
     Damaged,
@@ -58,6 +59,11 @@ impl Finding {
     #[must_use]
     pub fn of(error: &JoinError) -> Option<Finding> {
         match error {
+            JoinError::Store(StoreError::Damaged { path, reason })
+                if path.ends_with(advice::RESTORING) =>
+            {
+                Some(Self::damaged(path, format!("{reason}, as {} shows", path.display())))
+            }
             JoinError::Store(StoreError::Damaged { path, reason }) => {
                 Some(Self::damaged(path, format!("{} is damaged ({reason})", path.display())))
             }
@@ -118,6 +124,15 @@ pub fn check_key_exists(folder: &Path) -> Result<(), JoinError> {
     Err(KeyFileError::Io { path, source }.into())
 }
 
+/// Refuses a folder that has only a part of a backup.
+pub(super) fn check_no_restore(folder: &Path) -> Result<(), StoreError> {
+    let path = folder.join(advice::RESTORING);
+    if path.exists() {
+        return Err(StoreError::Damaged { path, reason: "a restore has not finished".into() });
+    }
+    Ok(())
+}
+
 fn cause(error: &io::Error) -> Option<&StoreError> {
     error.get_ref()?.downcast_ref()
 }
@@ -153,6 +168,7 @@ struct Examined {
 impl Examined {
     fn folder(folder: &Path, key: Option<&Keypair>, mesh: MeshId) -> Examined {
         let mut all = Examined::default();
+        all.keep(check_no_restore(folder));
         let membership = all.keep(Membership::read(folder));
         if membership != Some(None) {
             all.keep(key_file::load(&folder.join(OPERATOR_FILE)));
@@ -173,7 +189,7 @@ impl Examined {
             all.notes.push(Finding::new(&path, Verdict::Older, problem, "a start migrates it"));
         }
         for scope in Scope::ALL {
-            all.keep(inspect_log(folder, scope));
+            all.log(folder, scope);
         }
         if let (Some(key), Some(mesh)) = (key, mesh)
             && let Some(lost @ 1..) = all.keep(inspect_others(folder, key, mesh))
@@ -191,6 +207,20 @@ impl Examined {
     /// Returns the value of `result`, or collects its error.
     fn keep<T>(&mut self, result: Result<T, impl Into<JoinError>>) -> Option<T> {
         result.map_err(|error| self.errors.push(error.into())).ok()
+    }
+
+    /// A start sets a log aside if its database is sound, because the rest can then be salvaged.
+    fn log(&mut self, folder: &Path, scope: Scope) {
+        let Err(error) = Log::read_only(&LogFolder::new(folder), scope) else { return };
+        let error = JoinError::from(error);
+        if let Some(found) = Finding::of(&error)
+            && found.verdict == Verdict::Damaged
+            && found.path.extension().is_some_and(|extension| extension != "redb")
+        {
+            self.notes.push(Finding { verdict: Verdict::Mended, ..found });
+        } else {
+            self.errors.push(error);
+        }
     }
 
     fn peers(&mut self, folder: &Path) {

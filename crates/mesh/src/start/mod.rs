@@ -15,6 +15,7 @@ mod fleet;
 pub(crate) mod legacy;
 mod membership;
 mod open;
+mod region;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,8 @@ use crate::node_task::{Dialler, NodeHandle, NodeOwner, Parts, PeerCache, Request
 use crate::storage::{OthersThread, Store};
 use crate::task_storage::{self, live::LiveLogs};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
-use open::{OpenStore, Opened, open_in, open_key, release};
+use open::{OpenStore, Opened, open_in, open_key, open_logs, release};
+use region::{Regions, scope_of_values};
 
 pub use builder::{Identity, MeshBuilder};
 pub use error::JoinError;
@@ -179,8 +181,10 @@ async fn launch(
 ) -> Result<Running, JoinError> {
     let folder = options.data_dir.clone();
     let mesh = options.config.genesis.mesh_id();
-    let opened = open_in(folder.clone(), Arc::clone(&keypair), mesh, open_store).await?;
-    let Opened { store, others, restored, kept, logs, is_copy } = opened;
+    let current = options.config.region.clone();
+    let opened =
+        open_in(folder.clone(), Arc::clone(&keypair), mesh, current.clone(), open_store).await?;
+    let Opened { store, others, restored, kept, is_copy } = opened;
     let (transport, events) = match bind(&options, &keypair, operator, gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
@@ -188,6 +192,7 @@ async fn launch(
     // A key in a read-only folder always looks new, but the store shows that the node has run.
     let founder = founder.filter(|_| restored.incarnation.is_none());
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
+    let own_scopes = restored.records.iter().filter_map(scope_of_values).collect();
     let restored = (Restored { new_key, ..restored }, kept);
     let clock = Clock::start(options.clock.clone());
     let trust = transport.trust();
@@ -195,12 +200,23 @@ async fn launch(
     let config = complete(options.config.clone(), &addresses, &options.credentials, &trust);
     let config = config::Settings::new(config)?;
     let now = clock.now();
-    let new = move || open::restore(config, keypair, restored, mix(random ^ 1), now);
+    let signer = Arc::clone(&keypair);
+    let new = move || open::restore(config, signer, restored, mix(random ^ 1), now);
     // Without a folder there is nothing to restore.
     let mut node = if folder.is_some() { blocking(new).await } else { new() };
     if let Err(why) = check_restored(&node, now, folder.as_deref()) {
         return Err(give_up(why, others, store).await);
     }
+
+    let mut logs = Logs::default();
+    if let Some(folder) = folder {
+        let recorded = node.member(&node.id()).map(|member| member.region);
+        match open_logs(Regions { folder, keypair, mesh, current, recorded, own_scopes }).await {
+            Ok(opened) => logs = opened,
+            Err(why) => return Err(give_up(why.into(), others, store).await),
+        }
+    }
+
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let ready = Ready {
         node,

@@ -8,10 +8,12 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
 use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::time::Now;
 
+use super::region::{self, Regions};
 use super::{Identity, JoinError, data_folder};
 use crate::fs::key_file::{self, KEY_FILE, Loaded};
 use crate::fs::{StoreError, blocking};
 use crate::leaders::Logs;
+use crate::storage::database::unusable;
 use crate::storage::{Messages, OthersThread, Store};
 
 /// Opens the store of a node in a folder. Blocks on the disk.
@@ -25,7 +27,6 @@ pub(crate) struct Opened {
     pub(crate) restored: Restored,
     /// The stored records of other nodes, and the stored messages on topics.
     pub(crate) kept: [Messages; 2],
-    pub(crate) logs: Logs,
     /// Whether the store was copied since the last start.
     pub(crate) is_copy: bool,
 }
@@ -71,6 +72,7 @@ pub(crate) async fn open_key(
         if let Some(folder) = &folder {
             crate::storage::create_folder(folder)
                 .map_err(|reason| StoreError::Unusable { path: folder.clone(), reason })?;
+            data_folder::check_no_restore(folder)?;
             if matches!(identity, Identity::Auto) {
                 data_folder::check_key_exists(folder)?;
             }
@@ -80,11 +82,12 @@ pub(crate) async fn open_key(
     .await
 }
 
-/// Opens the store and the logs in `folder`. Without a folder, the node keeps all in memory.
+/// Opens the stores of records in `folder`. Without a folder, the node keeps all in memory.
 pub(crate) async fn open_in(
     folder: Option<PathBuf>,
     keypair: Arc<Keypair>,
     mesh: MeshId,
+    region: String,
     open_store: OpenStore,
 ) -> Result<Opened, JoinError> {
     let Some(folder) = folder else {
@@ -93,7 +96,6 @@ pub(crate) async fn open_in(
             others: None,
             restored: Restored::default(),
             kept: Default::default(),
-            logs: Logs::default(),
             is_copy: false,
         });
     };
@@ -101,12 +103,28 @@ pub(crate) async fn open_in(
     let opened = blocking(move || {
         let (store, restored) = open_store(&folder, keypair.node_id(), mesh)?;
         // The store is locked, so no other node writes to this file either.
+        region::take_back_records(&folder, &region).map_err(|why| unusable(&folder, why))?;
         let (thread, kept) = OthersThread::open(&folder, &keypair, mesh)?;
         Ok::<_, JoinError>((store, Some(thread), restored, kept))
     });
     let (store, others, restored, kept) = opened.await?;
     let is_copy = crate::storage::is_copy(&path, &restored);
-    Ok(Opened { store, others, restored, kept, is_copy, logs: Logs::open(&path).await? })
+    Ok(Opened { store, others, restored, kept, is_copy })
+}
+
+/// Opens the logs, after the files of the node's region have been put in place.
+pub(super) async fn open_logs(regions: Regions) -> Result<Logs, StoreError> {
+    let folder = regions.folder.clone();
+    let current = regions.current.clone();
+    blocking(move || regions.switch()).await.map_err(|why| unusable(&folder, why))?;
+
+    let logs = Logs::open(&folder).await?;
+    let Some(other) = logs.region().filter(|region| *region != current) else { return Ok(logs) };
+    logs.close().await;
+    let path = folder.clone();
+    let moved = blocking(move || region::move_foreign_log(&path, &other)).await;
+    moved.map_err(|why| unusable(&folder, why))?;
+    Logs::open(&folder).await
 }
 
 fn read_key(identity: Identity, folder: Option<&Path>) -> Result<OwnKey, JoinError> {

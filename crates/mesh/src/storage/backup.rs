@@ -22,7 +22,7 @@ use std::path::Path;
 use knhk_mesh_core::identity::Signer;
 pub(crate) use knhk_mesh_store::backup::*;
 pub use knhk_mesh_store::backup::{
-    BackupError, Contents, Keys, RestoreError, Summary, Trust, inspect, restore,
+    BackupError, Contents, Keys, RestoreError, Summary, Trust, inspect, restore, restore_queues,
 };
 
 use super::database;

@@ -1,10 +1,13 @@
 //! `leaders*.tasks`: the blocks of the tables of one scope (ADR 0119). The file has no structure of
 //! its own. A snapshot in `leaders*.redb` says which blocks it needs, and all others are free after
 //! a start. A table that fits into its cache needs no such file.
+//!
+//! A node without a log may still use the file, for copies that it merges or fetches. The marker
+//! `leaders*.scratch` tells such a file from one whose log was lost, which is set aside.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Seek};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,9 +15,10 @@ use std::sync::Arc;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{BLOCK_BYTES, BlockStore};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::Space;
-use crate::fs::new_file::sync_folder_of;
+use crate::fs::new_file::{self, sync_folder_of};
 
 /// The files in the data folder, by scope.
 const FILES: [&str; 2] = ["leaders.tasks", "leaders-region.tasks"];
@@ -33,6 +37,8 @@ pub(crate) enum Pin {
 pub(crate) struct BlockFile {
     pub(crate) path: PathBuf,
     state: Mutex<State>,
+    /// Notified when a task cannot be read, or the file is found to be deleted.
+    pub(crate) faults: Notify,
 }
 
 #[derive(Default)]
@@ -59,13 +65,22 @@ impl State {
     }
 }
 
+/// An error of the disk does not count.
+pub(crate) fn is_missing(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false))
+}
+
 const fn offset_of(index: u32) -> u64 {
     index as u64 * BLOCK_BYTES as u64
 }
 
 impl BlockFile {
     pub(crate) fn new(folder: &Path, scope: Scope) -> Arc<Self> {
-        Arc::new(BlockFile { path: folder.join(FILES[scope as usize]), state: Mutex::default() })
+        Arc::new(BlockFile {
+            path: folder.join(FILES[scope as usize]),
+            state: Mutex::default(),
+            faults: Notify::new(),
+        })
     }
 
     pub(crate) fn as_store(self: &Arc<Self>) -> Arc<dyn BlockStore> {
@@ -76,6 +91,9 @@ impl BlockFile {
         let mut state = self.state.lock();
         if let Some(file) = state.file.as_ref().filter(|_| state.is_writable || !to_write) {
             return Ok(Arc::clone(file));
+        }
+        if to_write && !self.path.exists() && !self.path.with_extension("redb").exists() {
+            self.mark_as_scratch()?;
         }
         let mut options = OpenOptions::new();
         options.read(true).write(to_write).create(to_write).mode(0o600);
@@ -88,6 +106,45 @@ impl BlockFile {
     /// Opens the file again at its next use, because its disk may have been away.
     pub(crate) fn reopen(&self) {
         self.state.lock().file = None;
+    }
+
+    /// Notes on the disk that no log needs the file.
+    pub(crate) fn mark_as_scratch(&self) -> io::Result<()> {
+        new_file::replace(&self.path.with_extension("scratch"), b"")
+    }
+
+    pub(crate) fn unmark_as_scratch(&self) -> io::Result<()> {
+        match std::fs::remove_file(self.path.with_extension("scratch")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Whether the database of its scope is gone, and this node has not deleted it.
+    pub(crate) fn has_lost_its_log(&self) -> bool {
+        ["redb", "scratch"].iter().all(|it| is_missing(&self.path.with_extension(it)))
+    }
+
+    /// The open file, if it has blocks in use and somebody has deleted it.
+    fn deleted_file(&self) -> Option<Arc<File>> {
+        let state = self.state.lock();
+        if state.references.is_empty() || !is_missing(&self.path) {
+            return None;
+        }
+        state.file.clone()
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.deleted_file().is_some()
+    }
+
+    /// Writes a deleted file again, from its open descriptor. No table may write meanwhile.
+    pub(crate) fn write_back_if_deleted(&self) -> io::Result<()> {
+        let Some(mut deleted) = self.deleted_file() else { return Ok(()) };
+        deleted.rewind()?;
+        new_file::replace_with(&self.path, |file| io::copy(&mut deleted, file).map(drop))?;
+        self.reopen();
+        Ok(())
     }
 
     /// Replaces the blocks that `pin` keeps.
@@ -144,6 +201,7 @@ impl BlockFile {
             } else {
                 state.file = None;
                 std::fs::remove_file(&self.path)?;
+                self.unmark_as_scratch()?;
             }
             end = start;
         }
@@ -190,6 +248,10 @@ impl BlockStore for BlockFile {
 
     fn release(&self, index: u32) {
         self.state.lock().release(index);
+    }
+
+    fn on_fault(&self) {
+        self.faults.notify_one();
     }
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod block_file;
 pub(crate) mod restored;
 
 #[doc(hidden)]
-pub use knhk_mesh_base::fs::{space::Space, text_file};
+pub use knhk_mesh_base::fs::{advice::RESTORING, aside, new_file, space::Space, text_file};
 #[doc(hidden)]
 pub use knhk_mesh_store::CHECK_THREAD;
 pub(crate) use knhk_mesh_store::*;

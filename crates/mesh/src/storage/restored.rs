@@ -13,7 +13,8 @@ use knhk_mesh_store::restored::{self, NoteHead};
 use knhk_mesh_table::Decoder;
 use serde::{Deserialize, Serialize};
 
-use crate::fs::{StoreError, new_file};
+use crate::fs::StoreError;
+use crate::protocol::settings::Settings;
 use crate::protocol::tasks::Part;
 use crate::protocol::{Lease, encode};
 
@@ -26,7 +27,7 @@ pub(crate) struct Note {
 }
 
 /// The claims in a backup.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedClaims {
     /// When they were last known to be current, in milliseconds since 1970.
     pub(crate) taken: u64,
@@ -34,6 +35,15 @@ pub(crate) struct SavedClaims {
     /// These are appended to the file separately, so that a backup without tasks keeps its format.
     #[serde(skip)]
     pub(crate) tasks: SavedTasks,
+    /// These follow the tasks, where earlier releases do not look.
+    #[serde(skip)]
+    pub(crate) settings: Vec<Settings>,
+}
+
+impl SavedClaims {
+    pub(crate) fn settings_of(&self, region: &str) -> Vec<Settings> {
+        self.settings.iter().filter(|it| it.name.region == region).cloned().collect()
+    }
 }
 
 /// Parts of queues in a file. A clone keeps the parts that there were.
@@ -41,6 +51,8 @@ pub(crate) struct SavedClaims {
 pub(crate) struct SavedTasks {
     bytes: FileRange,
     parts: u64,
+    /// How many placeholders of lost tasks were pushed.
+    pub(crate) lost: u64,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -60,10 +72,13 @@ impl Read for FileRange {
 }
 
 impl SavedTasks {
-    /// Begins an empty list on the disk of `beside`.
-    pub(crate) fn create(beside: &Path) -> io::Result<Self> {
-        let file = Some(Arc::new(new_file::unnamed(beside)?));
-        Ok(SavedTasks { bytes: FileRange { file, range: 0..0 }, parts: 0 })
+    /// Begins an empty list in an empty file.
+    pub(crate) fn create(file: File) -> Self {
+        SavedTasks {
+            bytes: FileRange { file: Some(Arc::new(file)), range: 0..0 },
+            parts: 0,
+            lost: 0,
+        }
     }
 
     /// Appends a part, which takes no sync.
@@ -73,6 +88,7 @@ impl SavedTasks {
         file.as_ref().ok_or(io::ErrorKind::NotFound)?.write_all_at(&bytes, range.end)?;
         range.end += bytes.len() as u64;
         self.parts += 1;
+        self.lost += part.tasks.iter().filter(|task| task.is_lost()).count() as u64;
         Ok(())
     }
 
@@ -101,19 +117,32 @@ impl Note {
     /// The content of the file.
     pub(crate) fn content(&self) -> impl Read + use<> {
         let tasks = self.claims.as_ref().map(|saved| saved.tasks.clone()).unwrap_or_default();
-        let count = if tasks.parts > 0 { encode(&tasks.parts) } else { Vec::new() };
-        io::Cursor::new([encode(self), count].concat()).chain(tasks.bytes)
+        let settings = match &self.claims {
+            Some(saved) if !saved.settings.is_empty() => encode(&saved.settings),
+            _ => Vec::new(),
+        };
+        let count =
+            if tasks.parts > 0 || !settings.is_empty() { encode(&tasks.parts) } else { Vec::new() };
+        io::Cursor::new([encode(self), count].concat())
+            .chain(tasks.bytes)
+            .chain(io::Cursor::new(settings))
     }
 
     fn decode(mut content: FileRange) -> io::Result<Self> {
         let mut from = Decoder::new(content.clone());
         let mut note: Note = from.value()?;
         if !from.is_at_end()? {
+            let saved = note.claims.as_mut().ok_or(io::ErrorKind::InvalidData)?;
             let parts = from.value()?;
-            content.range.start += from.position();
-            let tasks = SavedTasks { bytes: content, parts };
-            tasks.parts().try_for_each(|part| part.map(drop))?;
-            note.claims.as_mut().ok_or(io::ErrorKind::InvalidData)?.tasks = tasks;
+            let start = from.position();
+            for _ in 0..parts {
+                from.value::<Part>()?;
+            }
+            content.range = content.range.start + start..content.range.start + from.position();
+            saved.tasks = SavedTasks { bytes: content, parts, lost: 0 };
+            if !from.is_at_end()? {
+                saved.settings = from.value()?;
+            }
         }
         Ok(note)
     }

@@ -217,3 +217,78 @@ async fn of_two_voters_that_both_start_alone_one_stays() {
         has_work(node, "meanwhile").await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn offline_writes_of_a_folder_that_went_back_displace_no_value_and_a_counter_is_reported() {
+    for offline_restarts in [0, 2] {
+        let mut cluster = Cluster::new("Aa", 2, 1).await;
+        cluster.nodes[1].incr("count", 1).await.unwrap();
+        sleep(seconds(10)).await;
+        let before = snapshot(&mut cluster, 1).await;
+        for key in ["later/1", "later/2", "both"] {
+            cluster.nodes[1].set(key, "later").await.unwrap();
+        }
+        cluster.nodes[1].incr("count", 5).await.unwrap();
+        sleep(seconds(10)).await;
+
+        cluster.kill(0).await;
+        roll_back(&mut cluster, 1, &before, false).await;
+        for key in ["both", "offline/1", "offline/2"] {
+            cluster.nodes[1].set(key, "offline").await.unwrap();
+        }
+        cluster.nodes[1].incr("count", 1).await.unwrap();
+        for _ in 0..offline_restarts {
+            snapshot(&mut cluster, 1).await;
+        }
+        cluster.restart(0, true).await;
+
+        for node in &cluster.nodes {
+            eventually(|| async { node.list("").await.unwrap().len() == 6 }).await;
+            assert_eq!(node.get("later/1").await.unwrap().unwrap().value, "later");
+            assert_eq!(node.get("both").await.unwrap().unwrap().value, "offline");
+        }
+        let problems = cluster.nodes[1].health().await.unwrap().problems;
+        let displaced = problems.iter().find(|it| it.name() == "writes_displaced").unwrap();
+        assert!(displaced.to_string().contains(r#"keys: "count"."#), "{displaced}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_was_deleted_offline_after_an_ordinary_restart_stays_deleted() {
+    let mut cluster = Cluster::new("Aa", 2, 1).await;
+    cluster.nodes[1].set("old", "value").await.unwrap();
+    cluster.nodes[1].incr("count", 1).await.unwrap();
+    sleep(seconds(10)).await;
+    cluster.kill(0).await;
+    snapshot(&mut cluster, 1).await;
+    cluster.nodes[1].delete("old").await.unwrap();
+    cluster.nodes[1].incr("count", 1).await.unwrap();
+
+    cluster.restart(0, true).await;
+    sleep(seconds(60)).await;
+    assert!(cluster.nodes[0].get("old").await.unwrap().is_none());
+    assert_eq!(cluster.nodes[0].counter("count").await.unwrap(), Some(2));
+    assert!(problem_names(&cluster.nodes[1]).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_returns_a_displaced_value_when_it_meets_the_author_later() {
+    let mut cluster = Cluster::new("Aaa", 3, 1).await;
+    sleep(seconds(10)).await;
+    let before = snapshot(&mut cluster, 1).await;
+    cluster.kill(0).await;
+    cluster.nodes[1].set("later", "value").await.unwrap();
+    sleep(seconds(10)).await;
+
+    cluster.kill(2).await;
+    roll_back(&mut cluster, 1, &before, false).await;
+    cluster.nodes[1].set("offline", "value").await.unwrap();
+    cluster.restart(0, true).await;
+    eventually(|| async { cluster.nodes[0].get("offline").await.unwrap().is_some() }).await;
+    cluster.net.cut([super::cluster::address(1)], false);
+    cluster.restart(2, true).await;
+    eventually(|| async { cluster.nodes[2].get("offline").await.unwrap().is_some() }).await;
+
+    cluster.net.heal();
+    eventually(|| async { cluster.nodes[1].get("later").await.unwrap().is_some() }).await;
+}

@@ -177,7 +177,8 @@ fn a_damaged_or_missing_log_is_refused_and_its_database_can_be_restored() {
     restore(&moved, folder.path(), NODE, MESH, Trust::AskPeers).unwrap();
     let (store, found) = on_disk(&folder);
     assert!(found.outdated && found.incarnation == Some(Incarnation(40)));
-    assert_eq!(found.records, ["applied"]);
+    assert!(found.records.is_empty(), "the sound entry after the damaged one deletes `applied`");
+    assert!(folder.path().join("state.aside-1/state.wal").exists());
     close(store);
 }
 

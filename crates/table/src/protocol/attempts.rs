@@ -113,7 +113,8 @@ impl Details {
         self.progress.as_ref()?.checkpoint.as_ref()
     }
 
-    pub(crate) fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
+    /// Changes its progress, and drops that if it is empty then.
+    pub fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
         let mut progress = self.progress.take().map(|it| *it).unwrap_or_default();
         change(&mut progress);
         self.progress = (progress != Progress::default()).then(|| Box::new(progress));

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Excluded;
 use super::merge::EventChunk;
-use super::quotas::Size;
+use super::quotas::{BudgetChange, Size};
 use super::renewals::Renewals;
+use super::settings::Settings;
 use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
 use super::throttle::Throttle;
 use super::{NodeKey, VoterId};
@@ -214,6 +215,16 @@ pub enum Command {
     Budget(Size),
     /// A chunk of the throttles of a new group.
     Throttles(Vec<(Name, Throttle)>),
+    /// A chunk of the settings of a new group. Like the next command, it marks the table as one of
+    /// version 5.
+    Settings(Vec<Settings>),
+    /// Changes the budget of the tasks.
+    ChangeBudget {
+        /// The new limits.
+        change: BudgetChange,
+        /// The leader's time in milliseconds since 1970.
+        unix_ms: u64,
+    },
 }
 
 impl Command {
@@ -227,7 +238,7 @@ impl Command {
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
-            Command::Events(_) | Command::Throttles(_) => PART_BYTES,
+            Command::Events(_) | Command::Throttles(_) | Command::Settings(_) => PART_BYTES,
             _ => 64,
         }
     }

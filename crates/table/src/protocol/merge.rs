@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::settings::Settings;
 use super::tasks::Task;
 use super::{Lease, Name};
 
@@ -129,13 +130,46 @@ pub enum MergeItem {
     },
     /// The leader puts this in place of an item that changes nothing, to keep the log short.
     Decided(MergeOutcome),
+    /// Like [`MergeItem::Task`], but the task keeps its number if that is free. A list then stays
+    /// in order although its unfinished tasks are merged later. Since version 5, like all that
+    /// follow.
+    NumberedTask {
+        /// The task, with the number that it is to have in the group.
+        task: Box<Task>,
+        /// Its events in the copy.
+        events: Events,
+        /// See [`MergeItem::Task`].
+        seen: EventId,
+    },
+    /// The checkpoint, the question and the replies of a task that the group has too.
+    Progress(Box<Task>),
+    /// The settings of a queue, or the budget.
+    Settings(Box<Settings>),
 }
 
 impl MergeItem {
+    /// The task that it carries.
+    pub fn task(&self) -> Option<&Task> {
+        match self {
+            MergeItem::Task { task, .. }
+            | MergeItem::NumberedTask { task, .. }
+            | MergeItem::Progress(task) => Some(task),
+            _ => None,
+        }
+    }
+
+    /// Whether a node of version 4 could not read it.
+    pub const fn needs_version_5(&self) -> bool {
+        matches!(self, Self::NumberedTask { .. } | Self::Progress(_) | Self::Settings(_))
+    }
+
     /// An upper bound of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         32 + match self {
-            MergeItem::Task { task, .. } => task.weight(),
+            MergeItem::Task { task, .. }
+            | MergeItem::NumberedTask { task, .. }
+            | MergeItem::Progress(task) => task.weight(),
+            MergeItem::Settings(_) => 384,
             MergeItem::Done { lease, .. } => {
                 80 + lease.name.region.len() + lease.name.text.len() + lease.holder.agent.len()
             }

@@ -15,6 +15,7 @@ mod queries;
 pub mod quotas;
 pub mod renewals;
 pub mod results;
+pub mod settings;
 pub mod signatures;
 mod spec;
 mod stored_name;

@@ -7,6 +7,7 @@ use super::changes::{ChangePage, ChangesQuery};
 use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
+use super::settings::Settings;
 use super::tasks::{Counts, Task, TaskState};
 use super::throttle::Obstacles;
 
@@ -115,6 +116,16 @@ pub enum TaskQuery {
     /// The first of these tasks. If it is finished, also the finished ones that follow it directly,
     /// as far as they fit into a page.
     InOrder(Vec<String>),
+    /// A page of the settings of all queues of the region. Since version 5, like the next one.
+    Settings {
+        /// Only queues whose names follow this one. Without it, the budget comes first.
+        after: Option<String>,
+    },
+    /// A page of tasks for a backup, with those of frozen nodes. Only a node that may lead gets it.
+    Export {
+        /// Only tasks with a greater number.
+        after: u64,
+    },
 }
 
 impl TaskQuery {
@@ -126,6 +137,7 @@ impl TaskQuery {
             Self::TaskEvents { .. } | Self::DoneEvents { .. } => 4,
             Self::Obstacles { .. } | Self::Questions { .. } | Self::InOrder(_) => 4,
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
+            Self::Settings { .. } | Self::Export { .. } => 5,
             _ => 3,
         }
     }
@@ -190,6 +202,8 @@ pub enum TaskReply {
     Obstacles(Vec<Obstacles>),
     /// Like [`TaskReply::Counts`], with [`Counts::needs_input`].
     NeedsInput(Counts),
+    /// Sorted by the name of the queue.
+    Settings(Vec<Settings>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -54,6 +54,22 @@ impl Size {
     }
 }
 
+/// New limits of a budget. One that is left out stays as it is. Since version 5.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BudgetChange {
+    /// See [`Size::bytes`].
+    pub bytes: Option<u64>,
+    /// See [`Size::tasks`].
+    pub tasks: Option<u64>,
+}
+
+impl BudgetChange {
+    /// The budget after this change.
+    pub fn applied_to(self, old: Size) -> Size {
+        Size { bytes: self.bytes.unwrap_or(old.bytes), tasks: self.tasks.unwrap_or(old.tasks) }
+    }
+}
+
 impl Add for Size {
     type Output = Size;
 

@@ -29,6 +29,14 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// Ids are shown to language models and put into environment variables, so they allow no free
+    /// text.
+    pub fn is_id(id: &str) -> bool {
+        id.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && id.len() <= 128
+            && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte))
+    }
+
     /// How many tokens of a throttle each attempt takes.
     pub fn tokens(&self) -> u32 {
         self.options.get(WEIGHT).unwrap_or(1)

@@ -121,6 +121,10 @@ impl Task {
         self.deadline = shift(self.deadline);
     }
 
+    pub(crate) fn has_dependencies(&self) -> bool {
+        !self.spec.after.is_empty() || !self.details.after_batches.is_empty()
+    }
+
     /// The node that added it; `None` if that was before version 3.
     pub fn author(&self) -> Option<NodeKey> {
         self.details.author.as_ref().map(|author| author.node)

@@ -15,7 +15,7 @@ pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
 pub use super::spec::TaskSpec;
 pub use super::task::{Status, Task};
-use super::throttle::Throttle;
+use super::throttle::{Throttle, ThrottleChange};
 use super::{Action, Holder, Name};
 
 /// The longest body or result in the log, in bytes.
@@ -204,6 +204,8 @@ pub enum TaskOp {
         /// The [`TakeRequest::worker`].
         worker: u64,
     },
+    /// Changes some limits of the queue. Since version 5.
+    ChangeThrottle(ThrottleChange),
 }
 
 impl TaskOp {
@@ -211,6 +213,8 @@ impl TaskOp {
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
+            TaskOp::ChangeThrottle(_) => 5,
+            TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_5) => 5,
             Add(specs) if specs.iter().any(TaskSpec::needs_version_4) => 4,
             TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.needs_version_4()) => 4,
             TaskOp::Merge(tasks) if tasks.iter().any(Task::needs_version_4) => 4,
@@ -234,9 +238,7 @@ impl TaskOp {
     /// Whether it may put tasks into its queue.
     pub fn adds_tasks(&self) -> bool {
         match self {
-            TaskOp::MergeCopy(merge) => {
-                merge.items.iter().any(|it| matches!(it, MergeItem::Task { .. }))
-            }
+            TaskOp::MergeCopy(merge) => merge.items.iter().any(|it| it.task().is_some()),
             _ => matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_)),
         }
     }

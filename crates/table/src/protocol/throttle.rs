@@ -29,6 +29,38 @@ pub struct Rate {
     pub burst: u32,
 }
 
+/// A change of some limits of a queue, which leaves the others as they are. The default changes
+/// nothing.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ThrottleChange {
+    /// The new rate with its burst; `Some(None)` removes it.
+    pub rate: Option<Option<Rate>>,
+    /// Another burst for the rate.
+    pub burst: Option<u32>,
+    /// The new concurrency; `Some(None)` removes it.
+    pub concurrency: Option<Option<u32>>,
+}
+
+impl ThrottleChange {
+    /// The limits after this change; `None` if it has a burst, and there is no rate.
+    #[must_use]
+    pub fn applied_to(self, old: Throttle) -> Option<Throttle> {
+        let mut rate = self.rate.unwrap_or(old.rate);
+        if let Some(burst) = self.burst {
+            rate = Some(rate?.burst(burst));
+        }
+        Some(Throttle { rate, concurrency: self.concurrency.unwrap_or(old.concurrency) })
+    }
+}
+
+/// The change that replaces all limits.
+impl From<Throttle> for ThrottleChange {
+    fn from(Throttle { rate, concurrency }: Throttle) -> Self {
+        ThrottleChange { rate: Some(rate), burst: None, concurrency: Some(concurrency) }
+    }
+}
+
 impl Throttle {
     /// Sets the rate.
     #[must_use]

@@ -33,7 +33,7 @@ impl Table {
         self.last_fence = self.last_fence.max(terms.last_fence.min(highest));
         let mut tasks = 0;
         let merge_one = |item: MergeItem| {
-            let is_task = matches!(item, MergeItem::Task { .. } | MergeItem::Cleared { .. });
+            let is_task = item.task().is_some() || matches!(item, MergeItem::Cleared { .. });
             let outcome = self.merge_item(name, by, item, &terms);
             tasks += u64::from(is_task && outcome == Merged);
             outcome
@@ -56,7 +56,10 @@ impl Table {
         match item {
             MergeItem::Decided(outcome) => Some(*outcome),
             MergeItem::Head(head) => Some(if self.knows(*head) { Known } else { Unmerged }),
-            MergeItem::Task { task, events, seen } => {
+            MergeItem::Progress(task) => self.tasks.adopter_of(name, task).err(),
+            MergeItem::Settings(theirs) => self.tasks.merged_settings(theirs, terms).err(),
+            MergeItem::Task { task, events, seen }
+            | MergeItem::NumberedTask { task, events, seen } => {
                 match self.tasks.step_for(name, task, *events, *seen, terms) {
                     Step::Nothing(outcome) => Some(outcome),
                     _ => None,
@@ -105,6 +108,18 @@ impl Table {
                 let step = self.tasks.step_for(name, &task, events, seen, terms);
                 return self.tasks.merge_task(name, by.node, *task, events, step, self.clock);
             }
+            MergeItem::NumberedTask { task, events, seen } => {
+                let step = match self.tasks.step_for(name, &task, events, seen, terms) {
+                    Step::Append => Step::Insert,
+                    step => step,
+                };
+                return self.tasks.merge_task(name, by.node, *task, events, step, self.clock);
+            }
+            MergeItem::Progress(task) => return self.tasks.merge_progress(name, *task, self.clock),
+            MergeItem::Settings(theirs) => match self.tasks.merged_settings(&theirs, terms) {
+                Ok(merged) => self.tasks.import_settings(merged, self.clock),
+                Err(outcome) => return outcome,
+            },
             MergeItem::Cleared { id, last, was_done } => {
                 let number = self.tasks.number_if_unchanged(name, &id, last);
                 let clear = |number| self.tasks.merge_clear(name, number, was_done, self.clock);

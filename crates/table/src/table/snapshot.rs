@@ -1,8 +1,8 @@
 //! The two encodings of a table. Both are written and read piece by piece (ADR 0119).
 //!
 //! ```text
-//!   whole   claims | queues with their tasks | version 3 | version 4
-//!   index   mark | claims | blocks | queues with the places of their tasks | version 3 | version 4
+//!   whole   claims | queues with their tasks | versions 3, 4 and 5
+//!   index   mark | claims | blocks | queues with the places of their tasks | versions 3, 4 and 5
 //! ```
 //!
 //! The whole table is what nodes send each other. It ends with the last part that its protocol
@@ -25,7 +25,9 @@ use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{Part, Task};
 use crate::protocol::{ClaimState, Name, encode};
 use crate::tasks::events::{Cursor, task_chunks};
+use crate::tasks::lost::Unreadable;
 use crate::tasks::paging::CACHE_BYTES;
+use crate::tasks::settings::ChangeTimes;
 use crate::tasks::task_map::{Place, TaskMap};
 use crate::tasks::throttle::SavedThrottles;
 
@@ -56,6 +58,7 @@ struct Version4 {
     claims: Vec<EventChunk>,
     budget: Option<Size>,
     throttles: SavedThrottles,
+    version_5: Option<ChangeTimes>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -164,6 +167,7 @@ impl Frozen {
             let head = once(encode(&(it.cursor, count)));
             head.chain(chunks.map(|chunk| encode(&chunk)))
                 .chain([encode(&(it.budget, it.throttles))])
+                .chain(it.version_5.map(|times| encode(&times)))
         });
         let pieces = once(head).chain(queues).chain([version_3.to_vec()]).chain(version_4);
         Encoded { pieces: Box::new(pieces), piece: io::Cursor::default(), fault }
@@ -248,6 +252,7 @@ impl Table {
                 claims: self.claim_chunks(|_| true),
                 budget: self.tasks.chosen_budget(),
                 throttles: self.tasks.saved_throttles(),
+                version_5: self.tasks.version_5(),
             }),
             fault: self.tasks.paging().fault.clone(),
         }
@@ -284,9 +289,18 @@ impl Table {
         store: &Arc<dyn BlockStore>,
         may_write: bool,
     ) -> io::Result<Table> {
+        Table::read_index(from, store, may_write.then(|| Arc::clone(store)), None)
+    }
+
+    /// With `unreadable`, a task that cannot be read goes to that list, and is no error.
+    pub(super) fn read_index(
+        from: impl Read,
+        store: &Arc<dyn BlockStore>,
+        writable: Option<Arc<dyn BlockStore>>,
+        mut unreadable: Option<&mut Vec<(Unreadable, Events)>>,
+    ) -> io::Result<Table> {
         let from = &mut Decoder::new(from);
         from.fill()?;
-        let writable = may_write.then(|| Arc::clone(store));
         if !from.buffer.starts_with(&INDEX_MARK) {
             return Table::read(from, writable);
         }
@@ -299,19 +313,35 @@ impl Table {
             from.value::<Vec<_>>()?.into_iter().map(retain).collect();
         table.read_tasks(from, |table, from, queue, count| {
             let mut ids = [0_u64; 3];
+            let mut previous = 0;
+            let mut number: u64 = 0;
             for _ in 0..count {
                 let Row::<Task> { events, place } = from.value()?;
                 ids = std::array::from_fn(|at| ids[at].wrapping_add_signed(events[at]));
+                let [created, reset, last] = ids;
+                let events = Events { created, reset, last };
+
                 let (task, place) = match place {
                     RowPlace::Inline(task) => (task.clone(), Place::Memory(task.into())),
                     RowPlace::Block { index, offset, len } => {
                         let block = Arc::clone(blocks.get(&index).ok_or_else(damaged)?);
                         let location = Location { block, offset, len };
-                        (location.read()?, Place::Block(location))
+                        let task = location.read();
+                        if let (Err(_), Some(list)) = (&task, &mut unreadable) {
+                            number = number.saturating_add(1);
+                            let id = location.unverified_id(queue);
+                            list.push((
+                                Unreadable { queue: queue.clone(), number, previous, id },
+                                events,
+                            ));
+                            continue;
+                        }
+                        (task?, Place::Block(location))
                     }
                 };
-                let [created, reset, last] = ids;
-                table.tasks.restore_task(queue, &task, place, Events { created, reset, last });
+                number = task.number;
+                previous = number;
+                table.tasks.restore_task(queue, &task, place, events);
             }
             Ok(())
         })?;
@@ -335,7 +365,7 @@ impl Table {
     fn read_tasks<R: Read>(
         &mut self,
         from: &mut Decoder<R>,
-        read_queue: impl Fn(&mut Table, &mut Decoder<R>, &Name, usize) -> io::Result<()>,
+        mut read_queue: impl FnMut(&mut Table, &mut Decoder<R>, &Name, usize) -> io::Result<()>,
     ) -> io::Result<()> {
         if !from.is_at_end()? {
             self.is_version_2 = true;
@@ -354,6 +384,9 @@ impl Table {
             }
             self.tasks.set_budget(from.value()?);
             self.tasks.restore_throttles(from.value()?);
+        }
+        if !from.is_at_end()? {
+            self.tasks.restore_version_5(from.value()?);
         }
         self.tasks.check_store()
     }

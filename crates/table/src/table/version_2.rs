@@ -2,26 +2,19 @@
 //!
 //! Voters of version 1 would compute another table. So the first command of version 2 marks the
 //! table, and only a marked table follows the new rules or has more bytes in its snapshot.
-//! Versions 3 and 4 have such a mark too.
+//! Later versions have such a mark too.
 
 use std::time::Duration;
 
 use super::{MAX_CLAIMS, Table};
 use crate::protocol::tasks::{Counts, TaskOp, TaskQuery, TaskReply, TaskRequest};
-use crate::protocol::{
-    Action, ClaimState, Command, Holder, Lease, Name, NodeKey, Outcome, StoredLease,
-};
-use crate::tasks::Parts;
-use crate::tasks::events::task_chunks;
-
-/// The commands that fill the table of a new group. They are read when they are needed. If a task
-/// cannot be read, they end before the one that opens the table.
-pub type Commands = Box<dyn Iterator<Item = Command> + Send + Sync>;
+use crate::protocol::{Action, ClaimState, Holder, Lease, Name, NodeKey, Outcome, StoredLease};
 
 impl Table {
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
         match (self.tasks.events().is_on(), self.tasks.is_version_3()) {
+            (true, _) if self.tasks.is_version_5() => 5,
             (true, _) => 4,
             (_, true) => 3,
             _ => 1 + u8::from(self.is_version_2),
@@ -77,6 +70,12 @@ impl Table {
         if self.tasks.exclusions.nodes.contains_key(&request.holder.node) {
             // The leader accepted it just before it heard of the exclusion, or of its end.
             return Outcome::Elsewhere;
+        }
+        if request.op.version() >= 5 {
+            if self.version() < 4 {
+                return Outcome::Outdated;
+            }
+            self.tasks.set_version_5(true);
         }
         if let TaskOp::MergeCopy(merge) = request.op {
             return self.merge(&request.name, &request.holder, *merge);
@@ -158,54 +157,5 @@ impl Table {
     /// The name and the counts of each queue that has visible tasks.
     pub fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {
         self.tasks.all_counts()
-    }
-
-    /// The tasks of `region`, whose times count from the last batch.
-    pub fn tasks_of(&self, region: &str) -> Parts {
-        self.tasks.export(|of| of == region, self.clock)
-    }
-
-    /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
-    /// all that this group decides about.
-    pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Commands {
-        let throttles = self.tasks.throttle_commands(|of| self.exports(region, of));
-        // Only a table of version 4 keeps them.
-        let begin =
-            (!throttles.is_empty()).then(|| Command::Begin { random: self.head().rotate_left(32) });
-        self.commands_with(region, epoch, begin.into_iter().chain(throttles))
-    }
-
-    /// The same for a group that replaces this one, and continues its events from the id `random`.
-    pub fn successor_commands(&self, region: Option<&str>, epoch: u16, random: u64) -> Commands {
-        if self.version() < 4 {
-            // The tasks of a backup may have more results than version 3 would keep.
-            let begin = self.tasks.needs_budget().then_some(Command::Begin { random });
-            return self.commands_with(region, epoch, begin.into_iter());
-        }
-        let is_wanted = |of: &str| self.exports(region, of);
-        let events = (self.tasks.range_chunks().into_iter())
-            .chain(task_chunks(self.tasks.task_maps(is_wanted)))
-            .chain(self.claim_chunks(is_wanted));
-        let begin = [Command::Begin { random }].into_iter();
-        let begin = begin.chain(self.tasks.chosen_budget().map(Command::Budget));
-        let begin = begin.chain(self.tasks.throttle_commands(is_wanted));
-        self.commands_with(region, epoch, begin.chain(events.map(Command::Events)))
-    }
-
-    /// The tasks, the claims, `further` commands, and the one that opens the table.
-    fn commands_with(
-        &self,
-        region: Option<&str>,
-        epoch: u16,
-        further: impl Iterator<Item = Command> + Send + Sync + 'static,
-    ) -> Commands {
-        let tasks =
-            self.tasks.export(|of| self.exports(region, of), self.clock).map(Command::Tasks);
-        let mut claims =
-            Vec::from_iter(self.export(region, epoch).into_iter().map(Command::Import));
-        let opening = claims.pop();
-        let fault = self.tasks.paging().fault.clone();
-        let all = tasks.chain(claims).chain(further).chain(opening);
-        Box::new(all.take_while(move |_| fault.check().is_ok()))
     }
 }

@@ -17,32 +17,45 @@ pub struct Difference<'a> {
     queue: Option<&'a Queue>,
     clock: Duration,
     /// By the numbers in the copy: the latest event that it knows of the group's task with the same
-    /// id, or `None` if both have the same events.
+    /// id, or `None` if both have the same events, and the copy has no progress.
     seen: SortedMap<u64, Option<EventId>>,
     /// The ids and last events of the group's tasks that the copy has cleared.
     cleared: Vec<(Box<str>, EventId)>,
+    /// The number of the group's last task, and the number that this task has in the copy, or 0.
+    last: (u64, u64),
 }
 
 impl<'a> Difference<'a> {
     pub(crate) fn new(copy: &'a Tasks, name: &Name, clock: Duration) -> Self {
         let queue = copy.queue(name);
-        Difference { copy, queue, clock, seen: SortedMap::default(), cleared: Vec::new() }
+        Difference {
+            copy,
+            queue,
+            clock,
+            seen: SortedMap::default(),
+            cleared: Vec::new(),
+            last: (0, 0),
+        }
     }
 
     /// Compares the next page of the group's tasks.
     pub fn compare(&mut self, theirs: &[EventRow]) {
         let known = self.copy.events();
-        for EventRow { id, events, .. } in theirs {
-            let own = self.queue.and_then(|queue| {
-                let number = queue.find(id)?.number;
-                Some((number, queue.tasks.events(number)))
-            });
-            if let Some((number, own)) = own {
+        for EventRow { number, id, events } in theirs {
+            self.last = (*number, 0);
+            let mut own = None;
+            if let Some(queue) = self.queue
+                && let Some(task) = queue.find(id)
+            {
+                let own_events = queue.tasks.events(task.number);
                 let seen = [events.last, events.created].into_iter().find(|it| known.contains(*it));
-                self.seen.insert(number, (own != *events).then(|| seen.unwrap_or(0)));
+                // A checkpoint or a reply is no event.
+                let may_differ = own_events != *events || task.has_progress();
+                self.seen.insert(task.number, may_differ.then(|| seen.unwrap_or(0)));
+                self.last.1 = task.number;
+                own = Some(own_events);
             }
-            let is_other =
-                own.is_none_or(|(_, own)| own.created != 0 && own.created != events.created);
+            let is_other = own.is_none_or(|own| own.created != 0 && own.created != events.created);
             if is_other && known.contains(events.last) {
                 self.cleared.push((id[..].into(), events.last));
             }
@@ -69,9 +82,26 @@ impl<'a> Difference<'a> {
         self.queue.into_iter().flat_map(move |queue| {
             queue.tasks.slots.iter().filter_map(move |(number, slot)| {
                 let seen = self.seen.get(number).copied().unwrap_or(Some(0))?;
-                let task = queue.tasks.get(*number)?.seen_at(self.clock).into();
-                Some(MergeItem::Task { task, events: slot.events, seen })
+                let task = queue.tasks.get(*number).filter(|task| !task.is_lost())?;
+                Some(MergeItem::Task {
+                    task: task.seen_at(self.clock).into(),
+                    events: slot.events,
+                    seen,
+                })
             })
+        })
+    }
+
+    /// The same for a group of version 5. The tasks that it lacks follow its last one, and keep
+    /// their distances. So one that is merged later finds its place free.
+    pub fn numbered_task_items(&self) -> impl Iterator<Item = MergeItem> {
+        let (in_group, in_copy) = self.last;
+        self.task_items().map(move |item| match item {
+            MergeItem::Task { mut task, events, seen } if self.seen.get(&task.number).is_none() => {
+                task.number = task.number.saturating_add(in_group).saturating_sub(in_copy);
+                MergeItem::NumberedTask { task, events, seen }
+            }
+            item => item,
         })
     }
 }

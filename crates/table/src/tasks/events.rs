@@ -89,6 +89,25 @@ impl EventSet {
         }
     }
 
+    pub(crate) fn remove(&mut self, id: EventId) {
+        let Some((&first, &last)) = self.ranges.range(..=id).next_back() else { return };
+        if id > last {
+            return;
+        }
+        self.ranges.remove(&first);
+        if first < id {
+            self.ranges.insert(first, id - 1);
+        }
+        if id < last {
+            self.ranges.insert(id + 1, last);
+        }
+    }
+
+    /// Forgets the ids of all batches, and keeps those of the changes of tasks and claims.
+    pub(crate) fn forget_batches(&mut self) {
+        self.ranges.retain(|first, _| *first < 1 << 63);
+    }
+
     pub(crate) fn import(&mut self, ranges: Vec<EventRange>) {
         let valid = ranges.into_iter().filter(|range| (1..=range.last).contains(&range.first));
         self.ranges.extend(valid.map(|range| (range.first, range.last)));

@@ -108,6 +108,20 @@ impl Journal {
         self.of(node).filter_map(|entry| entry.reopened.as_deref().cloned()).collect()
     }
 
+    /// When the queue `name` was last cleared; 0 if no entry tells.
+    pub(super) fn last_cleared_ms(&self, name: &Name) -> u64 {
+        let mut last = 0;
+        for Entry { region, change, .. } in self.nodes.values().flat_map(|it| &it.kept) {
+            if change.kind == WorkKind::Cleared
+                && change.name == name.text
+                && *region == name.region
+            {
+                last = last.max(change.at_ms);
+            }
+        }
+        last
+    }
+
     pub(super) fn forget_region(&mut self, region: &str) {
         self.nodes.retain(|_, entries| {
             entries.kept.retain(|entry| entry.region != region);

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use super::queue::Queue;
 use super::queue_mut::{QueueMut, size_of_task};
 use super::{RETENTION, Tasks};
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
@@ -21,14 +22,30 @@ use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Payload, Status, Task};
 use crate::protocol::{Name, NodeKey, Outcome, encode, hash_prefix};
 
+/// A merged task keeps no greater number, so that those of later tasks stay exact in JavaScript.
+const MAX_KEPT_NUMBER: u64 = 1 << 48;
+/// The most tasks that are read to put one into its place. With more, it goes to the end.
+const MAX_LATER_DEPENDENTS: usize = 256;
+
 /// What a merge does with a task of the other copy. A number is that of the task with its id.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     Nothing(MergeOutcome),
     Append,
-    Replace { number: u64 },
-    TakeOver { number: u64 },
-    Retry { number: u64 },
+    /// Like `Append`, but it keeps its number if it can.
+    Insert,
+    ReplaceLost {
+        number: u64,
+    },
+    Replace {
+        number: u64,
+    },
+    TakeOver {
+        number: u64,
+    },
+    Retry {
+        number: u64,
+    },
 }
 
 /// Stands in for the id of an event before version 4, so that it too is merged only once.
@@ -49,7 +66,7 @@ fn result_of(task: &Task) -> Option<[u8; 16]> {
     task.result.as_ref().map(Payload::fingerprint)
 }
 
-fn has_same_body(a: &Task, b: &Task) -> bool {
+pub(super) fn has_same_body(a: &Task, b: &Task) -> bool {
     a.spec.body.fingerprint() == b.spec.body.fingerprint()
 }
 
@@ -63,14 +80,26 @@ impl Tasks {
         terms: &MergeTerms,
     ) -> Step {
         let known = self.events();
-        if known.contains(events.last) {
-            return Step::Nothing(Known);
-        }
         let own = self.queue(name).and_then(|queue| {
             let own = queue.find(&theirs.spec.id)?;
             Some((queue.tasks.events(own.number), own))
         });
         let own = own.as_ref().map(|(events, own)| (&**own, *events));
+        if let Some((own, _)) = own
+            && own.is_lost()
+            && self.is_version_5()
+        {
+            // The salvage has forgotten the events of the lost task, but not those of an earlier
+            // task with its id. Without events, the two cannot be told apart.
+            return match events.created {
+                0 => Step::Nothing(Unmerged),
+                created if known.contains(created) => Step::Nothing(Known),
+                _ => Step::ReplaceLost { number: own.number },
+            };
+        }
+        if known.contains(events.last) {
+            return Step::Nothing(Known);
+        }
         if let Some((own, own_events)) = own
             && own.details.added_ms == theirs.details.added_ms
             && has_same_body(own, theirs)
@@ -151,7 +180,7 @@ impl Tasks {
         step: Step,
         clock: Duration,
     ) -> MergeOutcome {
-        if matches!(step, Step::Append) && !self.admits_to_queue(name, by) {
+        if matches!(step, Step::Append | Step::Insert) && !self.admits_to_queue(name, by) {
             return Unmerged;
         }
         let creation = creation_of(name, &task, events);
@@ -168,6 +197,9 @@ impl Tasks {
                     number
                 }
                 Step::Append => edit.append_released(task),
+                Step::Insert if !edit.is_free(&task) => edit.append_released(task),
+                Step::Insert => edit.put_released(task),
+                Step::ReplaceLost { number } => edit.put_released(Task { number, ..task }),
                 Step::Replace { number } => {
                     edit.remove(number);
                     edit.append_released(task)
@@ -227,6 +259,45 @@ impl QueueMut<'_> {
         let is_held = task.state() == Held;
         let number = self.append(task);
         if is_held {
+            self.release(number);
+        }
+        number
+    }
+
+    /// Whether `task` can keep its number. Dependencies are looked up among earlier tasks, so its
+    /// own must precede it, and no later task may wait for it.
+    fn is_free(&self, task: &Task) -> bool {
+        let Queue { tasks, with_dependencies, .. } = &*self.queue;
+        let last = tasks.last_number().unwrap_or(0);
+        if task.number > last {
+            return task.number <= MAX_KEPT_NUMBER;
+        }
+        if task.number == 0 || tasks.slots.get(&task.number).is_some() {
+            return false;
+        }
+
+        let mut own = task.spec.after.iter().filter_map(|id| self.queue.find(id));
+        if own.any(|it| it.number > task.number)
+            || !task.details.after_batches.is_empty()
+            || with_dependencies.keys_in(task.number..).nth(MAX_LATER_DEPENDENTS).is_some()
+        {
+            return false;
+        }
+        let mut later = self.queue.numbered(with_dependencies.keys_in(task.number..));
+        later
+            .all(|it| it.details.after_batches.is_empty() && !it.spec.after.contains(&task.spec.id))
+    }
+
+    /// Like `append_released`, at the task's own number, which is free or has a placeholder.
+    fn put_released(&mut self, mut task: Task) -> u64 {
+        let number = task.number;
+        let state = task.state();
+        if state.is_finished() {
+            task.status = Status::new(state, Some(RETENTION));
+        }
+        task.shift_times(|time| time.saturating_add(self.clock));
+        self.replace_lost(task);
+        if state == Held {
             self.release(number);
         }
         number

@@ -11,7 +11,9 @@ mod exclusion;
 mod ids;
 mod inspection;
 pub(crate) mod journal;
+pub(crate) mod lost;
 pub(crate) mod merge;
+mod merge_progress;
 mod merge_version_3;
 pub(crate) mod paging;
 pub(crate) mod prefetch;
@@ -20,6 +22,7 @@ mod queue;
 mod queue_mut;
 mod results;
 mod select;
+pub(crate) mod settings;
 mod shares;
 pub(crate) mod task_map;
 #[cfg(test)]
@@ -41,12 +44,14 @@ pub use queue::Queue;
 use queue_mut::QueueMut;
 use results::Removals;
 use serde::{Deserialize, Serialize};
+use settings::ChangeTimes;
 use shares::Share;
 use task_map::{Place, TaskMap};
 use throttle::Bucket;
 use timers::Timer;
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
+use crate::protocol::inspection::Search;
 use crate::protocol::merge::Events;
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{
@@ -114,6 +119,9 @@ struct Totals {
     removals: Removals,
     /// The throttles, also of queues without tasks.
     buckets: BTreeMap<Name, Bucket>,
+    change_times: ChangeTimes,
+    /// Whether a command of version 5 was applied. Only then does the table follow its rules.
+    is_version_5: bool,
     /// The time of the last batch.
     clock: Duration,
 }
@@ -207,7 +215,8 @@ impl Tasks {
             TaskOp::Confirm { id, fence, ttl } => edit.confirm(id, &holder, fence, ttl),
             TaskOp::Checkpoint { id, checkpoint } => edit.save(id, &holder, *checkpoint),
             TaskOp::Reply { id, reply } => edit.reply(id, *reply),
-            TaskOp::Throttle(throttle) => edit.set_throttle(throttle),
+            TaskOp::Throttle(throttle) => edit.change_throttle(throttle.into()),
+            TaskOp::ChangeThrottle(change) => edit.change_throttle(change),
             TaskOp::LiftHold => edit.lift_hold(),
             TaskOp::Withdraw { ids, forgets } => edit.withdraw(&ids, &holder, forgets),
             TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker),
@@ -374,6 +383,18 @@ impl Tasks {
             }
             TaskQuery::Questions { after } => queue.map(|queue| queue.questions(*after, clock)),
             TaskQuery::InOrder(ids) => queue.map(|queue| queue.in_order(ids, clock)),
+            TaskQuery::Settings { after } => {
+                return TaskReply::Settings(self.settings_page(
+                    &name.region,
+                    after.as_deref(),
+                    clock,
+                ));
+            }
+            TaskQuery::Export { after } => {
+                return TaskReply::Tasks(
+                    queue.map(|it| it.export(*after, clock)).unwrap_or_default(),
+                );
+            }
             TaskQuery::Queues => return TaskReply::Queues(self.queues_after(name)),
             TaskQuery::AllCounts => {
                 // The voter fills in the epoch.
@@ -382,13 +403,7 @@ impl Tasks {
                 return TaskReply::AllCounts { counts, forgotten, epoch: 0 };
             }
             TaskQuery::Compare(tasks) => return TaskReply::Compared(self.novelties(name, tasks)),
-            TaskQuery::InUse(contents) => {
-                let are_used = contents.iter().map(|it| self.uses(&name.region, *it)).collect();
-                return TaskReply::InUse(ContentUse {
-                    are_used,
-                    digest: self.totals.in_use_digest,
-                });
-            }
+            TaskQuery::InUse(contents) => return self.content_use(&name.region, contents),
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
@@ -402,12 +417,7 @@ impl Tasks {
             TaskQuery::TaskEvents { after } => {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
-            TaskQuery::Search { search, limit } => {
-                let search = |queue: &Queue| queue.search(search, (*limit).into(), clock);
-                let mut step = queue.map(search).unwrap_or_default();
-                self.mark_throttled(name, &mut step.found, clock);
-                return TaskReply::Found(step);
-            }
+            TaskQuery::Search { search, limit } => return self.search(name, search, *limit, clock),
             TaskQuery::Failures => {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
             }
@@ -432,10 +442,22 @@ impl Tasks {
         TaskReply::Tasks(tasks)
     }
 
+    fn search(&self, name: &Name, search: &Search, limit: u16, clock: Duration) -> TaskReply {
+        let step = self.queues.get(name).map(|queue| queue.search(search, limit.into(), clock));
+        let mut step = step.unwrap_or_default();
+        self.mark_throttled(name, &mut step.found, clock);
+        TaskReply::Found(step)
+    }
+
+    fn content_use(&self, region: &str, contents: &[Fingerprint]) -> TaskReply {
+        let are_used = contents.iter().map(|it| self.uses(region, *it)).collect();
+        TaskReply::InUse(ContentUse { are_used, digest: self.totals.in_use_digest })
+    }
+
     fn novelties(&self, name: &Name, tasks: &[(String, Fingerprint)]) -> Vec<Novelty> {
         let queue = self.queues.get(name);
         let novelty = |(id, body): &(String, Fingerprint)| {
-            queue.map_or(Novelty::New, |queue| queue.novelty(id, || *body))
+            queue.map_or(Novelty::New, |queue| queue.novelty(id, *body, self.is_version_5()))
         };
         tasks.iter().map(novelty).collect()
     }
@@ -513,7 +535,8 @@ impl Tasks {
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
-        self.queues.keys().chain(self.totals.buckets.keys())
+        let Totals { buckets, change_times, .. } = &self.totals;
+        self.queues.keys().chain(buckets.keys()).chain(change_times.throttles.keys())
     }
 
     /// The queues of `region`, sorted.
@@ -537,6 +560,7 @@ impl Tasks {
 
     pub(crate) fn forget_region(&mut self, region: &str) {
         self.journal.forget_region(region);
+        self.totals.change_times.throttles.retain(|name, _| name.region != region);
         self.totals.buckets.retain(|name, _| name.region != region);
         for name in self.names_in(region).cloned().collect::<Vec<_>>() {
             self.at(&name, Duration::ZERO, |edit| {

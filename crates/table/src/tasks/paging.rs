@@ -82,6 +82,11 @@ impl Tasks {
         self.totals.paging.cache_limit = cache_limit;
     }
 
+    /// Keeps further changes in memory, so that a copy can be read on a full disk.
+    pub const fn suspend_paging(&mut self) {
+        self.totals.paging.cache_limit = usize::MAX;
+    }
+
     /// Whether `store` is the one that [`Tasks::store_in`] has named.
     pub fn is_stored_in(&self, store: &Arc<dyn BlockStore>) -> bool {
         self.totals.paging.store.as_ref().is_some_and(|own| Arc::ptr_eq(own, store))

@@ -48,6 +48,8 @@ pub(super) enum Detail {
     Version2,
     NoHistory,
     All,
+    /// Also what exclusions have hidden or undone.
+    Stored,
 }
 
 impl Detail {
@@ -67,7 +69,10 @@ impl Detail {
 
     pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
         let mut seen = task.seen_at(clock);
-        if seen.details.marks.take().is_some() && seen.state() != TaskState::Done {
+        if !matches!(self, Detail::Stored)
+            && seen.details.marks.take().is_some()
+            && seen.state() != TaskState::Done
+        {
             // Its worker is excluded.
             seen.result = None;
             seen.details.result_signature = None;
@@ -79,6 +84,7 @@ impl Detail {
                 seen.spec.body = seen.spec.body.with_type(None);
                 seen.result = seen.result.map(|result| result.with_type(None));
             }
+            Detail::Stored => {}
             Detail::NoHistory => seen.details.history = Vec::new(),
             Detail::All => super::attempts::set_duration(&mut seen, Duration::ZERO),
         }
@@ -100,6 +106,8 @@ pub struct Queue {
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
     pub(super) dependents: SortedSet<(u64, u64)>,
+    /// The tasks that name dependencies, whether or not these are still kept.
+    pub(super) with_dependencies: SortedSet<u64>,
     /// The ends of leases, backoffs and delays.
     pub(super) timers: SortedSet<Due>,
     pub(super) open: Size,
@@ -128,6 +136,8 @@ pub struct Queue {
     pub(super) delayed: u64,
     /// How many unfinished tasks a node of version 3 could not read.
     pub(super) of_version_4: u64,
+    /// How many placeholders of lost tasks it has.
+    pub(super) lost: u64,
     /// It may have ended.
     pub(super) hold: Option<Hold>,
 }
@@ -157,10 +167,11 @@ impl Queue {
         all.filter(move |number| of.is_none() || own.binary_search(number).is_ok())
     }
 
-    pub(super) fn novelty(&self, id: &str, body: impl FnOnce() -> Fingerprint) -> Novelty {
+    pub(super) fn novelty(&self, id: &str, body: Fingerprint, replaces_lost: bool) -> Novelty {
         match self.find_shown(id) {
             None => Novelty::New,
-            Some(known) if known.spec.body.fingerprint() == body() => Novelty::SameBody,
+            Some(known) if replaces_lost && known.is_lost() => Novelty::New,
+            Some(known) if known.spec.body.fingerprint() == body => Novelty::SameBody,
             Some(_) => Novelty::OtherBody,
         }
     }
@@ -290,6 +301,10 @@ impl Queue {
         clock: Duration,
     ) -> Vec<Task> {
         detail.page(self.following(state, after).filter(|task| !task.is_hidden()), clock)
+    }
+
+    pub(super) fn export(&self, after: u64, clock: Duration) -> Vec<Task> {
+        Detail::Stored.page(self.following(None, after), clock)
     }
 
     pub(super) fn questions(&self, after: u64, clock: Duration) -> Vec<Task> {

@@ -73,6 +73,7 @@ impl QueueMut<'_> {
             *sum = if is_in { *sum + u64::from(counts) } else { *sum - u64::from(counts) };
         };
         count(&mut queue.delayed, matches!(task.status, Status::Waiting { not_before: Some(_) }));
+        count(&mut queue.lost, task.is_lost());
         // An older worker can do without a checkpoint, but not without a reply.
         let has_replies = task.details.progress.as_ref().is_some_and(|it| !it.replies.is_empty());
         let needs_version_4 = task.spec.needs_version_4() || has_replies;
@@ -122,7 +123,7 @@ impl QueueMut<'_> {
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
-    fn insert(&mut self, mut task: Task) {
+    pub(super) fn insert(&mut self, mut task: Task) {
         self.queue.add_to_batches(&task);
         // The pages of a backup are read one after the other, so they may disagree.
         if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state() == Waiting) {
@@ -136,6 +137,9 @@ impl QueueMut<'_> {
         self.queue.add_to_batches(task);
         for dependency in Vec::from_iter(self.queue.named_dependencies(task).map(|it| it.number)) {
             self.queue.dependents.set((dependency, task.number), true);
+        }
+        if task.has_dependencies() {
+            self.queue.with_dependencies.set(task.number, true);
         }
         self.index(task, true);
         self.queue.by_id.set(IdKey::new(&task.spec.id, task.number), true);
@@ -155,6 +159,7 @@ impl QueueMut<'_> {
         self.index(&task, false);
         self.queue.removals.note(&task, self.clock);
         self.queue.by_id.set(IdKey::new(&task.spec.id, number), false);
+        self.queue.with_dependencies.set(number, false);
         self.queue.remove_from_batches(&task);
         let earlier = self.queue.named_dependencies(&task).map(|it| (it.number, number));
         let later = self.queue.named_dependents_of(number).into_iter().map(|it| (number, it));
@@ -186,9 +191,16 @@ impl QueueMut<'_> {
             return Outcome::Full;
         }
         for submission in tasks {
-            // An excluded node does not keep an id from the others.
-            if let Some(hidden) = self.queue.find(&submission.spec.id) {
-                self.remove(hidden.number);
+            if let Some(old) = self.queue.find(&submission.spec.id) {
+                let mut dependencies =
+                    submission.spec.after.iter().filter_map(|id| self.queue.find(id));
+                if old.is_lost() && dependencies.all(|it| it.number < old.number) {
+                    self.replace_lost(self.new_task(old.number, submission, by));
+                    self.note_event(old.number, |events, id| events.created = id);
+                    continue;
+                }
+                // Neither an excluded node nor a placeholder keeps an id from the others.
+                self.remove(old.number);
             }
             let last = self.queue.tasks.last_number().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
@@ -204,7 +216,8 @@ impl QueueMut<'_> {
         let mut earlier = BTreeMap::new();
         let novelties =
             tasks.iter().map(|Submission { spec: TaskSpec { id, body, .. }, .. }| {
-                let known = self.queue.find_shown(id);
+                let mut known = self.queue.find_shown(id);
+                known.take_if(|task| self.totals.is_version_5 && task.is_lost());
                 match known
                     .as_ref()
                     .map(|task| &task.spec.body)

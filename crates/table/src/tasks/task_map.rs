@@ -35,7 +35,13 @@ impl Place {
     fn load(&self, fault: &Fault) -> Option<Arc<Task>> {
         match self {
             Place::Memory(task) => Some(Arc::clone(task)),
-            Place::Block(location) => fault.note(location.read()).map(Arc::new),
+            Place::Block(location) => {
+                let task = fault.note(location.read());
+                if task.is_none() {
+                    location.report_fault();
+                }
+                task.map(Arc::new)
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The rules of queues, on a table without Raft.
 
+mod backup;
 mod budget;
 mod exclusion;
 mod fairness;

@@ -21,8 +21,8 @@ const JITTER: Duration = Duration::from_millis(25);
 /// A throttle with its state.
 #[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
 pub(super) struct Bucket {
-    throttle: Throttle,
-    full_at: Duration,
+    pub(super) throttle: Throttle,
+    pub(super) full_at: Duration,
 }
 
 /// What a snapshot has of throttles and holds.

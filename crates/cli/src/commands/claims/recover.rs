@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh_gateway::claims::{Founding, Group};
 use knhk_mesh_gateway::operations::{GetStatus, StartLeaders};
 use knhk_mesh_gateway::{Copies, Recovery, WholeStatus};
@@ -26,7 +27,13 @@ const ALONE: &str = "warning: this node reached no other copy, so its own may be
 pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Result<(), Failure> {
     at.connection.timeout.get_or_insert(TIMEOUT);
     let link = Link::in_scope(&at)?;
+    let spinner = ProgressBar::new_spinner()
+        .with_message("importing the newest copy")
+        .with_finish(ProgressFinish::AndClear);
+    spinner.enable_steady_tick(Duration::from_millis(100));
     let all = link.json(StartLeaders::new(Founding { recover: true, key })).await?;
+    drop(spinner);
+
     let status: WholeStatus = without_controls(&link.json(GetStatus::new()).await?)?;
     // The group of the mesh is the first, and stands for a region that has none.
     let copies = match at.scope {
@@ -37,6 +44,9 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
     let recovery = copies.and_then(|copies| copies.recovery.as_ref());
     if recovery.is_some_and(|recovery| recovery.was_alone) {
         eprint(ALONE);
+    }
+    for problem in status.status.problems.iter().filter(|problem| problem.code == "set_aside") {
+        eprint(&format!("note: {}\n", problem.message));
     }
     let all: Vec<Group> = without_controls(&all)?;
     if !json {
@@ -56,14 +66,22 @@ fn kept(recovery: &Recovery) -> String {
     let from = recovery.from.as_deref().unwrap_or_default();
     let count =
         |all: u64, noun: &str, done: &u64| format!("{} ({done} done)", counted(all as usize, noun));
-    let tasks = count(*tasks, "task", done_tasks);
+    let tasks = count(tasks.saturating_sub(recovery.lost_tasks), "task", done_tasks);
     let claims = count(held_claims + done_claims, "claim", done_claims);
-    let first = match &recovery.source[..] {
+    let mut first: String = match &recovery.source[..] {
         "copy" => format!("kept {tasks} and {claims}, from the copy on {from}\n"),
         "backup" => format!("kept {tasks} and {claims}, from the backup\n"),
         "other_recovery" => format!("{from} has recovered the voters at the same time\n"),
         _ => "kept NO tasks and claims, because no member within reach has a copy\n".into(),
     };
+    if recovery.lost_tasks > 0 {
+        first = format!(
+            "{first}LOST with a damaged disk: {}. Each stays in its queue as a failed task, which \
+             `knhk-mesh task list QUEUE --state failed` shows. Add those again, with their \
+             dependencies and options\n",
+            counted(recovery.lost_tasks as usize, "task")
+        );
+    }
     if unreached.is_empty() {
         return first;
     }

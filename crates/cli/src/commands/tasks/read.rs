@@ -258,6 +258,11 @@ async fn some_tasks(
     Ok(counts)
 }
 
+/// Whether `task` only stands for one that a damaged disk has lost.
+pub(super) fn is_lost(task: &Task) -> bool {
+    task.fence == 0 && task.error.as_deref() == Some(knhk_mesh::tasks::TaskInfo::LOST)
+}
+
 pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
     let mut task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
@@ -267,6 +272,7 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
             _ if task.rejected.is_some() => {
                 (Code::Failed, "to do the work again, add a task with a new id".into())
             }
+            _ if is_lost(&task) => (Code::Failed, format!("add it again with `--id {id}`")),
             "waiting" | "held" => {
                 (Code::NotFound, format!("`knhk-mesh task wait {queue} {id}` waits"))
             }

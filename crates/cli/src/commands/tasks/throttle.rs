@@ -23,7 +23,7 @@ pub(crate) struct Options {
     /// How fast tasks begin, such as 60/m, 5/s or 1/10s, or off. A task counts with its --weight
     #[arg(long, value_name = "N/TIME")]
     rate: Option<String>,
-    /// How many may begin at once after a quiet time [default: 1, which spaces them evenly]
+    /// How many may begin at once after a quiet time [default with each --rate: 1, evenly spaced]
     #[arg(long, value_name = "N")]
     burst: Option<u32>,
     /// How many run at a time, or off; 0 pauses the queue
@@ -80,6 +80,11 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
     if rate.is_none() && burst.is_none() && concurrency.is_none() && !lift_hold && !off {
         return show(&link, GetQueue::new(queue), json, in_words).await;
     }
+    let mut old_burst = None;
+    if rate.is_some() && burst.is_none() && !json {
+        old_burst = link.call(GetQueue::new(&queue)).await?.throttle.and_then(|old| old.burst);
+    }
+
     let mut change = ThrottleChange::default();
     change.rate = rate.or(off.then(|| "off".into()));
     change.concurrency = concurrency.or(off.then_some(Concurrency::Off(Off::Off)));
@@ -88,6 +93,13 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
         // A mistyped name would leave the real queue unlimited.
         if queue.throttle.is_some() && has_no_tasks(&queue) {
             eprint(&format!("note: the queue {} has no tasks yet\n", queue.name));
+        }
+        if let Some(old @ 2..) = old_burst
+            && queue.throttle.as_ref().is_some_and(|new| new.burst == Some(1))
+        {
+            eprint(&format!(
+                "warning: a new rate has a burst of 1; `--burst {old}` sets the former one\n"
+            ));
         }
         in_words(queue)
     };

@@ -100,6 +100,7 @@ impl Greeter {
             )
         }));
         warnings.extend(running::twin_of(&self.folder));
+        warnings.extend(super::warnings::about_files_aside(&self.folder));
         warnings.extend(super::warnings::about_port(
             config,
             mesh.local_addr().port(),

@@ -106,6 +106,12 @@ async fn clock_and_pass(mesh: &Mesh) -> Vec<String> {
     Vec::new()
 }
 
+/// What is set aside in `folder`: damaged files, or those of a former region.
+pub(super) fn about_files_aside(folder: &Path) -> impl Iterator<Item = String> {
+    let all = knhk_mesh::storage::aside::list(folder).into_iter();
+    all.map(|it| format!("files were set aside in {}. {}", it.path.display(), it.reason))
+}
+
 #[cfg(test)]
 mod tests {
     use knhk_mesh::config_file;

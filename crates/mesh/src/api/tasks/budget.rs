@@ -3,7 +3,7 @@
 use super::TaskError;
 use crate::api::Mesh;
 use crate::leaders::validation::check_budget;
-use crate::protocol::quotas::Size;
+use crate::protocol::quotas::{BudgetChange, Size};
 use crate::protocol::{ClaimError, Outcome, Refusal, typed};
 
 /// What the tasks of a group take, and what they may take. Long bodies, results and logs are not in
@@ -39,7 +39,7 @@ impl Mesh {
         let name = self.name_of_claim("");
         let client = &self.inner.leaders.client;
         let query = typed::group_quotas(name.clone(), client.context.me);
-        let quotas = client.ask_version_4(&name.region, query).await?;
+        let quotas = client.ask_from_version(4, &name.region, query).await?;
         // A table gets its budget with its next task.
         let Size { bytes, tasks } = quotas.budget.unwrap_or(Size::DEFAULT_BUDGET);
         Ok(Budget { bytes, tasks, used_bytes: quotas.used.bytes, used_tasks: quotas.used.tasks })
@@ -51,11 +51,34 @@ impl Mesh {
     /// # Errors
     /// Fails like [`Mesh::task_budget`], and unless this node is an admin or a voter.
     pub async fn set_task_budget(&self, bytes: u64, tasks: u64) -> Result<(), TaskError> {
-        let budget = Size { bytes, tasks };
-        check_budget(budget)?;
+        self.change_task_budget(Some(bytes), Some(tasks)).await
+    }
+
+    /// Changes only the limits that are given. Concurrent changes of the other one stay, also from
+    /// other nodes, once the mesh speaks protocol version 5.
+    ///
+    /// # Errors
+    /// Fails like [`Mesh::set_task_budget`].
+    pub async fn change_task_budget(
+        &self,
+        bytes: Option<u64>,
+        tasks: Option<u64>,
+    ) -> Result<(), TaskError> {
+        let change = BudgetChange { bytes, tasks };
+        check_budget(change.applied_to(Size::DEFAULT_BUDGET))?;
         let name = self.name_of_claim("");
-        let query = typed::set_budget(name.clone(), budget);
-        match self.inner.leaders.client.ask_version_4(&name.region, query).await? {
+        let client = &self.inner.leaders.client;
+
+        let query = typed::change_budget(name.clone(), change);
+        let mut outcome = client.ask_from_version(5, &name.region, query).await;
+        if matches!(outcome, Err(ClaimError::Version(_))) {
+            let _alone = client.tasks.changing_limits.lock().await;
+            let Budget { bytes, tasks, .. } = self.task_budget().await?;
+            let query = typed::set_budget(name.clone(), change.applied_to(Size { bytes, tasks }));
+            outcome = client.ask_from_version(4, &name.region, query).await;
+        }
+
+        match outcome? {
             Outcome::Applied => Ok(()),
             Outcome::Refused(Refusal::NotAdmin) => Err(TaskError::NotAdmin),
             _ => Err(ClaimError::Unavailable.into()),

@@ -76,7 +76,7 @@ pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 pub use crate::protocol::progress::RetryLater;
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
-pub use crate::protocol::throttle::{Rate, Throttle};
+pub use crate::protocol::throttle::{Rate, Throttle, ThrottleChange};
 use crate::protocol::{ClaimError, Name, NodeKey, Outcome, PAGE, Typed, typed};
 
 /// The pauses between the retries of a request, or between the polls for something that is not

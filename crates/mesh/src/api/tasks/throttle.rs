@@ -6,7 +6,7 @@ use knhk_mesh_core::config::is_name;
 use knhk_mesh_core::identity::NodeId;
 
 use super::types::checked_name;
-use super::{Queue, TaskError, Throttle};
+use super::{Queue, TaskError, Throttle, ThrottleChange};
 use crate::api::Mesh;
 use crate::protocol::tasks::TaskOp;
 use crate::protocol::{ClaimError, PAGE, throttle, typed};
@@ -90,7 +90,25 @@ impl Queue {
     /// Fails without the right `manage`, if no leader with a majority answers in time, or if the
     /// mesh needs an upgrade.
     pub async fn set_throttle(&self, throttle: Throttle) -> Result<(), TaskError> {
-        match self.request(0, TaskOp::Throttle(throttle)).await {
+        self.change_throttle(throttle.into()).await
+    }
+
+    /// Changes only the limits that are given. Concurrent changes of the others stay, also from
+    /// other nodes, once the mesh speaks protocol version 5.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::set_throttle`], and if there is no rate for a burst.
+    pub async fn change_throttle(&self, change: ThrottleChange) -> Result<(), TaskError> {
+        let mut outcome = self.request(0, TaskOp::ChangeThrottle(change)).await;
+        if matches!(outcome, Err(TaskError::Leaders(ClaimError::Version(_)))) {
+            let _alone = self.mesh.inner.leaders.client.tasks.changing_limits.lock().await;
+            let old = self.obstacles().await?.throttle;
+            let new = change.applied_to(old).ok_or(TaskError::NoRate)?;
+            outcome = self.request(0, TaskOp::Throttle(new)).await;
+        }
+
+        match outcome {
+            Err(TaskError::Lost) => Err(TaskError::NoRate),
             Err(TaskError::Full) => {
                 Err(ClaimError::Invalid("up to 16,384 queues have a throttle").into())
             }

@@ -191,6 +191,11 @@ pub struct TaskInfo {
     pub replies: Vec<Reply>,
 }
 
+impl TaskInfo {
+    /// The error of a task that a damaged disk has lost.
+    pub const LOST: &str = Task::LOST;
+}
+
 /// Why a task waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -409,6 +414,12 @@ pub enum TaskError {
     /// The task has asked nothing, or its question has a reply already.
     #[error("the task does not wait for a reply, or somebody else has replied")]
     NoQuestion,
+    /// The queue has no rate to which a burst could belong.
+    #[error("a burst needs a rate")]
+    NoRate,
+    /// The task is the placeholder of one that a damaged disk has lost.
+    #[error("the task was lost with a damaged disk, so it cannot be retried")]
+    Destroyed,
 }
 
 impl TaskError {

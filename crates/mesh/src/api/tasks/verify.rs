@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::admission::{MissingRight, Verb};
@@ -204,7 +205,10 @@ impl Queue {
                 outcome => return outcome,
             }
         }
-        self.request(0, TaskOp::Act { id: id.into(), action }).await
+        match self.request(0, TaskOp::Act { id: id.into(), action }).await {
+            Err(TaskError::Blocked(dependency)) if dependency == id => Err(TaskError::Destroyed),
+            outcome => outcome,
+        }
     }
 
     /// The hash of an attempt of this node, for which its result and its checkpoints are signed.
@@ -361,6 +365,12 @@ impl Queue {
         };
         let mut all = Vec::with_capacity(tasks.len());
         for (task, (of_task, of_result)) in tasks.iter_mut().zip(origins) {
+            if task.is_lost() && source != Source::Take {
+                // Nobody signs a placeholder, so nothing is taken from the leader but its id.
+                *task = Task::lost(task.number, task.spec.id.clone(), Duration::ZERO);
+                all.push([Ok(false), Ok(false)]);
+                continue;
+            }
             let mut both = [verdict(*of_task), of_result.map_or(Ok(false), verdict)];
             // Only the file that the caller is about to read counts.
             let at = usize::from(source == Source::Get);

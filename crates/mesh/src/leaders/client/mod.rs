@@ -8,6 +8,7 @@ mod holds;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod renewer;
+mod settings;
 pub(crate) mod subscriptions;
 mod tasks;
 pub(crate) mod vanished;

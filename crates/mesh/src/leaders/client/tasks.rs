@@ -45,6 +45,8 @@ pub(crate) struct TaskRequests {
     understood: [AtomicU8; 2],
     /// By scope: why version 3 was last refused, and until when this is not checked again.
     refused: Mutex<[Option<(VersionError, Instant)>; 2]>,
+    /// Held from reading to replacing a throttle or the budget, while the mesh lacks version 5.
+    pub(crate) changing_limits: tokio::sync::Mutex<()>,
     /// The id of the workers in this process, once one has asked.
     worker_id: OnceLock<u64>,
     /// For each recent take from several queues, the position of the one that was asked last.
@@ -319,13 +321,14 @@ impl Client {
         })
     }
 
-    /// Asks the leader something about its table that needs protocol version 4.
-    pub(crate) async fn ask_version_4<R>(
+    /// Asks the leader something about its table that needs this protocol version.
+    pub(crate) async fn ask_from_version<R>(
         &self,
+        version: u8,
         region: &str,
         query: Typed<R, Query>,
     ) -> Result<R, ClaimError> {
-        let answer = self.ask_in_version(region, 4, query.body, 0).await?;
+        let answer = self.ask_in_version(region, version, query.body, 0).await?;
         (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 

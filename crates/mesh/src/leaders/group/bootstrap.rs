@@ -16,6 +16,7 @@ use super::duties::announcement;
 use super::voters::Voters;
 use crate::admission::FirstGroup;
 use crate::dropped::Dropped;
+use crate::leaders::raft::log::Source;
 use crate::protocol::copies::Origin;
 use crate::protocol::{GroupId, typed};
 
@@ -87,8 +88,8 @@ async fn begin(voters: &Voters, group: GroupId) -> io::Result<()> {
     let mut table = Table::default();
     // If all disks were lost, workers may still have fences of the group before.
     table.skip_fences(group.epoch, voters.context.clock.now().0);
-    let parts = table.export_commands(None, group.epoch);
-    let voter = voters.join(group, table).await?;
+    let parts = table.export_commands(None, group.epoch, table.version());
+    let voter = voters.join(group, table, Source::Unknown).await?;
     let founded_ms = voters.context.clock.now().0;
     voter.learners.origin.get_or_init(|| Origin { founded_ms, ..Origin::default() });
     for part in parts {

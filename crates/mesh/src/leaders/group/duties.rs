@@ -41,6 +41,12 @@ pub(super) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
     Ok(())
 }
 
+/// Lost tasks can be added again only in version 5, which a member may have lacked at the recovery.
+fn has_placeholders_in_version_4(voter: &Voter) -> bool {
+    let table = &voter.log.state().table;
+    voter.log.owner.group.epoch > 0 && table.version() == 4 && table.tasks.lost() > 0
+}
+
 /// Announces the group whenever it changes, and advances the clock of its table.
 pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
@@ -57,6 +63,9 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         let wants_version_2 = voter.log.state().table.wants_version_2();
         if wants_version_2 && voter.may_use_version(2).await {
             voter.propose_best_effort(Command::Upgrade).await;
+        }
+        if has_placeholders_in_version_4(&voter) && voter.may_use_version(5).await {
+            voter.propose_best_effort(Command::Settings(Vec::new())).await;
         }
         overtake_lost_announcement(&voter).await;
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {

@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout};
 use super::reconfigurer::{CHANGE_TIMEOUT, StopRequest};
 use super::voters::Voters;
 use crate::leaders::raft::contents::until_fetched;
+use crate::leaders::raft::log::Source;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::copies::{LogComparison, LogEnd, LogReport};
 use crate::protocol::{Answer, GroupId, NodeKey, Query, Rpc, VoterId};
@@ -58,8 +59,14 @@ impl Voters {
         group: GroupId,
     ) -> Result<Answer, RefusalCause> {
         let scope = group.scope();
+        // The group of an interrupted recovery yields, whatever its epoch.
+        let no_import = self.founding[scope as usize].try_lock();
+        let may_replace = self.voter(scope).is_none_or(|voter| {
+            voter.log.owner.group <= group
+                || (no_import.is_ok() && voter.log.is_unfinished_recovery())
+        });
         let is_accepted = group.region == self.context.region_of(scope)
-            && self.voter(scope).is_none_or(|voter| voter.log.owner.group <= group)
+            && may_replace
             && self.context.announcements.accepts(&group);
         if !is_accepted {
             return Err(RefusalCause::GroupNotAccepted);
@@ -70,7 +77,7 @@ impl Voters {
         if Instant::now() < self.context.deadlines.lock().stops_until {
             return Err(RefusalCause::Stopped);
         }
-        let voter = self.join(group, Table::default()).await?;
+        let voter = self.join(group, Table::default(), Source::Unknown).await?;
         *voter.recruiter.lock() = Some(from);
         Ok(Answer::Joined(voter.log.owner.id))
     }

@@ -10,6 +10,7 @@ mod failure_tests;
 pub(crate) mod following;
 pub(crate) mod hand_over;
 mod handlers;
+pub(crate) mod rebuild;
 mod reconfigurer;
 mod regions;
 pub(crate) mod repair;

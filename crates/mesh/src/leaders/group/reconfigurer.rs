@@ -522,15 +522,22 @@ impl Reconfigurer {
         }
         let VoterAddress { id, node } = founder().ok_or(ChangeError::NoFounder)?;
         let founder = Remote::new(&voter.context.handle, id, node);
-        let export =
-            || voter.log.state().table.export_commands(Some(&group.region), group.epoch).peekable();
+        let version = voter.context.version_of_all().await?;
+        let export = || {
+            voter
+                .log
+                .state()
+                .table
+                .export_commands(Some(&group.region), group.epoch, version)
+                .peekable()
+        };
         let parts = self.imports.entry(group.region.clone()).or_insert_with(export);
         while let Some(part) = parts.peek().cloned() {
             voter.context.handle.admit(node, Class::Tasks, part.weight()).await;
             let rpc = match part {
                 Command::Import(claims) => Rpc::FoundGroup(claims),
                 Command::Tasks(tasks) => Rpc::FoundWith(tasks),
-                _ => return Err(ChangeError::Founder(RequestError::Unreadable)),
+                settings => Rpc::FoundWithSettings(settings),
             };
             founder.ask(typed::yes_or_no(rpc), limit).await.map_err(ChangeError::Founder)?;
             parts.next();

@@ -12,7 +12,7 @@ use openraft::error::Fatal;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::voters::{LogFault, Voters};
+use super::voters::{DELETED, LogFault, Voters};
 use crate::fs::new_file::NewFile;
 use crate::leaders::folder::LogFolder;
 use crate::leaders::raft::log::{self, Log};
@@ -57,8 +57,10 @@ async fn repair(voters: &Voters, scope: Scope) {
     }
     let Some(group) = voters.log_fault(scope).and_then(LogFault::transient) else { return };
     let Some(folder) = &voters.context.folder else { return voters.set_log_fault(scope, None) };
-    match reopen(folder, scope).await {
+    match reopen(voters, folder, scope).await {
         Ok(Some((log, is_original))) => voters.resume(log, is_original, &mut tasks).await,
+        // It was set aside, and will not return.
+        Ok(None) if voters.log_fault(scope).is_none() => {}
         Ok(None) => voters.set_log_fault(scope, Some(LogFault::Missing(group))),
         Err(why) => {
             voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
@@ -90,6 +92,14 @@ async fn diagnose(voters: &Voters, voter: &Voter) -> LogFault {
         return LogFault::Internal(group);
     }
     let Some(why) = disk_error else { return LogFault::Internal(group) };
+    let fault = voter.log.state().table.tasks.check_store().err().map(|error| error.kind());
+    if let Some(blocks) = &voter.log.blocks
+        && (why == DELETED
+            || matches!(fault, Some(ErrorKind::InvalidData | ErrorKind::UnexpectedEof)))
+    {
+        let damage = format!("{} was damaged ({why})", blocks.path.display());
+        *voters.last_damage.lock() = Some((damage, Instant::now()));
+    }
     // A disk that fails again at each restart is logged once.
     if !matches!(voters.log_fault(group.scope()), Some(LogFault::Disk { .. })) {
         tracing::error!(target: "knhk_mesh", error = why, "a storage error has stopped the voter");
@@ -97,13 +107,17 @@ async fn diagnose(voters: &Voters, voter: &Voter) -> LogFault {
     LogFault::Disk { group, why }
 }
 
-async fn reopen(folder: &LogFolder, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+async fn reopen(
+    voters: &Voters,
+    folder: &LogFolder,
+    scope: Scope,
+) -> io::Result<Option<(Log, bool)>> {
     let path = folder.path.join(log::FILES[scope as usize]);
     // A table with blocks writes its whole cache at once.
     let bytes = if folder.blocks(scope).path.exists() { 2 * CACHE_BYTES } else { PROBE_BYTES };
     spawn_blocking(move || if path.exists() { check_free_space(&path, bytes) } else { Ok(()) })
         .await??;
-    Log::open(folder, scope).await.map_err(io::Error::other)
+    voters.open_log(scope).await
 }
 
 /// Fails while the disk is full. The log itself would open then, and fail again a few claims later.

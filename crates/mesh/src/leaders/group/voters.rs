@@ -12,15 +12,18 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{Encoded, Frozen, Table};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::duties;
 use super::reconfigurer::{self, StopRequest};
+use crate::dropped::Dropped;
+use crate::fs::{aside, blocking};
 use crate::leaders::context::{Context, MissingContents};
+use crate::leaders::folder::stem_of;
 use crate::leaders::merge::superseded::Superseded;
-use crate::leaders::raft::log::{self, Log, Owner};
+use crate::leaders::raft::log::{self, DamagedLog, Found, Log, Owner, Source};
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::raft::{compaction, contents, learners, rollback};
@@ -33,6 +36,9 @@ use crate::protocol::tasks::fingerprint;
 
 /// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;
+
+/// Why a voter stops whose block file is gone.
+pub(super) const DELETED: &str = "it was deleted";
 
 /// Why a log of this node does not vote.
 #[derive(Clone)]
@@ -83,6 +89,13 @@ pub(crate) struct Voters {
     log_faults: Mutex<[Option<LogFault>; 2]>,
     /// The last failure for which a voter was restarted, and its time.
     pub(crate) last_failure: Mutex<Option<(Failure, Instant)>>,
+    /// The last damage that a running voter has found in its tasks, and its time.
+    pub(crate) last_damage: Mutex<Option<(String, Instant)>>,
+    pub(super) log_was_set_aside: [Notify; 2],
+    /// What is readable of a damaged log, until there is a new log. Reading it takes long.
+    salvaged: Mutex<[Option<LogCopy>; 2]>,
+    /// The lock is held while this node imports the table of a new group.
+    pub(crate) founding: [tokio::sync::Mutex<()>; 2],
     /// The tasks of each voter. The lock is held while a voter starts or stops.
     pub(crate) tasks: [tokio::sync::Mutex<JoinSet<()>>; 2],
     pub(crate) superseded: Superseded,
@@ -101,6 +114,10 @@ impl Voters {
             running: Mutex::default(),
             log_faults: Mutex::default(),
             last_failure: Mutex::default(),
+            last_damage: Mutex::default(),
+            log_was_set_aside: Default::default(),
+            salvaged: Mutex::default(),
+            founding: Default::default(),
             tasks: Default::default(),
             superseded,
             outgoing: Mutex::default(),
@@ -136,7 +153,23 @@ impl Voters {
     /// Saves the table of `log`, whose voter has stopped, so that its file can be replaced.
     pub(super) async fn set_aside(&self, log: &Log) -> io::Result<()> {
         self.outgoing.lock()[log.owner.group.scope() as usize] = None;
-        self.superseded.save(&self.context, log).await
+        let Some(copy) = LogCopy::of(log) else { return Ok(()) };
+        self.superseded.save(&self.context, log.owner.group.scope(), copy).await
+    }
+
+    /// Has the salvage of a damaged log merged into `group`, if that began with another copy.
+    async fn save_salvage(&self, group: &GroupId, source: Source) -> io::Result<()> {
+        let scope = group.scope();
+        if let Some(folder) = &self.context.folder
+            && let path = folder.path.clone()
+            && let Some(damaged) = blocking(move || DamagedLog::newest(&path, scope)).await
+            && damaged.owner.group != *group
+            && let Some(copy) = self.salvaged(scope).await
+            && source != Source::Copy(copy.position)
+        {
+            self.superseded.save(&self.context, scope, copy).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the node has stopped and the log files are closed.
@@ -162,9 +195,7 @@ impl Voters {
     pub(crate) async fn resume(&self, log: Log, is_original: bool, tasks: &mut JoinSet<()>) {
         let group = log.owner.group.clone();
         let scope = group.scope();
-        if group.region != self.context.region_of(scope) {
-            self.set_log_fault(scope, None);
-        } else if !is_original {
+        if !is_original {
             self.set_log_fault(scope, Some(LogFault::Copy));
         } else if let Err(why) = self.start_voter(log, tasks).await {
             self.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));
@@ -190,6 +221,7 @@ impl Voters {
                 ("Raft snapshots", boxed(compaction::take_when_due(Arc::clone(&voter)))),
                 ("log compaction", boxed(compaction::purge_after_snapshots(Arc::clone(&voter)))),
                 ("space reclamation", boxed(compaction::reclaim(Arc::clone(&voter)))),
+                ("replaced logs", boxed(mark_damaged_logs_replaced(Arc::clone(&voter)))),
                 ("rollback check", boxed(rollback::at_start(Arc::clone(&voter)))),
                 ("missing task contents", boxed(contents::find_missing(Arc::clone(&voter)))),
                 ("copies of task contents", boxed(contents::confirm_copies(Arc::clone(&voter)))),
@@ -201,6 +233,7 @@ impl Voters {
             }
             tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
 
+            self.salvaged.lock()[scope as usize] = None;
             let service = Service::new(Arc::clone(&voter));
             let running = RunningVoter { voter: Arc::clone(&voter), service, stops };
             self.running.lock()[scope as usize] = Some(Arc::new(running));
@@ -221,7 +254,12 @@ impl Voters {
 
     /// Returns this node's voter in `group`, and creates it if necessary. That replaces a voter of
     /// another group in the same scope.
-    pub(crate) async fn join(&self, group: GroupId, inherited: Table) -> io::Result<Arc<Voter>> {
+    pub(crate) async fn join(
+        &self,
+        group: GroupId,
+        inherited: Table,
+        source: Source,
+    ) -> io::Result<Arc<Voter>> {
         let scope = group.scope();
         let mut tasks = self.tasks[scope as usize].lock().await;
         let own = self.voter(scope).filter(|voter| voter.log.owner.group == group);
@@ -246,34 +284,78 @@ impl Voters {
                 self.set_aside(&log).await?;
             }
         }
-        let log =
-            Log::create(self.context.folder.as_ref(), group, self.context.random(), inherited)
-                .await?;
+        self.save_salvage(&group, source).await?;
+        let log = Log::create(
+            self.context.folder.as_ref(),
+            group,
+            self.context.random(),
+            inherited,
+            source,
+        )
+        .await?;
         self.set_log_fault(scope, None);
         self.start_voter(log, &mut tasks).await
     }
 
     /// The caller holds the lock of the scope's tasks.
     pub(crate) async fn own_log(&self, scope: Scope) -> io::Result<Option<Log>> {
-        let log = match (self.voter(scope), &self.context.folder) {
-            (Some(voter), _) => {
-                voter.log.state().check_table()?;
-                Some(voter.log.clone())
-            }
-            (None, Some(folder)) => {
-                Log::open(folder, scope).await.map_err(io::Error::other)?.map(|(log, _)| log)
-            }
-            (None, None) => None,
-        };
-        Ok(log.filter(|log| log.owner.group.region == self.context.region_of(scope)))
+        if let Some(voter) = self.voter(scope) {
+            voter.log.state().check_table()?;
+            return Ok(Some(voter.log.clone()));
+        }
+        Ok(self.open_log(scope).await?.map(|(log, _)| log))
+    }
+
+    /// Opens the log of `scope`, and says whether its file is the original. A damaged one is set
+    /// aside. The caller holds the lock of the scope's tasks, and no voter runs.
+    pub(super) async fn open_log(&self, scope: Scope) -> io::Result<Option<(Log, bool)>> {
+        let Some(folder) = &self.context.folder else { return Ok(None) };
+        match Log::open_or_set_aside(folder, scope).await.map_err(io::Error::other)? {
+            Found::Log(log, is_original) => return Ok(Some((*log, is_original))),
+            Found::Nothing => return Ok(None),
+            Found::SetAside => {}
+        }
+
+        // The folder that was set aside is the problem from now on.
+        self.set_log_fault(scope, None);
+        *self.last_damage.lock() = None;
+        self.outgoing.lock()[scope as usize] = None;
+        self.log_was_set_aside[scope as usize].notify_one();
+        self.superseded.read_again(folder, scope).await?;
+        Ok(None)
     }
 
     /// The claims and tasks of `scope` that this node has, also in a log that does not vote.
     pub(crate) async fn own_copy(&self, scope: Scope) -> io::Result<Option<LogCopy>> {
         // Only one task at a time can open the file.
         let _tasks = self.tasks[scope as usize].lock().await;
-        let of_log = self.own_log(scope).await?.as_ref().and_then(LogCopy::of);
-        Ok(of_log.or_else(|| self.superseded.latest(scope).map(Arc::unwrap_or_clone)))
+        let log = match (self.own_log(scope).await, self.context.folder.clone()) {
+            // Opening a log writes to it, which a full disk prevents.
+            (Err(_), Some(folder)) if self.voter(scope).is_none() => {
+                blocking(move || Log::read_only(&folder, scope)).await.map_err(io::Error::other)?
+            }
+            (log, _) => log?,
+        };
+        let of_log = log.as_ref().and_then(LogCopy::of);
+        if of_log.is_some() && log.is_some_and(|log| !log.is_unfinished_recovery()) {
+            return Ok(of_log);
+        }
+
+        // Among equal ones, the last counts.
+        let superseded = self.superseded.latest(scope).map(Arc::unwrap_or_clone);
+        let all = [self.salvaged(scope).await, superseded, of_log];
+        Ok(all.into_iter().flatten().max_by_key(|copy| copy.position))
+    }
+
+    async fn salvaged(&self, scope: Scope) -> Option<LogCopy> {
+        if let Some(cached) = &self.salvaged.lock()[scope as usize] {
+            return Some(cached.clone());
+        }
+        let folder = self.context.folder.as_ref()?.path.clone();
+        let region = self.context.region_of(scope).to_owned();
+        let copy = blocking(move || LogCopy::salvaged(&folder, scope, &region)).await;
+        self.salvaged.lock()[scope as usize].clone_from(&copy);
+        copy
     }
 
     /// What this node knows of the claims of `scope`; a table that is not open if nothing.
@@ -307,14 +389,51 @@ impl Voters {
     }
 }
 
-/// Asks for a restart when openraft has stopped by itself, or a task of the voter has panicked.
+/// Once `voter` has a table, no recovery may take that of a log which was set aside before.
+async fn mark_damaged_logs_replaced(voter: Arc<Voter>) {
+    let Some(folder) = &voter.context.folder else { return };
+    let scope = voter.log.owner.group.scope();
+    let path = folder.path.clone();
+    let mut metrics = voter.raft.metrics();
+    for (_, earlier) in blocking(move || aside::folders_of(&path, stem_of(scope))).await {
+        while !voter.log.state().table.is_open {
+            let Ok(()) = metrics.changed().await else { return };
+        }
+        let marked = blocking(move || log::mark_replaced(&earlier, scope)).await;
+        marked.or_warn("a damaged log is not marked as replaced");
+    }
+}
+
+/// Asks for a restart when openraft has stopped by itself, a task of the voter has panicked, or
+/// its blocks are damaged.
 async fn report_failure(voter: Arc<Voter>) {
     let mut metrics = voter.raft.metrics();
+    // A closed channel also means that it has stopped.
+    let stopped = async { drop(metrics.wait_for(|now| now.running_state.is_err()).await) };
     tokio::select! {
         biased;
-        // A closed channel also means that it has stopped.
-        _ = metrics.wait_for(|now| now.running_state.is_err()) => {}
+        () = stopped => {}
         () = voter.background.failed(), if voter.log.has_file() => {}
+        error = until_damaged(&voter) => {
+            voter.log.state().fail(&error);
+            // It may have stopped for the same error.
+            let _ = voter.raft.shutdown().await;
+        }
     }
     voter.context.voter_failed.notify_one();
+}
+
+/// Waits until the table of `voter` has failed to read a task, or its file is deleted.
+async fn until_damaged(voter: &Voter) -> io::Error {
+    let Some(blocks) = &voter.log.blocks else { return std::future::pending().await };
+    loop {
+        // Other tables use the same file.
+        blocks.faults.notified().await;
+        if let Err(error) = voter.log.state().table.tasks.check_store() {
+            return error;
+        }
+        if blocks.is_deleted() {
+            return io::Error::new(io::ErrorKind::NotFound, DELETED);
+        }
+    }
 }

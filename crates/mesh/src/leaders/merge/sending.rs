@@ -9,7 +9,7 @@ use std::time::Duration;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_table::{Difference, Table};
 
-use super::unmerged::{Items, Record};
+use super::unmerged::{Items, Record, of_claims, settings_items};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::client::Client;
@@ -79,13 +79,62 @@ pub enum MergeError {
     Stopped(#[from] Stopped),
 }
 
-/// Stands for the queue in a request that has only claims.
-pub(crate) fn of_claims(region: &str) -> Name {
-    Name { region: region.into(), text: "claims".into() }
-}
-
 /// Has the leader merge `items`, and returns the outcome of each.
 pub(crate) async fn merge_items(
+    client: &Client,
+    name: &Name,
+    items: &[MergeItem],
+    terms: MergeTerms,
+) -> Result<Vec<MergeOutcome>, ClaimError> {
+    let mut outcomes = merge_in_parts(client, name, items, terms).await?;
+
+    // A task that the group has may still lack the checkpoint or the replies of the copy.
+    let mut positions = Vec::new();
+    let mut progress = Vec::new();
+    for (position, item) in items.iter().enumerate() {
+        if let Some(task) = item.task()
+            && task.has_progress()
+            && !outcomes[position].is_left()
+        {
+            positions.push(position);
+            progress.push(MergeItem::Progress(task.clone().into()));
+        }
+    }
+    let of_progress = merge_in_parts(client, name, &progress, terms).await?;
+    for (position, outcome) in positions.into_iter().zip(of_progress) {
+        if outcome != MergeOutcome::Known {
+            outcomes[position] = outcome;
+        }
+    }
+    Ok(outcomes)
+}
+
+/// What a leader of version 4 can take in the place of `item`. Progress and settings that it lacks
+/// are left, for a merge after the upgrade.
+async fn for_version_4(
+    client: &Client,
+    name: &Name,
+    item: MergeItem,
+) -> Result<MergeItem, ClaimError> {
+    let is_known = match item {
+        MergeItem::NumberedTask { task, events, seen } => {
+            return Ok(MergeItem::Task { task, events, seen });
+        }
+        MergeItem::Progress(theirs) => {
+            let query = typed::tasks(TaskQuery::TaskInFull { id: theirs.spec.id.clone() });
+            let own = client.task_query(name, query).await?.pop();
+            own.is_none_or(|own| !own.lacks_progress_of(&theirs))
+        }
+        MergeItem::Settings(theirs) => {
+            let own = client.one_setting_in_version_4(theirs.name.clone()).await?;
+            own.merged_with(&theirs, false).is_some_and(|merged| merged == own)
+        }
+        item => return Ok(item),
+    };
+    Ok(MergeItem::Decided(if is_known { MergeOutcome::Known } else { MergeOutcome::Unmerged }))
+}
+
+async fn merge_in_parts(
     client: &Client,
     name: &Name,
     items: &[MergeItem],
@@ -101,7 +150,16 @@ pub(crate) async fn merge_items(
             before < PART_BYTES
         };
         let items = Vec::from_iter(rest.iter().take_while(fits).cloned());
-        outcomes.extend(merge_part(client, name, Merge { items, terms }).await?);
+        match merge_part(client, name, Merge { items: items.clone(), terms }).await {
+            Err(ClaimError::Version(_)) if items.iter().any(MergeItem::needs_version_5) => {
+                let mut older = Vec::new();
+                for item in items {
+                    older.push(for_version_4(client, name, item).await?);
+                }
+                outcomes.extend(merge_part(client, name, Merge { items: older, terms }).await?);
+            }
+            merged => outcomes.extend(merged?),
+        }
     }
     Ok(outcomes)
 }
@@ -167,14 +225,19 @@ pub(crate) async fn merge_table(
         items.extend(copy.reopened_items(region, client.task_query(&claims, query).await?));
     }
     let mut left = merge_leaving(client, &claims, items, terms).await?;
+    // A pause has to hold before a retried task arrives.
+    let settings = settings_items(copy.settings_of(region));
+    merge_items(client, &claims, &settings, terms).await?;
     let mut queues = client.queue_names(region).await?;
     queues.extend(copy.tasks.names_in(region).cloned());
     for name in queues {
         let difference = difference(client, &name, copy).await?;
         // An id that was cleared there is free for the task that has it now.
         merge_leaving(client, &name, difference.cleared_items(), terms).await?;
-        left.extend(merge_leaving(client, &name, difference.task_items(), terms).await?);
+        left.extend(merge_leaving(client, &name, difference.numbered_task_items(), terms).await?);
     }
+    // A queue has a count of forgotten tasks only once it has tasks.
+    left.extend(merge_leaving(client, &claims, settings, terms).await?);
     Ok(Some(left))
 }
 
@@ -189,6 +252,16 @@ pub(crate) async fn merge_records(
         let items = Vec::from_iter(some.iter().map(|record| record.item.clone()));
         let terms = MergeTerms { adds_unfinished: true, ..*terms };
         all.extend(merge_items(client, queue, &items, terms).await?);
+    }
+
+    // A queue has a count of forgotten tasks only once it has tasks, which follow its settings.
+    for (Record { queue, terms, item, .. }, outcome) in records.iter().zip(&mut all) {
+        if matches!(item, MergeItem::Settings(settings) if settings.forgotten > 0)
+            && merge_items(client, queue, std::slice::from_ref(item), *terms).await?
+                == [MergeOutcome::Merged]
+        {
+            *outcome = MergeOutcome::Merged;
+        }
     }
     Ok(all)
 }
@@ -225,6 +298,8 @@ pub(crate) struct TaskPages<'a> {
     queues: BTreeSet<Name>,
     /// The last task that was read of the first one.
     after: u64,
+    /// Whether the leader also sends what freezes have hidden.
+    is_export: bool,
 }
 
 impl<'a> TaskPages<'a> {
@@ -233,12 +308,27 @@ impl<'a> TaskPages<'a> {
             Err(ClaimError::Version(_)) => BTreeSet::new(),
             names => names?,
         };
-        Ok(TaskPages { client, queues, after: 0 })
+        Ok(TaskPages { client, queues, after: 0, is_export: false })
+    }
+
+    /// Reads these queues as the leader stores them. That needs protocol version 5, and a pass that
+    /// allows this node to lead.
+    pub(crate) const fn export(client: &'a Client, queues: BTreeSet<Name>) -> Self {
+        TaskPages { client, queues, after: 0, is_export: true }
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<Part>, ClaimError> {
         while let Some(name) = self.queues.first() {
-            let page = self.client.page(name, None, self.after, true).await?;
+            let mut page = if self.is_export {
+                self.client
+                    .task_query(name, typed::tasks(TaskQuery::Export { after: self.after }))
+                    .await?
+            } else {
+                self.client.page(name, None, self.after, true).await?
+            };
+            for task in &mut page {
+                task.details.change_progress(|progress| progress.is_throttled = false);
+            }
             if let Some(last) = page.last().filter(|last| last.number > self.after) {
                 self.after = last.number;
                 return Ok(Some(Part { queue: name.clone(), tasks: page }));

@@ -20,17 +20,14 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{Decoder, Table};
 use parking_lot::Mutex;
 
-use super::sending::of_claims;
-use super::unmerged::{Items, Unmerged};
-use crate::dropped::Dropped;
-use crate::fs::{blocking, new_file};
+use super::unmerged::Unmerged;
+use crate::fs::{aside, blocking, new_file};
 use crate::leaders::context::Context;
-use crate::leaders::folder::LogFolder;
-use crate::leaders::raft::log::Log;
+use crate::leaders::folder::{LogFolder, stem_of};
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::copies::Origin;
+use crate::protocol::encode;
 use crate::protocol::merge::MergeTerms;
-use crate::protocol::{Name, encode};
 use crate::storage::block_file::BlockFile;
 
 /// The most copies of one scope that wait for their merge. Beyond it, all that the oldest one has
@@ -39,7 +36,7 @@ pub(crate) const SLOTS: usize = 8;
 
 /// A file in the data folder: a BLAKE3 hash of the rest, the position, and the table.
 fn file_name(scope: Scope, slot: usize) -> String {
-    let stem = ["leaders", "leaders-region"][scope as usize];
+    let stem = stem_of(scope);
     if slot == 0 { format!("{stem}.superseded") } else { format!("{stem}-{slot}.superseded") }
 }
 
@@ -79,23 +76,25 @@ pub(crate) struct Superseded {
 }
 
 impl Superseded {
-    /// Reads the files in `folder`. A damaged one is ignored, because a newer group exists.
-    pub(crate) fn read(folder: &LogFolder) -> Self {
-        let read = |scope, slot| {
-            let path = folder.path.join(file_name(scope, slot));
-            // If the disk has no room for its blocks, the copy is held in memory.
-            let copy =
-                read_file(&path, Some(folder.blocks(scope))).or_else(|_| read_file(&path, None));
-            let copy = Arc::new(copy.or_warn("a superseded log of claims cannot be read")??);
-            Some(Saved { copy, is_merged: false })
-        };
-        let copies = Scope::ALL.map(|scope| std::array::from_fn(|at| read(scope, at)));
-        Superseded {
+    /// Reads the files in `folder`. Blocks on the disk.
+    pub(crate) fn read(folder: &LogFolder) -> io::Result<Self> {
+        Ok(Superseded {
             folder: Some(folder.path.clone()),
-            slots: Mutex::new(copies),
+            slots: Mutex::new([
+                read_slots(folder, Scope::Mesh)?,
+                read_slots(folder, Scope::Region)?,
+            ]),
             merges: AtomicU64::new(0),
             unmerged: Unmerged::read(&folder.path),
-        }
+        })
+    }
+
+    /// Reads those of `scope` again, because the blocks of their tasks are gone.
+    pub(crate) async fn read_again(&self, folder: &LogFolder, scope: Scope) -> io::Result<()> {
+        let folder = folder.clone();
+        let slots = blocking(move || read_slots(&folder, scope)).await?;
+        self.slots.lock()[scope as usize] = slots;
+        Ok(())
     }
 
     /// The copy of the latest group.
@@ -108,17 +107,19 @@ impl Superseded {
         self.merges.load(SeqCst)
     }
 
-    /// Saves the table of `log`, whose voter has stopped, so that its file can be replaced.
-    pub(crate) async fn save(&self, context: &Context, log: &Log) -> io::Result<()> {
-        let scope = log.owner.group.scope();
-
-        let Some(copy) = LogCopy::of(log).map(Arc::new) else { return Ok(()) };
+    /// Stores `copy` until it is merged.
+    pub(crate) async fn save(
+        &self,
+        context: &Context,
+        scope: Scope,
+        copy: LogCopy,
+    ) -> io::Result<()> {
+        let copy = Arc::new(copy);
         let slots = self.slots.lock()[scope as usize].clone();
         let slot = slot_for(&slots, &copy);
         if let Some(old) = slots[slot].as_ref().filter(|old| !old.is_replaceable_by(&copy)) {
-            self.unmerged
-                .add(context, all_items(context, scope, &old.copy), terms_of(&old.copy, None))
-                .await?;
+            let regions = regions_in(context, scope, &old.copy);
+            self.unmerged.add_copy(context, &old.copy, regions, terms_of(&old.copy, None)).await?;
         }
         if let Some(folder) = &self.folder {
             let path = folder.join(file_name(scope, slot));
@@ -166,6 +167,28 @@ impl Superseded {
     }
 }
 
+/// Sets the files aside that cannot be read, because the next copy would take their names.
+fn read_slots(folder: &LogFolder, scope: Scope) -> io::Result<[Option<Saved>; SLOTS]> {
+    let mut slots: [Option<Saved>; SLOTS] = Default::default();
+    for (index, slot) in slots.iter_mut().enumerate() {
+        let name = file_name(scope, index);
+        let path = folder.path.join(&name);
+        // If the disk has no room for its blocks, the copy is held in memory.
+        match read_file(&path, Some(folder.blocks(scope))).or_else(|_| read_file(&path, None)) {
+            Ok(copy) => *slot = copy.map(|copy| Saved { copy: Arc::new(copy), is_merged: false }),
+            Err(error) => {
+                let reason = format!(
+                    "The file {name} cannot be read ({error}). It is an earlier copy of the claims \
+                     and tasks, and what only that copy has is not merged. Check your queues, and \
+                     add again what is missing"
+                );
+                aside::set_aside(&folder.path, stem_of(scope), &[name], &reason)?;
+            }
+        }
+    }
+    Ok(slots)
+}
+
 /// Returns `None` if there is no such file. Its tasks go to `blocks`.
 fn read_file(path: &Path, blocks: Option<&Arc<BlockFile>>) -> io::Result<Option<LogCopy>> {
     let mut file = match File::open(path) {
@@ -204,14 +227,6 @@ pub(crate) fn terms_of(copy: &LogCopy, origin: Option<Origin>) -> MergeTerms {
     MergeTerms { last_fence: copy.table.last_fence(), adds_unfinished: false, shared_until_ms }
 }
 
-pub(crate) fn items_in(table: &Table, region: &str) -> Items {
-    let claims = table.done_items(region).into_iter().map(|item| (of_claims(region), item));
-    let of_queue = |name: &Name| {
-        Vec::from_iter(table.difference(name).task_items().map(|item| (name.clone(), item)))
-    };
-    claims.chain(table.tasks.names_in(region).flat_map(of_queue)).collect()
-}
-
 /// The regions about which `copy` has decided, the scope of the mesh first.
 pub(crate) fn regions_in(context: &Context, scope: Scope, copy: &LogCopy) -> BTreeSet<String> {
     let own = Scope::ALL.map(|scope| context.region_of(scope).to_owned());
@@ -221,11 +236,6 @@ pub(crate) fn regions_in(context: &Context, scope: Scope, copy: &LogCopy) -> BTr
     }
     regions.retain(|region| copy.table.decides(region));
     regions
-}
-
-pub(crate) fn all_items(context: &Context, scope: Scope, copy: &LogCopy) -> Items {
-    let regions = regions_in(context, scope, copy);
-    regions.iter().flat_map(|region| items_in(&copy.table, region)).collect()
 }
 
 #[cfg(test)]

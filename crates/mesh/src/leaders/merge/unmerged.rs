@@ -6,11 +6,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use data_encoding::{BASE64, HEXLOWER};
 use knhk_mesh_core::identity::MeshId;
+use knhk_mesh_table::Table;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -20,6 +24,8 @@ use crate::fs::blocking;
 use crate::fs::new_file::{self, NewFile};
 use crate::health::Problem;
 use crate::leaders::context::Context;
+use crate::leaders::raft::log_copy::LogCopy;
+use crate::protocol::settings::Settings;
 
 use crate::protocol::files::Content;
 use crate::protocol::merge::{MergeItem, MergeTerms};
@@ -29,6 +35,20 @@ use crate::storage::blob_store::BlobStore;
 
 pub(crate) const FILE: &str = "unmerged.jsonl";
 const CONTENTS: &str = "unmerged";
+const KINDS: [&str; 4] = ["task", "result", "claim", "settings"];
+/// The fields that show the progress of a task. Lines of earlier releases lack them.
+pub(crate) const PROGRESS_FIELDS: [&str; 6] = [
+    "question",
+    "replies",
+    "checkpoint",
+    "checkpoint_base64",
+    "checkpoint_file",
+    "checkpoint_path",
+];
+
+type AddItem<'a> = &'a mut dyn FnMut(Name, MergeItem) -> io::Result<()>;
+/// Passes items with their queues to a function, on a blocking thread.
+type ItemSource = Box<dyn FnOnce(AddItem<'_>) -> io::Result<()> + Send>;
 
 /// Items of a copy, each with its queue.
 pub(crate) type Items = Vec<(Name, MergeItem)>;
@@ -57,8 +77,10 @@ pub(crate) struct Unmerged {
 
 impl Unmerged {
     pub(crate) fn read(folder: &Path) -> Self {
-        let lines = read_lines(folder).or_warn("the list of unmerged tasks cannot be read");
-        let problem = problem_of(&lines.unwrap_or_default(), Some(folder)).into();
+        let mut list = List::default();
+        list.copy_from(folder, &mut io::sink())
+            .or_warn("the list of unmerged tasks cannot be read");
+        let problem = list.problem(Some(folder)).into();
         Unmerged { folder: Some(folder.to_owned()), problem, ..Unmerged::default() }
     }
 
@@ -77,34 +99,71 @@ impl Unmerged {
         if items.is_empty() {
             return Ok(());
         }
+        let all = move |add: AddItem<'_>| items.into_iter().try_for_each(|it| add(it.0, it.1));
+        self.write(context, Box::new(all), terms).await
+    }
+
+    /// Adds all that `copy` has of `regions`, one item at a time.
+    pub(crate) async fn add_copy(
+        &self,
+        context: &Context,
+        copy: &Arc<LogCopy>,
+        regions: BTreeSet<String>,
+        terms: MergeTerms,
+    ) -> io::Result<()> {
+        let has_any = |region: &String| {
+            copy.table.tasks.has_region(region)
+                || !copy.table.done_items(region).is_empty()
+                || !settings_items(copy.table.settings_of(region)).is_empty()
+        };
+        if !regions.iter().any(has_any) {
+            return Ok(());
+        }
+        let copy = Arc::clone(copy);
+        let all = move |add: AddItem<'_>| {
+            regions.iter().try_for_each(|region| add_items(&copy.table, region, add))
+        };
+        self.write(context, Box::new(all), terms).await
+    }
+
+    /// Replaces the file by one with its lines and the new ones.
+    async fn write(
+        &self,
+        context: &Context,
+        items: ItemSource,
+        terms: MergeTerms,
+    ) -> io::Result<()> {
         let _alone = self.writing.lock().await;
         let MeshId(mesh) = context.node.mesh;
         let source = context.me;
         let folder = self.folder.clone();
         let store = context.store();
         let write = move || {
-            let mut lines = folder.as_deref().map_or(Ok(Vec::new()), read_lines)?;
-            let mut known =
-                BTreeSet::from_iter(lines.iter().map(|it| *blake3::hash(it.as_bytes()).as_bytes()));
-            for (queue, item) in items {
-                let record = Record { mesh, source, terms, queue, item };
-                if let Some((folder, store)) = folder.as_ref().zip(store.as_ref()) {
-                    for stored in record.stored() {
-                        let content = content_of(&stored, scope_of_region(&record.queue.region));
-                        export(store, &content, &folder.join(path_of(&stored)))?;
+            let mut list = List::default();
+            let Some(folder) = folder else {
+                items(&mut |queue, item| {
+                    list.add(&Record { mesh, source, terms, queue, item }, &mut io::sink())
+                })?;
+                return Ok(list.problem(None));
+            };
+
+            new_file::replace_with(&folder.join(FILE), |file| {
+                let mut file = BufWriter::new(file);
+                list.copy_from(&folder, &mut file)?;
+                items(&mut |queue, item| {
+                    let record = Record { mesh, source, terms, queue, item };
+                    if let Some(store) = &store {
+                        for stored in record.stored() {
+                            let content =
+                                content_of(&stored, scope_of_region(&record.queue.region));
+                            export(store, &content, &folder.join(path_of(&stored)))?;
+                        }
                     }
-                }
-                let Some(fields) = record.fields() else { continue };
-                let line = format!(r#"{fields},"record":"{}"}}"#, BASE64.encode(&encode(&record)));
-                if known.insert(*blake3::hash(line.as_bytes()).as_bytes()) {
-                    lines.push(line);
-                }
-            }
-            if let Some(folder) = &folder {
-                let text: String = lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
-                new_file::replace(&folder.join(FILE), text.as_bytes())?;
-            }
-            io::Result::Ok(problem_of(&lines, folder.as_deref()))
+                    list.add(&record, &mut file)
+                })?;
+                file.flush()
+            })?;
+            io::Result::Ok(list.problem(Some(&folder)))
         };
         *self.problem.lock() = blocking(write).await?;
         self.changed.notify_one();
@@ -124,20 +183,82 @@ impl Unmerged {
     }
 }
 
-fn read_lines(folder: &Path) -> io::Result<Vec<String>> {
-    let path = folder.join(FILE);
-    let len = path.metadata().map_or(0, |file| file.len());
-    let bytes = new_file::read(&path, len)?.unwrap_or_default();
-    Ok(String::from_utf8_lossy(&bytes).lines().map(String::from).collect())
+/// Stands for the queue in a request that has only claims or settings.
+pub(crate) fn of_claims(region: &str) -> Name {
+    Name { region: region.into(), text: "claims".into() }
 }
 
-fn problem_of(lines: &[String], folder: Option<&Path>) -> Option<Problem> {
-    let [tasks, results, claims] = ["task", "result", "claim"].map(|kind| {
-        let start = format!(r#"{{"kind":"{kind}""#);
-        lines.iter().filter(|line| line.starts_with(&start)).count()
-    });
-    let file = folder.map(|folder| folder.join(FILE));
-    (tasks + results + claims > 0).then_some(Problem::Unmerged { tasks, results, claims, file })
+/// The items for those of `all` of which a merge could take something.
+pub(crate) fn settings_items(all: Vec<Settings>) -> Vec<MergeItem> {
+    let mut items = Vec::new();
+    for settings in all {
+        let settings = Settings { refill: Duration::ZERO, hold: None, ..settings };
+        if !settings.is_default() {
+            items.push(MergeItem::Settings(settings.into()));
+        }
+    }
+    items
+}
+
+fn add_items(table: &Table, region: &str, add: AddItem<'_>) -> io::Result<()> {
+    for item in
+        table.done_items(region).into_iter().chain(settings_items(table.settings_of(region)))
+    {
+        add(of_claims(region), item)?;
+    }
+    for name in table.tasks.names_in(region) {
+        for item in table.difference(name).task_items() {
+            add(name.clone(), item)?;
+        }
+    }
+    table.tasks.check_store()
+}
+
+/// What is known of the lines of the list.
+#[derive(Default)]
+struct List {
+    hashes: BTreeSet<[u8; 32]>,
+    /// By [`KINDS`].
+    counts: [usize; KINDS.len()],
+}
+
+impl List {
+    /// Writes `line` unless the list has it.
+    fn add_line(&mut self, line: &[u8], to: &mut dyn Write) -> io::Result<()> {
+        if !self.hashes.insert(*blake3::hash(line).as_bytes()) {
+            return Ok(());
+        }
+        let kind = line.strip_prefix(br#"{"kind":""#).unwrap_or_default();
+        if let Some(index) = KINDS.iter().position(|it| kind.starts_with(it.as_bytes())) {
+            self.counts[index] += 1;
+        }
+        to.write_all(line)?;
+        to.write_all(b"\n")
+    }
+
+    fn add(&mut self, record: &Record, to: &mut dyn Write) -> io::Result<()> {
+        let Some(fields) = record.fields() else { return Ok(()) };
+        let progress = record.item.task().map(progress_fields).unwrap_or_default();
+        let line = format!(r#"{fields}{progress},"record":"{}"}}"#, BASE64.encode(&encode(record)));
+        self.add_line(line.as_bytes(), to)
+    }
+
+    /// Writes the lines of the file in `folder`, if there is one.
+    fn copy_from(&mut self, folder: &Path, to: &mut dyn Write) -> io::Result<()> {
+        let file = match File::open(folder.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        let len = file.metadata()?.len();
+        BufReader::new(file.take(len)).split(b'\n').try_for_each(|line| self.add_line(&line?, to))
+    }
+
+    fn problem(&self, folder: Option<&Path>) -> Option<Problem> {
+        let [tasks, results, claims, settings] = self.counts;
+        let file = folder.map(|folder| folder.join(FILE));
+        let has_any = tasks + results + claims + settings > 0;
+        has_any.then_some(Problem::Unmerged { tasks, results, claims, file, settings })
+    }
 }
 
 /// Where the bytes of a long body or result are, from the folder of the list.
@@ -166,25 +287,25 @@ impl Record {
 
     /// Its long body, result, checkpoint and output.
     pub(crate) fn stored(&self) -> Vec<StoredName> {
-        let MergeItem::Task { task, .. } = &self.item else { return Vec::new() };
+        let Some(task) = self.item.task() else { return Vec::new() };
         task.stored().collect()
     }
 
     /// Its long body and result, without which it is not merged.
     pub(crate) fn required(&self) -> Vec<StoredName> {
-        let MergeItem::Task { task, .. } = &self.item else { return Vec::new() };
+        let Some(task) = self.item.task() else { return Vec::new() };
         task.result.iter().chain([&task.spec.body]).filter_map(Payload::stored).collect()
     }
 
-    /// Its line, without the field `record` and the closing brace.
+    /// Its line, without the [`PROGRESS_FIELDS`], the field `record` and the closing brace.
     pub(crate) fn fields(&self) -> Option<String> {
         match &self.item {
-            MergeItem::Task { task, .. } => Some(task_fields(&self.queue, task)),
+            MergeItem::Settings(settings) => Some(settings_fields(settings)),
             MergeItem::Done { lease, .. } => {
                 let [region, name] = [&lease.name.region, &lease.name.text].map(|it| quoted(it));
                 Some(format!(r#"{{"kind":"claim","region":{region},"name":{name}"#))
             }
-            _ => None,
+            item => Some(task_fields(&self.queue, item.task()?)),
         }
     }
 }
@@ -196,21 +317,59 @@ fn task_fields(queue: &Name, task: &Task) -> String {
     let mut line = format!(
         r#"{{"kind":"{kind}","region":{region},"queue":{queue},"id":{id},"state":"{state}""#
     );
-    for (field, payload) in [("body", Some(&task.spec.body)), ("result", task.result.as_ref())] {
-        let Some(payload) = payload else { continue };
-        let (suffix, value) = match payload.borrowed() {
-            PayloadRef::File(name) => ("_file", quoted(name)),
-            PayloadRef::Bytes(bytes) => match str::from_utf8(bytes) {
-                Ok(text) => ("", quoted(text)),
-                Err(_) => ("_base64", quoted(&BASE64.encode(bytes))),
-            },
-        };
-        let _ = write!(line, r#","{field}{suffix}":{value}"#);
-        if let Some(stored) = payload.stored() {
-            let _ = write!(line, r#","{field}_path":"{}""#, path_of(&stored).display());
-        }
+    push_payload(&mut line, "body", &task.spec.body);
+    if let Some(result) = &task.result {
+        push_payload(&mut line, "result", result);
     }
     line
+}
+
+fn progress_fields(task: &Task) -> String {
+    let mut fields = String::new();
+    let Some(progress) = &task.details.progress else { return fields };
+    if let Some(checkpoint) = &progress.checkpoint {
+        push_payload(&mut fields, "checkpoint", &checkpoint.state);
+    }
+    if let Some(question) = &progress.question {
+        let _ = write!(fields, r#","question":{}"#, quoted(question));
+    }
+    if !progress.replies.is_empty() {
+        let texts = Vec::from_iter(progress.replies.iter().map(|reply| quoted(&reply.text)));
+        let _ = write!(fields, r#","replies":[{}]"#, texts.join(","));
+    }
+    fields
+}
+
+fn settings_fields(settings: &Settings) -> String {
+    let [region, queue] = [&settings.name.region, &settings.name.text].map(|text| quoted(text));
+    let mut line = format!(r#"{{"kind":"settings","region":{region},"queue":{queue}"#);
+    if let Some(budget) = settings.budget.value {
+        let _ = write!(line, r#","bytes":{},"tasks":{}"#, budget.bytes, budget.tasks);
+    }
+    if let Some(rate) = settings.rate.value {
+        let _ = write!(line, r#","rate":"{rate}","burst":{}"#, rate.burst);
+    }
+    if let Some(concurrency) = settings.concurrency.value {
+        let _ = write!(line, r#","concurrency":{concurrency}"#);
+    }
+    if settings.forgotten > 0 {
+        let _ = write!(line, r#","forgotten":{}"#, settings.forgotten);
+    }
+    line
+}
+
+fn push_payload(line: &mut String, field: &str, payload: &Payload) {
+    let (suffix, value) = match payload.borrowed() {
+        PayloadRef::File(name) => ("_file", quoted(name)),
+        PayloadRef::Bytes(bytes) => match str::from_utf8(bytes) {
+            Ok(text) => ("", quoted(text)),
+            Err(_) => ("_base64", quoted(&BASE64.encode(bytes))),
+        },
+    };
+    let _ = write!(line, r#","{field}{suffix}":{value}"#);
+    if let Some(stored) = payload.stored() {
+        let _ = write!(line, r#","{field}_path":"{}""#, path_of(&stored).display());
+    }
 }
 
 /// `text` as a JSON string, without any control character that a terminal would act on.

@@ -3,6 +3,7 @@
 //! The log has a file of its own, so that writes of records never delay it.
 
 mod archive;
+mod damaged;
 mod file;
 mod history;
 mod receiving;
@@ -34,12 +35,14 @@ use tokio::time::Instant;
 
 use crate::fs::blocking;
 use crate::leaders::folder::read_table;
+use crate::protocol::copies::LogPosition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
-use crate::storage::rows::RowFile;
+use crate::storage::rows::{RowFile, Rows};
 use archive::Archive;
-pub(crate) use file::{FILES, inspect, remove};
+pub(crate) use damaged::{DamagedLog, Found, mark_replaced};
+pub(crate) use file::{FILES, remove};
 use receiving::Receiving;
 pub(crate) use snapshots::read_part;
 use snapshots::{Growth, LastSnapshot};
@@ -66,6 +69,31 @@ pub(crate) struct Owner {
     pub(crate) id: VoterId,
     /// When the file was created. A copy has another time.
     pub(crate) created: Option<SystemTime>,
+    #[serde(deserialize_with = "source_or_unknown", skip_serializing_if = "Source::is_unknown")]
+    pub(crate) source: Source,
+}
+
+/// Where the first table of a log comes from.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Source {
+    /// A leader sends it, or the release that made the log did not record its source.
+    #[default]
+    Unknown,
+    /// This node imports the copy that had this position. The log keeps that until it is open.
+    Copy(LogPosition),
+    /// This node imports something that stays where it is, such as a backup.
+    Repeatable,
+}
+
+impl Source {
+    const fn is_unknown(&self) -> bool {
+        matches!(self, Source::Unknown)
+    }
+}
+
+/// Earlier releases end an [`Owner`] before its source.
+fn source_or_unknown<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Source, D::Error> {
+    Ok(Source::deserialize(from).unwrap_or_default())
 }
 
 #[derive(Clone)]
@@ -97,7 +125,7 @@ pub(crate) struct State {
     pub(crate) snapshot: LastSnapshot,
     pub(crate) growth: Growth,
     /// The table that a recovery is importing. It is needed again if that is interrupted.
-    inherited: Table,
+    pub(super) inherited: Table,
     pub(crate) table: Table,
     /// A time not before the proposal of the table's last batch. The table's clock advances from
     /// here, so it never runs fast.
@@ -132,8 +160,9 @@ impl State {
     }
 
     /// The table after all entries, also those that are not known to be committed.
-    fn with_unapplied(&self) -> Table {
+    pub(super) fn with_unapplied(&self) -> Table {
         let mut table = self.table.clone();
+        table.tasks.suspend_paging();
         for entry in self.unapplied() {
             if let EntryPayload::Normal(batch) = &entry.payload {
                 table.apply(batch);
@@ -142,10 +171,14 @@ impl State {
         table
     }
 
-    /// The same, or the table that the group inherits while its import is incomplete.
-    pub(super) fn newest_table(&self) -> Table {
-        let table = self.with_unapplied();
-        if table.is_open { table } else { self.inherited.clone() }
+    /// Reads the entries among `rows`. Those that the snapshot has replaced are removed after it,
+    /// so a crash may leave some.
+    fn read_entries(&mut self, rows: &Rows) -> io::Result<()> {
+        let first = self.purged.map_or(0, |last| last.index.saturating_add(1).min(OWNER));
+        for (index, entry) in rows.range(first..OWNER) {
+            self.entries.insert(*index, decode(entry)?);
+        }
+        Ok(())
     }
 
     /// The index up to which the log has to be purged so that it has no tasks of a region; `None`
@@ -173,7 +206,7 @@ impl State {
     }
 
     /// Notes why the voter stops.
-    fn fail(&mut self, error: &io::Error) -> StorageError<VoterId> {
+    pub(crate) fn fail(&mut self, error: &io::Error) -> StorageError<VoterId> {
         self.last_error.get_or_insert_with(|| error.to_string());
         failed(error)
     }
@@ -217,6 +250,14 @@ impl Log {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// Whether this node began the log's group in a recovery, and has not imported all its table.
+    /// No other node knows such a group.
+    pub(crate) fn is_unfinished_recovery(&self) -> bool {
+        let state = self.state();
+        let is_recovery = self.owner.source != Source::Unknown || state.inherited.is_open;
+        is_recovery && !state.table.is_open && !state.with_unapplied().is_open
     }
 
     /// Whether `id` votes, according to the applied entries.

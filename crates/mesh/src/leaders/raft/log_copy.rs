@@ -1,16 +1,18 @@
 //! The table of a log as one value, and how it is fetched from another node.
 
 use std::io;
+use std::path::Path;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{CACHE_BYTES, Table};
 
-use super::log::Log;
+use super::log::{DamagedLog, Log, Source};
+use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
 use crate::leaders::folder::{begin_download, read_table};
 
-use crate::protocol::copies::LogPosition;
+use crate::protocol::copies::{LogPosition, ShortGroupId};
 use crate::protocol::{NodeKey, RequestError, typed};
 
 /// The bytes of a copy in one answer.
@@ -30,7 +32,29 @@ impl LogCopy {
     pub(crate) fn of(log: &Log) -> Option<LogCopy> {
         let state = log.state();
         let position = LogPosition::new(&log.owner.group, state.last_log_id());
-        Some(LogCopy { position, table: state.newest_table() }).filter(|copy| copy.table.is_open)
+        let table = state.with_unapplied();
+        if table.is_open {
+            return Some(LogCopy { position, table });
+        }
+
+        // A group that never opened has decided nothing, so its own position says nothing.
+        let position = match log.owner.source {
+            Source::Copy(position) => position,
+            _ => LogPosition { group: ShortGroupId { epoch: 0, random: 0 }, last: None },
+        };
+        state.inherited.is_open.then(|| LogCopy { position, table: state.inherited.clone() })
+    }
+
+    /// What is readable of the log of `scope` that was set aside last. Blocks on the disk.
+    pub(crate) fn salvaged(folder: &Path, scope: Scope, region: &str) -> Option<LogCopy> {
+        let log = DamagedLog::newest(folder, scope).filter(|it| it.owner.group.region == region)?;
+        let table = log.salvage().or_warn("a damaged log cannot be salvaged")?;
+
+        // It ranks just below a sound copy with the same entries.
+        let mut last = log.state.last_log_id()?;
+        last.index = last.index.saturating_sub(1);
+        let position = LogPosition::new(&log.owner.group, Some(last));
+        table.is_open.then_some(LogCopy { position, table })
     }
 }
 

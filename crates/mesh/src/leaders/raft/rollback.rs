@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use openraft::raft::AppendEntriesRequest;
-use openraft::{Snapshot, Vote};
+use openraft::{Snapshot, StoredMembership, Vote};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -47,14 +47,18 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(crate) struct Reports {
     answers: Vec<(NodeKey, Option<LogReport>)>,
-    unanswered: BTreeSet<NodeKey>,
+    pub(crate) unanswered: BTreeSet<NodeKey>,
 }
 
 impl Reports {
+    /// The logs of those members that have one.
+    pub(crate) fn logs(&self) -> impl Iterator<Item = (NodeKey, &LogReport)> {
+        self.answers.iter().filter_map(|(node, log)| Some((*node, log.as_ref()?)))
+    }
+
     /// The logs that continue the one that ends at `own`, the newest first.
     pub(crate) fn newer_than(&self, own: LogEnd) -> Vec<(NodeKey, &LogReport)> {
-        let logs = self.answers.iter().filter_map(|(node, log)| Some((*node, log.as_ref()?)));
-        let newer = logs.filter(|(_, log)| log.contains_other && log.end.last > own.last);
+        let newer = self.logs().filter(|(_, log)| log.contains_other && log.end.last > own.last);
         let mut newer = Vec::from_iter(newer);
         newer.sort_by_key(|(_, log)| std::cmp::Reverse(log.end.last));
         newer
@@ -121,10 +125,20 @@ async fn ask_for_log(
 
 /// Asks all members that may have a copy of `log`, until they have answered or the time is up.
 pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Result<Reports, Stopped> {
-    let deadline = Instant::now() + MAX_WAIT.min(5 * context.settings.failover);
-    let group = &log.owner.group;
     let own = log.state().end();
-    let mut named = BTreeSet::from_iter(log.state().members().nodes().map(|(_, node)| *node));
+    let members = log.state().members();
+    ask_copy_holders(context, &log.owner.group, own, &members).await
+}
+
+/// The same for a log of `group` that ends at `own`, and names these `members`.
+pub(crate) async fn ask_copy_holders(
+    context: &Arc<Context>,
+    group: &GroupId,
+    own: LogEnd,
+    members: &StoredMembership<VoterId, NodeKey>,
+) -> Result<Reports, Stopped> {
+    let deadline = Instant::now() + MAX_WAIT.min(5 * context.settings.failover);
+    let mut named = BTreeSet::from_iter(members.nodes().map(|(_, node)| *node));
     let mut reports = Reports::default();
     let mut asked = JoinSet::new();
     loop {

@@ -8,8 +8,8 @@
 //! The mesh may have issued further fences after the backup. So a group that starts from a backup
 //! skips some epochs, and takes the low bits of its first fence from the clock.
 
+use std::fs::File;
 use std::io;
-use std::path::Path;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
@@ -20,21 +20,37 @@ use crate::leaders::client::Client;
 use crate::leaders::folder::move_to;
 use crate::leaders::group::voters::Voters;
 use crate::leaders::merge::sending::TaskPages;
+use crate::protocol::ClaimError;
+use crate::protocol::settings::Settings;
 use crate::storage::restored::{Note, SavedClaims, SavedTasks};
 
 /// How many recoveries there may have been since the backup. Each one more would bring fences
 /// closer to 2^53, beyond which JavaScript rounds them.
 const UNKNOWN_EPOCHS: u16 = 4;
 
+/// On which disk the claims and tasks of a backup have failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SaveError {
+    #[error(transparent)]
+    Source(io::Error),
+    #[error(transparent)]
+    Destination(#[from] io::Error),
+}
+
 /// The claims and tasks of the mesh and of the own region; `None` if some are not known here. The
-/// tasks go to a temporary file on the disk of `beside`.
+/// tasks go to the empty file `staging`.
 pub(crate) async fn save_claims(
     voters: &Voters,
     client: &Client,
-    beside: &Path,
-) -> io::Result<Option<SavedClaims>> {
+    staging: File,
+) -> Result<Option<SavedClaims>, SaveError> {
     let taken = voters.context.clock.now().0;
-    let mut saved = SavedClaims { taken, leases: Vec::new(), tasks: SavedTasks::create(beside)? };
+    let mut saved = SavedClaims {
+        taken,
+        leases: Vec::new(),
+        tasks: SavedTasks::create(staging),
+        settings: Vec::new(),
+    };
     for scope in Scope::ALL {
         let region = voters.context.region_of(scope);
         let known = match ask_leader(client, region, taken, saved.tasks.clone()).await? {
@@ -44,9 +60,11 @@ pub(crate) async fn save_claims(
         // If the region's claims are unknown, still save those of the mesh.
         let Some(known) = known else { return Ok((scope == Scope::Region).then_some(saved)) };
         // A stale log must not count as newer than the backups of other nodes.
-        saved.taken = saved.taken.min(known.taken);
-        saved.leases.extend(known.leases);
-        saved.tasks = known.tasks;
+        let SavedClaims { taken, leases, tasks, settings } = known;
+        saved.taken = saved.taken.min(taken);
+        saved.leases.extend(leases);
+        saved.settings.extend(settings);
+        saved.tasks = tasks;
     }
     Ok(Some(saved))
 }
@@ -59,14 +77,38 @@ async fn ask_leader(
     mut tasks: SavedTasks,
 ) -> io::Result<Option<SavedClaims>> {
     let Ok(leases) = client.leases(region, "").await else { return Ok(None) };
-    let Ok(mut pages) = TaskPages::of(client, region).await else { return Ok(None) };
+    let Ok((settings, mut pages)) = settings_and_pages(client, region).await else {
+        return Ok(None);
+    };
     loop {
         match pages.next().await {
             Ok(Some(part)) => tasks.push(&part)?,
-            Ok(None) => return Ok(Some(SavedClaims { taken, leases, tasks })),
+            Ok(None) => return Ok(Some(SavedClaims { taken, leases, tasks, settings })),
             Err(_) => return Ok(None),
         }
     }
+}
+
+/// The settings of `region`, and its tasks in the fullest form that the leader gives this node.
+async fn settings_and_pages<'a>(
+    client: &'a Client,
+    region: &str,
+) -> Result<(Vec<Settings>, TaskPages<'a>), ClaimError> {
+    let (mut settings, may_export) = match client.settings(region).await {
+        Err(ClaimError::Version(_)) => match client.settings_in_version_4(region).await {
+            Err(ClaimError::Version(_)) => (Vec::new(), false),
+            settings => (settings?, false),
+        },
+        settings => (settings?, client.context.may_lead().await?),
+    };
+    let pages = if may_export {
+        let queues = settings.iter().map(|it| it.name.clone()).filter(|it| !it.text.is_empty());
+        TaskPages::export(client, queues.collect())
+    } else {
+        TaskPages::of(client, region).await?
+    };
+    settings.retain(|settings| !settings.is_default());
+    Ok((settings, pages))
 }
 
 async fn read_note(voters: &Voters) -> io::Result<Option<Note>> {
@@ -79,16 +121,17 @@ async fn known_here(
     voters: &Voters,
     scope: Scope,
     mut tasks: SavedTasks,
-) -> io::Result<Option<SavedClaims>> {
+) -> Result<Option<SavedClaims>, SaveError> {
     let region = voters.context.region_of(scope).to_owned();
     for of in [scope, Scope::Mesh] {
-        let table = voters.last_table(of).await.or_warn("the log of claims cannot be read");
-        if let Some(table) = table.filter(|table| table.decides(&region)) {
+        let table = voters.last_table(of).await.map_err(SaveError::Source)?;
+        if table.decides(&region) {
             let taken = table.changed_ms().unwrap_or(voters.context.clock.now().0);
             let save = move || {
                 table.tasks_of(&region).try_for_each(|part| tasks.push(&part))?;
-                table.tasks.check_store()?;
-                Ok(Some(SavedClaims { taken, leases: table.leases_of(&region), tasks }))
+                table.tasks.check_store().map_err(SaveError::Source)?;
+                let settings = table.settings_of(&region);
+                Ok(Some(SavedClaims { taken, leases: table.leases_of(&region), tasks, settings }))
             };
             return blocking(save).await;
         }
@@ -97,8 +140,10 @@ async fn known_here(
     let Some(mut saved) = note.flatten().and_then(|note| note.claims) else { return Ok(None) };
     saved.leases.retain(|lease| lease.name.region == region);
     blocking(move || {
-        saved.tasks.parts_of(&region).try_for_each(|part| tasks.push(&part?))?;
-        Ok(Some(SavedClaims { tasks, ..saved }))
+        for part in saved.tasks.parts_of(&region) {
+            tasks.push(&part.map_err(SaveError::Source)?)?;
+        }
+        Ok(Some(SavedClaims { tasks, settings: saved.settings_of(&region), ..saved }))
     })
     .await
 }
@@ -121,7 +166,10 @@ pub(super) async fn add_backup_to(
     // Whoever recovers the voters says that the others are gone.
     voters.context.handle.end_recovery_if(|view| !view.has_links()).await;
     let taken = note.claims.as_ref().map(|saved| saved.taken);
-    let (leases, tasks) = note.claims.map(|saved| (saved.leases, saved.tasks)).unwrap_or_default();
+    let SavedClaims { taken: _, leases, tasks, mut settings } = note.claims.unwrap_or_default();
+    // The backup has a budget for each scope.
+    settings
+        .retain(|it| !it.name.text.is_empty() || it.name.region == voters.context.region_of(scope));
     let blocks = voters.context.blocks(scope).cloned();
     let mut opened = std::mem::take(table);
     *table = blocking(move || {
@@ -132,6 +180,7 @@ pub(super) async fn add_backup_to(
         opened.open_with(
             leases,
             tasks.parts().map_while(|it| it.map_err(|why| read = Err(why)).ok()),
+            settings,
         );
         read.and(opened.tasks.check_store()).map(|()| opened)
     })

@@ -16,6 +16,7 @@ use crate::api::Mesh;
 use crate::fs::blocking;
 use crate::leaders::group::duties::announcement;
 use crate::leaders::group::voters::{LogFault, Voters};
+use crate::leaders::raft::log::Source;
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::copies::Origin;
 use crate::protocol::{GroupId, NodeKey};
@@ -73,8 +74,17 @@ pub(crate) async fn found(
     let (last_added_ms, table) = blocking(move || (table.tasks.last_added_ms(), table)).await;
     let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
     let region = (scope == Scope::Region).then_some(&group.region[..]);
-    let parts = table.successor_commands(region, epoch, context.unique_random());
-    let voter = voters.join(group, table).await?;
+    let version = context.version_of_all().await?;
+    let parts = table.successor_commands(region, epoch, context.unique_random(), version);
+
+    let _importing = voters.founding[scope as usize].lock().await;
+    let voter = if let Some(position) = position {
+        voters.join(group, table, Source::Copy(position)).await?
+    } else {
+        // Its indexes would take as much memory again as those of the new table.
+        drop(table);
+        voters.join(group, Table::default(), Source::Repeatable).await?
+    };
     voter.learners.origin.get_or_init(|| origin);
     for part in parts {
         voter.found(part).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;

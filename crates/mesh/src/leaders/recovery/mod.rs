@@ -171,9 +171,17 @@ impl Recoveries {
         if !closed.state().members().voter_ids().eq([closed.owner.id]) {
             return;
         }
-        let reports = ask_for_logs(&self.context, &closed).await;
-        if !reports.is_ok_and(|reports| !reports.newer_than(own).is_empty()) {
-            return;
+        loop {
+            let Ok(reports) = ask_for_logs(&self.context, &closed).await else { return };
+            if !reports.newer_than(own).is_empty() {
+                break;
+            }
+            // A laptop may wake much later.
+            let is_copy = matches!(self.voters.log_fault(scope), Some(LogFault::Copy));
+            if reports.unanswered.is_empty() || !is_copy {
+                return;
+            }
+            tokio::time::sleep(10 * self.context.settings.failover).await;
         }
         let voters = &self.voters;
         let _alone = self.running.lock().await;

@@ -20,6 +20,8 @@ pub struct Recovery {
     pub unreached: Vec<String>,
     /// Whether there are such nodes, and no other member has offered a copy either.
     pub was_alone: bool,
+    /// How many of the tasks a damaged disk has lost. Each is in its queue as a failed task.
+    pub lost_tasks: u64,
 }
 
 /// What a recovered group began with.
@@ -53,6 +55,7 @@ impl Recovery {
             done_claims,
             unreached: Vec::new(),
             was_alone: false,
+            lost_tasks: table.tasks.lost(),
         }
     }
 }

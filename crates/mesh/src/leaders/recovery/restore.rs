@@ -15,10 +15,9 @@ use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
 
 use crate::leaders::merge::sending::{
-    check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, of_claims,
-    readable,
+    check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, readable,
 };
-use crate::leaders::merge::unmerged::Items;
+use crate::leaders::merge::unmerged::{Items, of_claims, settings_items};
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
 use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
@@ -152,11 +151,17 @@ async fn merge_saved(
         events: Events::default(),
     });
     let mut left = merge_leaving(client, &of_claims(region), Vec::from_iter(done), terms).await?;
+    // The limits have to hold before the tasks arrive, and the counts need those tasks.
+    let settings = settings_items(saved.settings_of(region));
+    merge_leaving(client, &of_claims(region), settings.clone(), terms).await?;
     for part in saved.tasks.parts_of(region) {
         let Part { queue: name, tasks } = readable(part)?;
-        let items = Vec::from_iter(tasks.into_iter().map(item_without_events));
+        let items = Vec::from_iter(
+            tasks.into_iter().filter(|task| !task.is_lost()).map(item_without_events),
+        );
         left.extend(merge_leaving(client, &name, items, terms).await?);
     }
+    left.extend(merge_leaving(client, &of_claims(region), settings, terms).await?);
     Ok((left, terms))
 }
 

@@ -1,6 +1,7 @@
 //! Merges the superseded copies of this node into their group, and deletes them once that has a
 //! second copy.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
@@ -11,7 +12,7 @@ use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
 use crate::leaders::merge::sending::{merge_table, missing_items};
 
-use crate::leaders::merge::superseded::{SLOTS, Saved, all_items, items_in, regions_in, terms_of};
+use crate::leaders::merge::superseded::{SLOTS, Saved, regions_in, terms_of};
 use crate::leaders::merge::unmerged::Items;
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::ClaimError;
@@ -49,13 +50,16 @@ enum NotMerged {
     Leaders(#[from] ClaimError),
 }
 
-/// Merges `copy`. Returns what is left, and the terms of the merge. After an error, it has to be
-/// tried again.
-async fn merge_copy(
-    client: &Client,
-    scope: Scope,
-    copy: &LogCopy,
-) -> Result<(Items, MergeTerms), NotMerged> {
+/// What only the copy has after its merge.
+struct Left {
+    items: Items,
+    /// The regions of which nothing could be merged.
+    regions: BTreeSet<String>,
+    terms: MergeTerms,
+}
+
+/// Merges `copy`. After an error, it has to be tried again.
+async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Left, NotMerged> {
     let context = &client.context;
     let known = context.announced(context.region_of(scope));
     let group = known.as_ref().map(|known| ShortGroupId::of(&known.group));
@@ -65,9 +69,12 @@ async fn merge_copy(
     let is_covered = source.is_some_and(|source| source.covers(&copy.position));
     let terms = terms_of(copy, origin);
     let mut left = Items::new();
+    let mut regions = BTreeSet::new();
     if context.is_retired().await {
         // No leader answers it any more.
-        left.extend(all_items(context, scope, copy).into_iter().filter(|_| !is_covered));
+        if !is_covered {
+            regions = regions_in(context, scope, copy);
+        }
     } else if !(is_covered && copy.table.head() == 0) {
         if group < Some(copy.position.group) {
             return Err(NotMerged::UnknownGroup);
@@ -75,7 +82,7 @@ async fn merge_copy(
         for region in &regions_in(context, scope, copy) {
             // A leader takes the claims of a region only from its members.
             if !region.is_empty() && region != context.region_of(Scope::Region) {
-                left.extend(items_in(&copy.table, region));
+                regions.insert(region.clone());
                 continue;
             }
             match merge_table(client, region, &copy.table, terms).await {
@@ -95,12 +102,12 @@ async fn merge_copy(
                 }
                 Err(error) => {
                     tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");
-                    left.extend(items_in(&copy.table, region));
+                    regions.insert(region.clone());
                 }
             }
         }
     }
-    Ok((left, terms))
+    Ok(Left { items: left, regions, terms })
 }
 
 async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize) {
@@ -108,13 +115,24 @@ async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize
     let Some(Saved { copy, is_merged }) = superseded.get(scope, slot) else { return };
     if !is_merged {
         let merged = merge_copy(client, scope, &copy).await;
-        let Some((left, terms)) = merged.or_debug("a superseded log is not merged yet") else {
-            return;
-        };
         if copy.table.tasks.check_store().or_warn("a superseded log cannot be read").is_none() {
+            // Its file has a checksum of its own, and gives it new blocks.
+            if let Some(folder) = &context.folder {
+                let _tasks = voters.tasks[scope as usize].lock().await;
+                superseded
+                    .read_again(folder, scope)
+                    .await
+                    .or_warn("a superseded log is not read again");
+            }
             return;
         }
-        let listed = superseded.unmerged.add(context, left, terms).await;
+        let Some(Left { items, regions, terms }) =
+            merged.or_debug("a superseded log is not merged yet")
+        else {
+            return;
+        };
+        let listed = superseded.unmerged.add(context, items, terms).await;
+        let listed = listed.and(superseded.unmerged.add_copy(context, &copy, regions, terms).await);
         if listed.or_warn("unmerged tasks cannot be listed").is_none() {
             return;
         }

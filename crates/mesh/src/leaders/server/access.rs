@@ -18,12 +18,16 @@ use crate::leaders::refusal::RefusalCause;
 use crate::leaders::rights::{names, needed, revocation};
 use crate::leaders::validation::{check_budget, check_claim, check_request};
 use crate::protocol::copies::Origin;
+use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
 use crate::protocol::quotas::Size;
+use crate::protocol::settings::Settings;
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskReply, TaskRequest};
 use crate::protocol::{Action, Holder, Name, Outcome};
 
 /// For how long after a recovery any member that may lead can merge the tasks of its backup.
 const MERGE_WITHIN_MS: u64 = 24 * 3_600 * 1_000;
+/// As far as the clocks of two members may differ.
+const MAX_SETTINGS_AHEAD_MS: u64 = 5_000;
 
 /// The rights of the sender of a request.
 pub(crate) async fn rights_of(context: &Context, from: &Caller) -> Result<Rights, RefusalCause> {
@@ -104,7 +108,10 @@ pub(super) async fn admit_task_request(
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
         }
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
-        TaskOp::MergeCopy(merge) => screen_merge(voter, &request.name, merge).await?,
+        TaskOp::MergeCopy(merge) => {
+            screen_merge(voter, &request.name, merge).await?;
+            screen_settings(voter, from.node, merge).await;
+        }
         TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Prefetch(_) => {
             check_reads_tasks(voter, from.node, &request.name).await?;
         }
@@ -174,14 +181,30 @@ pub(super) async fn admit_budget(
     voter: &Voter,
     from: NodeId,
     budget: Size,
+    needed: u8,
 ) -> Result<(), RefusalCause> {
     check_budget(budget).map_err(RefusalCause::Invalid)?;
-    if !voter.may_use_version(4).await {
-        return Err(RefusalCause::Outdated { needed: 4 });
+    if !voter.may_use_version(needed).await {
+        return Err(RefusalCause::Outdated { needed });
     }
     let is_voter = voter.is_seated(from.0);
     let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
     if is_voter || is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotAdmin) }
+}
+
+/// Leaves those settings of a merge to a person that would outlast later changes, because a wrong
+/// clock has dated them, and the budget from a node that may not change it.
+async fn screen_settings(voter: &Voter, from: NodeId, merge: &mut Merge) {
+    let latest_ms = voter.context.clock.now().0.saturating_add(MAX_SETTINGS_AHEAD_MS);
+    for item in &mut merge.items {
+        let MergeItem::Settings(settings) = item else { continue };
+        let Settings { name, budget, rate, concurrency, .. } = &**settings;
+        let is_ahead =
+            budget.changed_ms.max(rate.changed_ms).max(concurrency.changed_ms) > latest_ms;
+        if is_ahead || (name.text.is_empty() && check_backup_merge(voter, from).await.is_err()) {
+            *item = MergeItem::Decided(MergeOutcome::Unmerged);
+        }
+    }
 }
 
 /// Merged tasks keep the authors and the states that the sender names, so it has to be trusted.

@@ -73,7 +73,7 @@ pub(crate) fn describe_query(query: &Query) -> String {
         Query::Changes { prefix, .. } => describe("watch claims", prefix),
         Query::Silent => "list silent voters".into(),
         Query::Quota { .. } | Query::GroupQuotas { .. } => "read quotas".into(),
-        Query::SetBudget { .. } => "set the budget of tasks".into(),
+        Query::SetBudget { .. } | Query::ChangeBudget { .. } => "set the budget of tasks".into(),
         Query::ReadQueue { name, .. } => describe("read queue", name),
         Query::WorkerDisconnected { name, .. } => describe("disconnect worker of", name),
     }
@@ -107,7 +107,7 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         },
         TaskOp::Checkpoint { .. } => "save checkpoint of task of",
         TaskOp::Reply { .. } => "reply to task of",
-        TaskOp::Throttle(_) | TaskOp::LiftHold => "throttle queue",
+        TaskOp::Throttle(_) | TaskOp::ChangeThrottle(_) | TaskOp::LiftHold => "throttle queue",
         TaskOp::Withdraw { .. } => "withdraw tasks of",
         TaskOp::WorkerEnded { .. } => "report dead worker of",
         TaskOp::Log { .. } => "store output of task of",

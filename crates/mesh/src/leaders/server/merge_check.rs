@@ -94,11 +94,10 @@ pub(super) async fn screen_merge(
         }
     }
     let sources = items.iter().map(|item| match item {
-        MergeItem::Task { task, .. } => sources_of(voter, queue, task),
         MergeItem::Done { lease, .. } => {
             Some(vec![Source { node: Some(lease.holder.node), verb: None, is_signed: false }])
         }
-        _ => Some(Vec::new()),
+        _ => item.task().map_or(Some(Vec::new()), |task| sources_of(voter, queue, task)),
     });
     let sources: std::sync::Arc<[Option<Vec<Source>>]> = sources.collect();
     let all = sources.clone();

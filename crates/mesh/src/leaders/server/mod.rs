@@ -21,7 +21,8 @@ use super::raft::learners::until_copied;
 use super::raft::log::State;
 use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
-use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskRequest};
+use crate::protocol::quotas::{BudgetChange, Size};
+use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{
     admit_budget, admit_claim, admit_task_request, check_decides, check_holder, check_name,
@@ -59,6 +60,8 @@ impl Service {
                 | Query::Changes { since: None, .. }
         );
         let answer = self.answer(from, query).await?;
+        // A task that cannot be read looks like one that does not exist.
+        self.voter.log.state().table.tasks.check_store()?;
         if !is_probe {
             // Reads wait too, so that nobody sees a result that one disk could take with it.
             until_copied(&self.voter).await?;
@@ -81,12 +84,7 @@ impl Service {
                 Ok(Answer::Outcomes(outcomes))
             }
             Query::Renew(all) => self.on_renewals(from, all).await.map(Answer::Outcome),
-            Query::ReadQueue { name, query } => {
-                check_name(voter, from, &name)?;
-                let mut reply = self.queues.on_query(&name, &query).await?;
-                access::downgrade_reply(voter, from.node, &mut reply).await;
-                Ok(Answer::TaskReply(reply))
-            }
+            Query::ReadQueue { name, query } => self.read_queue(from, &name, &query).await,
             Query::List { prefix, after } => self.read(from, &prefix, |state| {
                 let elapsed = state.since_last_batch();
                 Answer::Leases(state.table.list(&prefix, after.as_ref(), elapsed))
@@ -119,17 +117,54 @@ impl Service {
                 self.queues.on_disconnect(&name, &holder, worker);
                 Ok(Answer::Yes)
             }
-            Query::SetBudget { name, budget } => {
-                self.read(from, &name, |_| Answer::Yes)?;
-                admit_budget(voter, from.node, budget).await?;
-                Ok(Answer::Outcome(voter.propose(Command::Budget(budget)).await?))
-            }
+            Query::SetBudget { name, budget } => self.set_budget(from, &name, budget).await,
+            Query::ChangeBudget { name, change } => self.change_budget(from, &name, change).await,
+            // The group of an interrupted recovery must not pass for one that works.
+            Query::Silent if voter.log.is_unfinished_recovery() => Err(RefusalCause::OtherGroup),
             Query::Silent => {
                 voter.require_current()?;
                 let silent = voter.seats().into_iter().filter(|(id, _)| !voter.answers(*id));
                 Ok(Answer::Silent(silent.map(|(_, node)| node).collect()))
             }
         }
+    }
+
+    async fn read_queue(
+        &self,
+        from: &Caller,
+        name: &Name,
+        query: &TaskQuery,
+    ) -> Result<Answer, RefusalCause> {
+        check_name(&self.voter, from, name)?;
+        if matches!(query, TaskQuery::Export { .. }) && !from.may_lead {
+            return Err(RefusalCause::MayNotLead);
+        }
+        let mut reply = self.queues.on_query(name, query).await?;
+        access::downgrade_reply(&self.voter, from.node, &mut reply).await;
+        Ok(Answer::TaskReply(reply))
+    }
+
+    async fn set_budget(
+        &self,
+        from: &Caller,
+        name: &Name,
+        budget: Size,
+    ) -> Result<Answer, RefusalCause> {
+        self.read(from, name, |_| Answer::Yes)?;
+        admit_budget(&self.voter, from.node, budget, 4).await?;
+        Ok(Answer::Outcome(self.voter.propose(Command::Budget(budget)).await?))
+    }
+
+    async fn change_budget(
+        &self,
+        from: &Caller,
+        name: &Name,
+        change: BudgetChange,
+    ) -> Result<Answer, RefusalCause> {
+        self.read(from, name, |_| Answer::Yes)?;
+        admit_budget(&self.voter, from.node, change.applied_to(Size::DEFAULT_BUDGET), 5).await?;
+        let unix_ms = self.voter.context.clock.now().0;
+        Ok(Answer::Outcome(self.voter.propose(Command::ChangeBudget { change, unix_ms }).await?))
     }
 
     /// Answers from the table, if that is current and decides about `name`.

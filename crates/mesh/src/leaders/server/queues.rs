@@ -118,7 +118,8 @@ impl QueueService {
             };
             return all.into_iter().map(refuse).collect();
         }
-        let Plan { steps, wall_clock, requests } = self.plan(all, self.usable_version().await);
+        let version = self.usable_version(&all).await;
+        let Plan { steps, wall_clock, requests } = self.plan(all, version);
         let (prefetches, replies): (Vec<_>, Vec<_>) = self
             .prefetches
             .served_by(&requests)
@@ -193,7 +194,13 @@ impl QueueService {
         }
     }
 
-    async fn usable_version(&self) -> u8 {
+    async fn usable_version(&self, all: &[Checked]) -> u8 {
+        // A table moves to version 5 only when it has to. Until then, this check is slow.
+        if all.iter().flatten().any(|it| it.op.version() >= 5)
+            && self.voter.may_use_version(5).await
+        {
+            return 5;
+        }
         for version in [4, 3, 2] {
             if self.voter.may_use_version(version).await {
                 return version;

@@ -124,7 +124,7 @@ fn a_damaged_block_is_a_fault_and_no_copy_of_the_table_is_complete() {
     assert!(bench.0.freeze().whole().read_to_end(&mut Vec::new()).is_err());
     assert!(bench.0.tasks.check_store().is_err());
     let mut next = Bench(Table::default());
-    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7).collect());
+    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7, 5).collect());
     assert!(!next.0.is_open);
 }
 
@@ -137,4 +137,64 @@ fn the_block_of_another_snapshot_does_not_pass_for_this_one() {
     });
     assert!(Table::read_stored(tables[0].0.clone().stored(), &tables[0].1, true).is_ok());
     assert!(Table::read_stored(tables[0].0.clone().stored(), &tables[1].1, true).is_err());
+}
+
+/// The table that a recovery makes of `t-1` to `t-4` and of `last`, which depends on the damaged
+/// `t-2`, if the log has these further requests.
+fn salvaged(later: impl IntoIterator<Item = TaskOp>) -> Bench {
+    let (mut bench, blocks, store) = paged(0);
+    let specs = ["t-1", "t-2", "t-3", "t-4"].map(|id| spec(id, &[]));
+    bench.request(0, TaskOp::Add([&specs[..], &[spec("last", &["t-2"])]].concat()));
+    let snapshot = bench.0.freeze();
+    {
+        let bytes = &mut blocks.0.lock().unwrap()[0].0;
+        let at = bytes.windows(3).position(|it| it == b"t-2").unwrap();
+        bytes[at + 2] ^= 1;
+    }
+
+    let mut salvage = crate::Salvage::of_snapshot(snapshot.stored(), &store).unwrap();
+    for op in later {
+        let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
+        let command = Command::TaskRequest(TaskRequest { name: name(), holder, op });
+        salvage.apply(&Batch { after: 0, elapsed: TTL, commands: [command].into() });
+    }
+    let mut next = Bench(Table::default());
+    next.apply(Duration::ZERO, salvage.finish().successor_commands(None, 1, 7, 5).collect());
+    next
+}
+
+fn take_and_finish((id, fence): (&str, u64)) -> [TaskOp; 2] {
+    [TaskOp::Take { ttl: TTL }, TaskOp::Act { id: id.into(), action: Finish(fence, "r".into()) }]
+}
+
+#[test]
+fn a_logged_clear_hides_no_loss_and_a_logged_list_with_the_lost_id_is_kept() {
+    let cleared = salvaged([TaskOp::Clear]);
+    assert!(cleared.task("t-2").is_lost());
+    assert_eq!(cleared.task("last").state(), Failed);
+
+    let list = ["t-2", "t-5"].map(|id| Submission::new(spec(id, &[]), Schedule::default()));
+    assert_eq!(salvaged([TaskOp::Submit(list.into())]).states(), [Waiting; 6]);
+}
+
+#[test]
+fn a_salvage_keeps_the_result_of_the_later_attempt_in_either_order() {
+    for fences in [[1, 2], [2, 1]] {
+        let next = salvaged(fences.map(|fence| take_and_finish(("t-1", fence))).concat());
+        assert_eq!((next.task("t-1").state(), next.task("t-1").fence), (Done, 2));
+    }
+}
+
+#[test]
+fn a_salvage_keeps_the_results_after_a_lost_task_and_adding_that_again_puts_it_in_its_place() {
+    let mut next = salvaged([("t-1", 1), ("t-2", 2), ("t-3", 3)].map(take_and_finish).concat());
+    assert_eq!(next.states(), [Done, Failed, Done, Waiting, Failed]);
+    assert!(next.task("t-2").is_lost() && next.0.tasks.lost() == 1);
+    assert_ne!(next.act("t-2", Retry), Outcome::Applied);
+
+    next.request(0, TaskOp::Add(vec![spec("t-1", &[]), spec("t-2", &[])]));
+    assert_eq!(next.states(), [Done, Waiting, Done, Waiting, Waiting]);
+    assert_eq!(next.0.tasks.counts(&name()).ready, 2);
+    let from_snapshot = Table::decode(&next.0.freeze().encode()).unwrap();
+    assert_eq!(format!("{from_snapshot:?}"), format!("{:?}", next.0));
 }

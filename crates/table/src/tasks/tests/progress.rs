@@ -98,3 +98,42 @@ fn the_tasks_of_a_dead_worker_run_at_once_and_alone_only_after_their_second_loss
     bench.pass(TTL);
     assert_eq!(take_two(&mut bench, 3), [true, false]);
 }
+
+#[test]
+fn a_merge_adopts_a_question_once_unless_an_attempt_has_begun_since() {
+    use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
+    use crate::protocol::merge::{Merge, MergeItem};
+
+    let mut group = bench_with(vec![spec("a", &[])]);
+    let [mut copy, mut gone_on] = [(); 2].map(|()| Bench(group.0.clone()));
+    copy.take(1);
+    copy.act("a", TaskAction::NeedsInput(1, "Deploy?".into()));
+    let merge = |into: &mut Bench, expected| {
+        let items = vec![MergeItem::Progress(Task::clone(&copy.task("a")).into())];
+        let outcome =
+            into.request(0, TaskOp::MergeCopy(Merge { items, ..Merge::default() }.into()));
+        assert_eq!(outcome, Outcome::Task(TaskOutcome::Merged(vec![expected])));
+    };
+
+    // Its attempt has the same fence, as after a disk has gone back in time.
+    gone_on.pass(TTL);
+    gone_on.take(1);
+    merge(&mut gone_on, Unmerged);
+
+    merge(&mut group, Merged);
+    assert_eq!(group.take(1), None);
+    let reply = Reply {
+        number: 1,
+        fence: 1,
+        question: "Deploy?".into(),
+        text: "no".into(),
+        by: by(),
+        signature: Box::default(),
+    };
+    assert_eq!(
+        group.request(0, TaskOp::Reply { id: "a".into(), reply: reply.into() }),
+        Outcome::Applied
+    );
+    merge(&mut group, Known);
+    assert!(group.take(1).is_some());
+}

@@ -12,7 +12,7 @@ use knhk_mesh_gateway::tasks::Task;
 use tokio::time::{sleep, timeout};
 
 use super::super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, fetch, fetched};
-use super::super::read::PAGE_SIZE;
+use super::super::read::{PAGE_SIZE, is_lost};
 use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
 use super::super::{batch, warn};
 use super::Job;
@@ -115,7 +115,7 @@ impl<'a> Collector<'a> {
         let link = job.link.with_extra_timeout(DISPLAY_INTERVAL);
         let mut request = ListResults::new(&job.queue).batch(job.batch.clone()).as_finished(true);
         while self.finished < job.count {
-            let is_all_added = job.added.get() == job.count;
+            let added = job.added.get();
             // The open tasks are those whose long results could not be fetched yet.
             let wait = if self.open.is_empty() { DISPLAY_INTERVAL } else { POLL_INTERVAL };
             let asked = link.call_until_answered(&job.bar, request.clone().wait_ms(millis(wait)));
@@ -126,10 +126,11 @@ impl<'a> Collector<'a> {
             };
             request.after = Some(page.next);
             self.refresh().await?;
-            let tasks = self.track_new(page.results.into_iter().map(|it| it.task).collect())?;
+            let tasks =
+                self.track_new(page.results.into_iter().map(|it| it.task).collect(), added)?;
             self.collect_finished(tasks).await?;
             progress.show(job, &page.queue, self.finished as u64, self.failed).await;
-            if page.last && is_all_added {
+            if page.last && added == job.count {
                 break;
             } else if page.last {
                 // The display goes on while a full queue takes no more tasks.
@@ -198,7 +199,7 @@ impl<'a> Collector<'a> {
             let tasks = self.page(self.cursor, PAGE_SIZE).await?;
             let is_end = tasks.len() < PAGE_SIZE;
             self.cursor = tasks.last().map_or(self.cursor, |last| last.number);
-            let tasks = self.track_new(tasks)?;
+            let tasks = self.track_new(tasks, added)?;
             self.collect_finished(tasks).await?;
             self.job.bar.set_position(self.finished as u64);
             if is_end {
@@ -217,17 +218,24 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    /// Opens and returns the tasks that belong to the run and are seen for the first time.
-    fn track_new(&mut self, tasks: Vec<Task>) -> Result<Vec<Task>, Failure> {
+    /// Opens and returns the tasks that belong to the run and are seen for the first time. The run
+    /// had `added` so many when they were read.
+    fn track_new(&mut self, tasks: Vec<Task>, added: usize) -> Result<Vec<Task>, Failure> {
         let mut admitted = Vec::new();
         for task in tasks {
             let index = batch::index(&self.job.batch, &task.id);
             let Some(index) = index.filter(|index| self.seen.get(*index) == Some(&false)) else {
                 continue;
             };
+            if is_lost(&task) && index >= added {
+                // This run is about to add it again.
+                continue;
+            }
             // An older node does not compare bodies, so the result may be that of another line.
             let body = self.job.tasks.get(index).and_then(|line| line.body.as_ref());
-            if body.zip(task.body.as_ref()).is_some_and(|(line, known)| line != known) {
+            if !is_lost(&task)
+                && body.zip(task.body.as_ref()).is_some_and(|(line, known)| line != known)
+            {
                 let message = format!("the queue has the id {} with another body", task.id);
                 return Err(Failure::new(Code::Conflict, &message, "use another --id, or none"));
             }

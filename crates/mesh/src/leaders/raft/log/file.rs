@@ -11,7 +11,7 @@ use redb::Database;
 use tokio::task::spawn_blocking;
 
 use super::snapshots::{LastSnapshot, read_parts};
-use super::{INHERITED, Log, Meta, OWNER, Owner, SNAPSHOT, State, VOTE, decode};
+use super::{INHERITED, Log, Meta, OWNER, Owner, SNAPSHOT, Source, State, VOTE, decode};
 use crate::fs::{StoreError, blocking};
 use crate::leaders::folder::{LogFolder, move_to};
 use crate::protocol::{GroupId, VoterId, encode};
@@ -21,6 +21,9 @@ use crate::storage::{damaged, database};
 
 /// The files in the data folder, by scope.
 pub(crate) const FILES: [&str; 2] = ["leaders.redb", "leaders-region.redb"];
+
+/// The code of an input/output error on all systems.
+const EIO: i32 = 5;
 
 /// What the file of a voter holds.
 struct FileContents {
@@ -51,6 +54,8 @@ impl TableReader<'_> {
                 io::ErrorKind::NotFound => damaged(&self.blocks.path, &"it is missing"),
                 io::ErrorKind::UnexpectedEof => damaged(&self.blocks.path, &"it is cut off"),
                 io::ErrorKind::InvalidData => damaged(&self.blocks.path, &error),
+                // The database beside it could be read, so this is a bad sector.
+                _ if error.raw_os_error() == Some(EIO) => damaged(&self.blocks.path, &error),
                 _ => database::unusable(&self.blocks.path, error),
             }),
         }
@@ -78,26 +83,17 @@ impl TableReader<'_> {
             let row = rows.get(&INHERITED).map_or(&[][..], Vec::as_slice);
             state.inherited = self.table(row, Pin::Inherited)?;
         }
-        // Entries that the snapshot has replaced are removed after it, so a crash may leave some.
-        let first = state.purged.map_or(0, |last| last.index.saturating_add(1).min(OWNER));
-        for (index, entry) in rows.range(first..OWNER) {
-            state.entries.insert(*index, decode(entry).map_err(malformed)?);
-        }
+        state.read_entries(&rows).map_err(malformed)?;
         Ok(Some(FileContents { owner: decode(owner).map_err(malformed)?, state }))
     }
-}
-
-/// Checks whether a node could start with the log of `scope` in `folder`. Changes nothing.
-pub(crate) fn inspect(folder: &Path, scope: Scope) -> Result<(), StoreError> {
-    let path = folder.join(FILES[scope as usize]);
-    let blocks = BlockFile::new(folder, scope);
-    let reader = TableReader { path: &path, blocks: &blocks, may_write: false };
-    database::look(&path, FORMAT_KNOWN, |copy| reader.read(copy)).map(drop)
 }
 
 /// Deletes the closed log of `scope` in `folder`. Its blocks are free once no copy has them.
 pub(crate) fn remove(folder: &LogFolder, scope: Scope) -> io::Result<()> {
     let path = folder.path.join(FILES[scope as usize]);
+    if folder.blocks(scope).path.exists() {
+        folder.blocks(scope).mark_as_scratch()?;
+    }
     std::fs::remove_file(&path)?;
     folder.blocks(scope).unpin_all();
     // It is left only after an error of the disk.
@@ -120,6 +116,7 @@ async fn open_file(
     let open = move || {
         let unusable = |reason| database::unusable(&path, reason);
         database::create(&path)?;
+        blocks.unmark_as_scratch().map_err(unusable)?;
         blocks.reopen();
         let reader = TableReader { path: &path, blocks: &blocks, may_write: true };
         let read = |copy: &Database| if reads { reader.read(copy) } else { Ok(None) };
@@ -139,20 +136,37 @@ async fn open_file(
 }
 
 impl Log {
+    /// An empty log in the file of its scope, to which nothing is written yet.
+    pub(super) async fn in_file(folder: &LogFolder, owner: Owner) -> io::Result<Log> {
+        let scope = owner.group.scope();
+        let opened = open_file(folder, scope, false).await;
+        let (database, _, created) = opened.map_err(io::Error::other)?;
+        Ok(Log::new(Owner { created, ..owner }, Some((database, Arc::clone(folder.blocks(scope))))))
+    }
+
+    /// Verifies and reads the log of `scope` if there is one, and writes nothing. Blocks.
+    pub(crate) fn read_only(folder: &LogFolder, scope: Scope) -> Result<Option<Log>, StoreError> {
+        let path = folder.path.join(FILES[scope as usize]);
+        let reader = TableReader { path: &path, blocks: folder.blocks(scope), may_write: false };
+        let found = database::look(&path, FORMAT_KNOWN, |copy| reader.read(copy))?;
+        let Some(FileContents { owner, state }) = found.flatten() else { return Ok(None) };
+        let log = Log::new(owner, None);
+        *log.state() = state;
+        Ok(Some(log))
+    }
+
     /// Creates the empty log of a new voter. It replaces an earlier one of the scope.
     pub(crate) async fn create(
         folder: Option<&LogFolder>,
         group: GroupId,
         id: VoterId,
         inherited: Table,
+        source: Source,
     ) -> io::Result<Log> {
-        let Some(folder) = folder else {
-            return Ok(Log::new(Owner { group, id, created: None }, None));
-        };
-        let blocks = Arc::clone(folder.blocks(group.scope()));
-        let opened = open_file(folder, group.scope(), false).await;
-        let (database, _, created) = opened.map_err(io::Error::other)?;
-        let log = Log::new(Owner { group, id, created }, Some((database, Arc::clone(&blocks))));
+        let owner = Owner { group, id, created: None, source };
+        let Some(folder) = folder else { return Ok(Log::new(owner, None)) };
+        let blocks = Arc::clone(folder.blocks(owner.group.scope()));
+        let log = Log::in_file(folder, owner).await?;
         log.state().table = move_to(&blocks, Table::default())?;
         let (inherited, row) = blocking({
             let blocks = Arc::clone(&blocks);

@@ -17,7 +17,9 @@ impl StoreBuilder<Types, Log, Log, TempDir> for OnDisk {
     async fn build(&self) -> Stored<(TempDir, Log, Log)> {
         let temporary = TempDir::new().unwrap();
         let folder = LogFolder::new(temporary.path());
-        let log = Log::create(Some(&folder), group(), 7, Table::default()).await.unwrap();
+        let log = Log::create(Some(&folder), group(), 7, Table::default(), Source::Unknown)
+            .await
+            .unwrap();
         Ok((temporary, log.clone(), log))
     }
 }
@@ -37,7 +39,8 @@ async fn a_long_snapshot_returns_whole_and_replaces_the_entries_and_parts_before
     use crate::protocol::{Batch, Holder, Name};
     let temporary = TempDir::new().unwrap();
     let folder = LogFolder::new(temporary.path());
-    let mut log = Log::create(Some(&folder), group(), 7, Table::default()).await.unwrap();
+    let mut log =
+        Log::create(Some(&folder), group(), 7, Table::default(), Source::Unknown).await.unwrap();
     log.state().table.is_open = true;
     let name = Name { region: String::new(), text: "q".into() };
     for index in 1..=600_u64 {
@@ -81,12 +84,12 @@ async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
     let folder = LogFolder::new(temporary.path());
     let mut inherited = Table::default();
     inherited.batches = 5;
-    let mut log = Log::create(Some(&folder), group(), 7, inherited).await.unwrap();
+    let mut log = Log::create(Some(&folder), group(), 7, inherited, Source::Unknown).await.unwrap();
     log.save_vote(&Vote::new(3, 9)).await.unwrap();
     log.close().await;
     let (mut log, is_original) = Log::open(&folder, Scope::Mesh).await.unwrap().unwrap();
     assert!(is_original && log.owner.id == 7);
-    assert_eq!(log.state().newest_table().batches, 5, "a recovery can be repeated");
+    assert_eq!(log.state().inherited.batches, 5, "a recovery can be repeated");
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 9)));
     log.close().await;
     // File systems take their times from a coarse clock.
@@ -98,7 +101,7 @@ async fn a_vote_survives_a_restart_and_a_copy_of_the_file_is_recognised() {
 
 #[tokio::test]
 async fn a_snapshot_that_did_not_fit_goes_on_only_from_its_first_chunk() {
-    let log = Log::create(None, group(), 7, Table::default()).await.unwrap();
+    let log = Log::create(None, group(), 7, Table::default(), Source::Unknown).await.unwrap();
     assert!(log.admits_chunk(0) && !log.admits_chunk(u64::MAX));
     tokio::time::pause();
     tokio::time::advance(std::time::Duration::from_secs(3_600)).await;

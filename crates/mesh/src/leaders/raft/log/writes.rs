@@ -146,10 +146,14 @@ impl Log {
         let mut order = self.order.lock().await;
         let may_resume = std::mem::take(&mut order.allows_background) && !order.lacks_entry;
         let vote = self.state().vote.filter(|_| may_resume);
+        let blocks = self.blocks.clone();
         let close = move || {
             // The lock is held until the file can be opened again.
             let mut guard = file.lock();
             let Some(mut file) = guard.take() else { return Ok(()) };
+            if let Some(blocks) = blocks {
+                blocks.write_back_if_deleted().or_warn("the deleted file of tasks is lost");
+            }
             vote.map_or(Ok(()), |vote| file.write(0..0, vec![(VOTE, encode(&vote))]))?;
             file.close()
         };
@@ -189,9 +193,15 @@ mod tests {
     /// A log under `leader` that has two batches after each of these sets of voters.
     async fn log_with(folder: &TempDir, leader: VoterId, sets: &[&[VoterId]]) -> Log {
         let group = GroupId { epoch: 0, random: 1, region: String::new(), signature: Vec::new() };
-        let log = Log::create(Some(&LogFolder::new(folder.path())), group, ME, Table::default())
-            .await
-            .unwrap();
+        let log = Log::create(
+            Some(&LogFolder::new(folder.path())),
+            group,
+            ME,
+            Table::default(),
+            Default::default(),
+        )
+        .await
+        .unwrap();
         log.write_vote(Vote::new_committed(3, leader)).await.unwrap();
         for voters in sets {
             let members = Membership::new(vec![BTreeSet::from_iter(voters.iter().copied())], ());

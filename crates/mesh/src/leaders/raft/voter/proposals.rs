@@ -189,6 +189,7 @@ impl Voter {
                     | Command::Renew(_)
                     | Command::Exclude(_)
                     | Command::Budget(_)
+                    | Command::ChangeBudget { .. }
                     | Command::Claim { action: Action::Done, .. }
             )
         };

@@ -45,7 +45,7 @@ impl Voter {
     fn check_sender(&self, from: NodeKey, rpc: &Rpc) -> Result<(), RefusalCause> {
         let context = &self.context;
         let group = &self.log.owner.group;
-        if matches!(rpc, Rpc::FoundGroup(_) | Rpc::FoundWith(_)) {
+        if matches!(rpc, Rpc::FoundGroup(_) | Rpc::FoundWith(_) | Rpc::FoundWithSettings(_)) {
             let is_mesh_voter = context.announced("").is_some_and(|mesh| mesh.names(from));
             let may_found = is_mesh_voter && !group.region.is_empty();
             return if may_found { Ok(()) } else { Err(RefusalCause::MayNotFound) };
@@ -130,15 +130,22 @@ impl Voter {
                 Err(RaftError::APIError(error)) => Ok(Answer::Snapshot(Err(error))),
                 Err(RaftError::Fatal(_)) => Err(RefusalCause::VoterStopped),
             },
-            Rpc::FoundGroup(claims) => {
-                self.found(Command::Import(claims)).await?;
-                Ok(Answer::Yes)
-            }
-            Rpc::FoundWith(tasks) => {
-                self.found(Command::Tasks(tasks)).await?;
-                Ok(Answer::Yes)
-            }
+            Rpc::FoundGroup(claims) => self.import(Command::Import(claims)).await,
+            Rpc::FoundWith(tasks) => self.import(Command::Tasks(tasks)).await,
+            Rpc::FoundWithSettings(
+                command @ (Command::Begin { .. } | Command::Throttles(_) | Command::Settings(_)),
+            ) => self.import(command).await,
+            Rpc::FoundWithSettings(_) => Err(RefusalCause::MayNotFound),
         }
+    }
+
+    async fn import(&self, part: Command) -> Result<Answer, RefusalCause> {
+        // A repeated `Begin` would give new events the ids of earlier ones.
+        if matches!(part, Command::Begin { .. }) && self.log.state().table.version() >= 4 {
+            return Ok(Answer::Yes);
+        }
+        self.found(part).await?;
+        Ok(Answer::Yes)
     }
 
     fn on_heartbeat(

@@ -1,0 +1,59 @@
+//! The samples of what protocol version 5 adds to claims and tasks.
+
+use std::time::Duration;
+
+use knhk_mesh_table::Table;
+
+use super::vectors::{Samples, batch, holder, name};
+use crate::protocol::merge::{Events, Merge, MergeItem, MergeTerms};
+use crate::protocol::quotas::BudgetChange;
+use crate::protocol::tasks::{Task, TaskOp, TaskQuery, TaskRequest};
+use crate::protocol::throttle::{Rate, Throttle};
+use crate::protocol::{Answer, Command, Query, Request, Rpc, encode};
+
+const TIME: Duration = Duration::from_secs(30);
+
+pub(super) fn all() -> [(&'static str, Samples); 4] {
+    let request = |op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op });
+    let change = BudgetChange { bytes: None, tasks: Some(700) };
+    let throttle = Throttle::default().rate(Rate::new(3, TIME)).concurrency(2);
+    let mut commands = vec![
+        Command::Begin { random: 800 },
+        Command::ChangeBudget { change, unix_ms: 9 },
+        request(TaskOp::ChangeThrottle(throttle.into())),
+    ];
+    let mut table = Table::default();
+    table.is_open = true;
+    table.apply(&crate::protocol::Batch {
+        after: 0,
+        elapsed: TIME,
+        commands: commands.clone().into(),
+    });
+
+    let settings = table.settings_of(&name("q").region);
+    let mut task = Box::new(Task::lost(4, "a".into(), TIME));
+    task.error.clear();
+    let items = vec![
+        MergeItem::NumberedTask { task: task.clone(), events: Events::default(), seen: 1 },
+        MergeItem::Progress(task),
+        MergeItem::Settings(settings[1].clone().into()),
+    ];
+    commands.push(request(TaskOp::MergeCopy(Merge { items, terms: MergeTerms::default() }.into())));
+
+    let to_leader = |query| encode(&Request::Leader { region: "eu".into(), query });
+    let read = |query| to_leader(Query::ReadQueue { name: name("q"), query });
+    let rpc = Box::new(Rpc::FoundWithSettings(Command::Settings(settings)));
+    let requests = vec![
+        ("settings", read(TaskQuery::Settings { after: Some("p".into()) })),
+        ("export", read(TaskQuery::Export { after: 3 })),
+        ("change_budget", to_leader(Query::ChangeBudget { name: name(""), change })),
+        ("found_with_settings", encode(&Request::Voter { voter: 8, rpc })),
+    ];
+    let reply = table.task_query(&name("q"), &TaskQuery::Settings { after: None }, TIME);
+    [
+        ("request", requests),
+        ("answer", vec![("settings", encode(&Answer::TaskReply(reply)))]),
+        ("entry", vec![("settings", encode(&batch(commands)))]),
+        ("table", vec![("settings", table.freeze().encode())]),
+    ]
+}

@@ -1,0 +1,158 @@
+//! How a table gets into a backup or into a new group.
+
+use super::Table;
+use crate::protocol::settings::Settings;
+use crate::protocol::tasks::Part;
+use crate::protocol::{Command, Import, Lease, PAGE};
+use crate::tasks::Parts;
+use crate::tasks::events::task_chunks;
+
+/// The commands that fill the table of a new group. They are read when they are needed. If a task
+/// cannot be read, they end before the one that opens the table.
+pub type Commands = Box<dyn Iterator<Item = Command> + Send + Sync>;
+
+impl Table {
+    /// The tasks of `region`, whose times count from the last batch.
+    pub fn tasks_of(&self, region: &str) -> Parts {
+        self.tasks.export(|of| of == region, self.clock)
+    }
+
+    /// The budget, and the settings of the queues of `region`, as far as there are any.
+    pub fn settings_of(&self, region: &str) -> Vec<Settings> {
+        let mut all = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self.tasks.settings_page(region, after.as_deref(), self.clock);
+            let Some(last) = page.last() else { return all };
+            after = Some(last.name.text.clone());
+            all.extend(page.into_iter().filter(|settings| !settings.is_default()));
+        }
+    }
+
+    /// Initialises the table from a backup. A table that is open already is newer, and stays as it
+    /// is.
+    pub fn open_with(
+        &mut self,
+        leases: Vec<Lease>,
+        tasks: impl Iterator<Item = Part>,
+        settings: Vec<Settings>,
+    ) {
+        if self.is_open {
+            return;
+        }
+        for part in tasks {
+            self.execute(Command::Tasks(part));
+            self.tasks.page_out();
+        }
+        for settings in settings {
+            self.tasks.import_settings(settings, self.clock);
+        }
+        self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
+    }
+
+    /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
+    /// all that this group decides about. Its members read the protocol `version`.
+    pub fn export_commands(&self, region: Option<&str>, epoch: u16, version: u8) -> Commands {
+        let mut further = self.settings_commands(region, false, version);
+        if !further.is_empty() {
+            further.insert(0, Command::Begin { random: self.head().rotate_left(32) });
+        }
+        self.commands_with(region, epoch, further.into_iter())
+    }
+
+    /// The same for a group that replaces this one, and continues its events from the id `random`.
+    pub fn successor_commands(
+        &self,
+        region: Option<&str>,
+        epoch: u16,
+        random: u64,
+        version: u8,
+    ) -> Commands {
+        let mut further = self.settings_commands(region, true, version);
+        // The tasks of a backup may have more results than version 3 would keep.
+        if self.version() >= 4 || !further.is_empty() || self.tasks.needs_budget() {
+            further.insert(0, Command::Begin { random });
+        }
+        if self.version() < 4 {
+            return self.commands_with(region, epoch, further.into_iter());
+        }
+
+        let is_wanted = |of: &str| self.exports(region, of);
+        let events = (self.tasks.range_chunks().into_iter())
+            .chain(task_chunks(self.tasks.task_maps(is_wanted)))
+            .chain(self.claim_chunks(is_wanted));
+        self.commands_with(region, epoch, further.into_iter().chain(events.map(Command::Events)))
+    }
+
+    /// The commands that carry the settings. They have to follow a [`Command::Begin`].
+    fn settings_commands(
+        &self,
+        region: Option<&str>,
+        with_budget: bool,
+        version: u8,
+    ) -> Vec<Command> {
+        let mut commands = Vec::new();
+        if version.max(self.version()) < 5 {
+            // Version 4 has commands only for the limits themselves.
+            if with_budget {
+                commands.extend(self.tasks.chosen_budget().map(Command::Budget));
+            }
+            commands.extend(self.tasks.throttle_commands(|of| self.exports(region, of)));
+            return commands;
+        }
+
+        let mut all = Vec::new();
+        if with_budget {
+            all.extend(self.settings_of("").into_iter().filter(|it| it.name.text.is_empty()));
+        }
+        for of in self.regions().iter().filter(|of| self.exports(region, of)) {
+            all.extend(self.settings_of(of).into_iter().filter(|it| !it.name.text.is_empty()));
+        }
+        commands.extend(all.chunks(PAGE).map(|some| Command::Settings(some.into())));
+        if commands.is_empty() && self.tasks.lost() > 0 {
+            // Only a table of version 5 replaces placeholders.
+            commands.push(Command::Settings(Vec::new()));
+        }
+        commands
+    }
+
+    /// The tasks, the claims, `further` commands, and the one that opens the table.
+    fn commands_with(
+        &self,
+        region: Option<&str>,
+        epoch: u16,
+        further: impl Iterator<Item = Command> + Send + Sync + 'static,
+    ) -> Commands {
+        // Every field is named, so that a new one does not compile before it has its place here, in
+        // a snapshot, in a backup and in a merge.
+        let Table {
+            tasks,
+            clock,
+            // `export` and `claim_chunks` have these.
+            leases: _,
+            last_fence: _,
+            claim_events: _,
+            // Each group has its own.
+            batches: _,
+            is_open: _,
+            is_version_2: _,
+            founders: _,
+            changes: _,
+            forgotten: _,
+            // These follow from the leases.
+            by_end: _,
+            by_node: _,
+            by_fence: _,
+            done: _,
+            done_by_node: _,
+        } = self;
+
+        let parts = tasks.export(|of| self.exports(region, of), *clock).map(Command::Tasks);
+        let mut claims =
+            Vec::from_iter(self.export(region, epoch).into_iter().map(Command::Import));
+        let opening = claims.pop();
+        let fault = tasks.paging().fault.clone();
+        let all = parts.chain(claims).chain(further).chain(opening);
+        Box::new(all.take_while(move |_| fault.check().is_ok()))
+    }
+}
