@@ -1,6 +1,6 @@
 """Runs jobs that do not fit into memory, and prints the peak memory of each node. It needs Linux.
 
-backlog  A million tasks of 100 bytes wait, while a learner joins and a backup is made.
+backlog  A million tasks of 100 bytes wait, while a learner joins. They are backed up and restored.
 results  200,000 tasks of 2 KB get results of 3 KB on three nodes, whose leader is killed once.
 mapping  `map` gives 300,000 items to `work` on three nodes. Memory and disks have to stay level.
 """
@@ -11,6 +11,7 @@ import json
 import multiprocessing
 import os
 import statistics
+import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
@@ -56,8 +57,17 @@ def cycle_ms(mesh: sync.Mesh) -> float:
     return round(1000 * statistics.median(times), 3)
 
 
+def peak_mb_of(command: list[str]) -> int:
+    """Runs a command. Linux counts the memory of this program too, so this is an upper limit."""
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+        _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        raise SystemExit(f"`{command[1]}` has failed")
+    return round(usage.ru_maxrss * 1024 / 1e6)
+
+
 def backlog(nodes: list[LoopbackNode], count: int) -> None:
-    voter, learner, _ = nodes
+    voter, learner, restored = nodes
     invitation = voter.start("up", *voter.options)["invitation"]
     with sync.connect("author", data_dir=voter.folder) as mesh:
         mesh.add_tasks(QUEUE, bodies(range(1_500), 100))
@@ -65,20 +75,31 @@ def backlog(nodes: list[LoopbackNode], count: int) -> None:
         mesh.add_tasks(QUEUE, bodies(range(count - 500), 100))
         report("added", [voter], cycle_ms_with_1000=few, cycle_ms=cycle_ms(mesh))
     learner.start("join", invitation, *learner.options)
-    voter.run("backup", str(voter.folder.with_name("backup")), "--timeout", "10m")
+    backup = voter.folder.with_name("backup")
+    backup_mb = peak_mb_of(voter.command("backup", backup, "--with-keys"))
 
     def has_caught_up() -> bool:
         status = json.loads(voter.run("status", "-o", "json").stdout)
         return learner.folder.name in status["copies"][0]["current"]
 
     require("the learner is current", has_caught_up, TIMEOUT)
-    report("learner and backup", [voter, learner])
+    report("learner and backup", [voter, learner], command_mb=backup_mb)
     voter.process.kill()
     voter.process.wait()
     voter.start("up")
     with sync.connect("worker", data_dir=voter.folder) as mesh:
         cycle_ms(mesh)
     report("restarted", [voter, learner])
+
+    voter.stop()
+    learner.stop()
+    restore_mb = peak_mb_of(restored.command("restore", backup))
+    restored.start("up")
+    recover_mb = peak_mb_of(restored.command("leaders", "recover", "--yes"))
+    waiting = restored.json("task", "list")[0]["waiting"]
+    report("restored", [restored], command_mb=max(restore_mb, recover_mb), waiting=waiting)
+    if waiting != count:
+        raise SystemExit(f"{waiting} of {count} tasks were restored")
 
 
 def result_of(body: str) -> str:
