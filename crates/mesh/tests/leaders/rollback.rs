@@ -292,3 +292,19 @@ async fn a_peer_returns_a_displaced_value_when_it_meets_the_author_later() {
     cluster.net.heal();
     eventually(|| async { cluster.nodes[1].get("later").await.unwrap().is_some() }).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copied_voter_continues_from_a_learner_that_starts_a_minute_later() {
+    let mut cluster = Cluster::new("Aa", 2, 1).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    let before = snapshot(&mut cluster, 0).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    work(&cluster.nodes[1], "later").await;
+    cluster.kill(1).await;
+    roll_back(&mut cluster, 0, &before, true).await;
+
+    sleep(seconds(60)).await;
+    cluster.restart(1, true).await;
+    assert!(has_work(&cluster.nodes[0], "later").await);
+    assert_eq!(cluster.nodes[0].leaders()[0].epoch, 0);
+}
