@@ -258,6 +258,11 @@ async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
 
 
 def _members(tasks: list[Json], queue: str, batch: str) -> list[Json]:
+    errors = (it["error"] or "" for it in tasks if it["id"].startswith("lost."))
+    if lost := sum("damaged disk" in error for error in errors):
+        message = "a damaged disk has lost %d tasks of %s with unknown ids, perhaps of %s"
+        logger.warning(message, lost, queue, batch)
+
     form = re.compile(re.escape(batch) + "-[0-9]+")
     if members := [it for it in tasks if form.fullmatch(it["id"])]:
         return members

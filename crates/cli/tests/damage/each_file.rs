@@ -293,6 +293,9 @@ fn assert_kept(ada: &Node, lost: &str, damage: Damage) {
             assert!(failed == 1 || damage != Damage::Flip, "{failed}");
             let results = ada.ask(&["task", "results", "q"]);
             assert!(!results.status.success() && text(&results.stderr).contains("damaged disk"));
+            let of_batch = text(&ada.ask(&["task", "results", "q", "--batch", "t"]).stderr);
+            let lost = ada.tell(&["task", "list", "q", "--state", "failed"]);
+            assert_eq!(of_batch.contains("with unknown ids"), lost.contains("\nlost."));
             let backups = Folder::new();
             assert_eq!(ada.json(&["backup", &backups.at("backup")])["lost_tasks"], failed);
         }

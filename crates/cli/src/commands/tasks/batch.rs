@@ -6,6 +6,7 @@ use knhk_mesh_gateway::tasks::Task;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
+use crate::output::formatting::counted;
 
 /// The maximum number of entries of `after` that a node accepts.
 const MAX_DEPENDENCIES: usize = 256;
@@ -41,6 +42,21 @@ pub(super) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<T
         return Err(Failure::new(Code::NotFound, &message, &help));
     }
     Ok(tasks)
+}
+
+/// Warns if a damaged disk has lost the ids of some tasks, which may have been in any batch.
+pub(super) async fn warn_of_lost_ids(link: &Link, queue: &str, json: bool) -> Result<(), Failure> {
+    let mut failed = super::read::all(link, queue, Some("failed")).await?;
+    failed.retain(|task| super::read::is_lost(task) && task.id.starts_with("lost."));
+    if !failed.is_empty() {
+        let count = counted(failed.len(), "task");
+        let text = format!(
+            "warning: a damaged disk has lost {count} with unknown ids, perhaps of this batch. \
+             Adding the list again with the same --id adds only what is missing"
+        );
+        super::warn(&text, json);
+    }
+    Ok(())
 }
 
 /// If there are too many dependencies, replaces the ids of a complete batch by the batch's name.

@@ -186,6 +186,9 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
     if let Some(batch) = batch {
+        if first.failed > 0 {
+            super::batch::warn_of_lost_ids(&link, &queue, json).await?;
+        }
         ids.extend(
             super::batch::tasks(&link, &queue, &batch).await?.into_iter().map(|task| task.id),
         );

@@ -143,6 +143,9 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
         let count = counted(counts.forgotten as usize, "finished task");
         warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
     }
+    if batch.is_some() && counts.failed > 0 {
+        batch::warn_of_lost_ids(&link, queue, json).await?;
+    }
     if tally.total() == 0 {
         let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();
         let help = "`knhk-mesh task list` shows the queues; finished tasks are forgotten after \
