@@ -219,6 +219,16 @@ impl Dispatcher {
         open.map(Answer::Invitations).ok_or(RefusalCause::NoRightToInvitations)
     }
 
+    /// The asker leaves after this answer, so nobody could send its records again.
+    async fn holdings(&self, asker: NodeId) -> Answered {
+        let holdings = self.handle.read(move |view| life::holdings(view, &asker)).await;
+        let holdings = holdings.ok_or(Stopped)?.ok_or(RefusalCause::Leaving)?;
+        if !self.handle.sync_others().await.ok_or(Stopped)? {
+            return Err(RefusalCause::NotHere("those records on disk"));
+        }
+        Ok(Answer::Holdings(holdings))
+    }
+
     async fn usage(&self) -> Answered {
         let usage = self.monitor.upgrade().ok_or(Stopped)?.usage(&self.handle).await;
         Ok(Answer::Usage(usage.ok_or(Stopped)?))
@@ -249,10 +259,7 @@ impl Dispatcher {
                 let report = survey::ask_along(handle, &path).await;
                 report.map(Answer::Survey).ok_or(NotHere("a report from that path"))
             }
-            Request::Holdings => {
-                let holdings = handle.read(move |view| life::holdings(view, &asker)).await;
-                holdings.ok_or(Stopped)?.map(Answer::Holdings).ok_or(RefusalCause::Leaving)
-            }
+            Request::Holdings => self.holdings(asker).await,
             Request::SeenAt => {
                 let seen =
                     handle.read_now(move |view| discovery::seen::of_peer(view, &asker)).await;

@@ -16,7 +16,7 @@
 //! `others.size` records how many bytes were synced at the last start, stop or compaction.
 //!
 //! Messages are compressed together, yet written without delay: the last entry is rewritten with
-//! each new message until it is full. The page cache absorbs most of these writes.
+//! each new message until it is full or synced. The page cache absorbs most of these writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read as _, Seek, SeekFrom, Write};
@@ -115,6 +115,14 @@ impl Log {
             // The log works without the size file, but a stale size could be too large.
             forget_size(folder).or_warn("the old size of others.log cannot be deleted");
         }
+    }
+
+    /// Makes all entries durable. The next message begins a new one, because a rewrite that a
+    /// power cut tears would take the synced messages along.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.last.clear();
+        self.begin = self.bytes;
+        self.file.sync_data()
     }
 
     /// Deletes all entries.

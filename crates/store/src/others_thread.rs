@@ -1,5 +1,6 @@
 //! The writer thread of `others.log`. It appends each record as soon as it was merged; records that
-//! arrive within [`WRITE_INTERVAL`] after a write are batched into the next one.
+//! arrive within [`WRITE_INTERVAL`] after a write are batched into the next one. A sync follows
+//! within [`SYNC_DELAY`], or at once on request.
 //!
 //! ```text
 //!   node task ──keep──┬─> others.log     too long, or a write failed: compact it
@@ -25,7 +26,7 @@ use tokio::sync::mpsc;
 
 use super::others::{FILE_NAME, Log, Messages, key_of, remove_next};
 use super::topics;
-use crate::fs::StoreError;
+use crate::fs::{StoreError, blocking};
 
 /// The limit of the queue while the disk stalls, in bytes. Further messages are dropped, and the
 /// next compaction restores them.
@@ -39,6 +40,10 @@ const BYTES_PER_RECORD: usize = 256;
 /// The minimum time between writes. Each write compresses and tags the whole last entry again,
 /// which costs more than verifying a short frame.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
+/// A power cut takes the records of at most this time. A shorter one would compress fewer together.
+const SYNC_DELAY: Duration = Duration::from_secs(5);
+/// How long a caller waits for a sync, so that a stalled disk does not use up the blocking threads.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between a failure and the compaction that repairs it.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -90,6 +95,7 @@ pub struct OthersThread {
 struct Queue {
     state: Mutex<State>,
     wake: Condvar,
+    synced: Condvar,
 }
 
 #[derive(Default)]
@@ -99,6 +105,11 @@ struct State {
     /// Whether the thread has to be woken for further messages.
     is_idle: bool,
     status: OthersFile,
+    /// The numbers of the last request for a sync, and of the last one that is done.
+    sync_requested: u64,
+    sync_done: u64,
+    /// Whether the file had all records at that sync.
+    was_complete: bool,
 }
 
 #[derive(Default)]
@@ -114,6 +125,8 @@ struct Work {
     outdated: bool,
     /// The topic messages to save on closing.
     topics: Option<Vec<Bytes>>,
+    /// The number of a request for a sync.
+    sync: Option<u64>,
     closing: bool,
 }
 
@@ -136,7 +149,7 @@ impl Queue {
         let mut state = self.state.lock();
         loop {
             let State { work, waiting_bytes, .. } = &mut *state;
-            let has_work = work.is_urgent() || !work.merged.is_empty();
+            let has_work = work.is_urgent() || !work.merged.is_empty() || work.sync.is_some();
             let left = retry.map(|retry| retry.saturating_duration_since(Instant::now()));
             if has_work || left == Some(Duration::ZERO) {
                 *waiting_bytes = 0;
@@ -178,6 +191,7 @@ impl OthersThread {
             // How much of the file is still live is not known.
             limit: MARGIN,
             retry: None,
+            sync_at: None,
             has_pending_request: false,
         };
         let background = Background::default();
@@ -203,6 +217,27 @@ impl OthersThread {
         if is_idle {
             self.queue.wake.notify_one();
         }
+    }
+
+    /// Has all messages so far synced without delay, and returns the number of that request.
+    pub fn request_sync(&self) -> u64 {
+        let mut state = self.queue.state.lock();
+        state.sync_requested += 1;
+        state.work.sync = Some(state.sync_requested);
+        self.queue.wake.notify_one();
+        state.sync_requested
+    }
+
+    /// Does the same. The future says whether they survive a power cut.
+    pub fn sync(&self) -> impl Future<Output = bool> + Send + use<> {
+        let number = self.request_sync();
+        let queue = Arc::clone(&self.queue);
+        // Unlike a channel, a blocking thread keeps a paused clock from running ahead of the disk.
+        blocking(move || {
+            let mut state = queue.state.lock();
+            queue.synced.wait_while_for(&mut state, |it| it.sync_done < number, SYNC_TIMEOUT);
+            state.sync_done >= number && state.was_complete
+        })
     }
 
     /// Reports the number and the bytes of the live records. The file is compacted if it is much
@@ -283,6 +318,8 @@ struct Worker {
     limit: u64,
     /// When to compact the log after a failure.
     retry: Option<Instant>,
+    /// When to sync the log, if it has unsynced records.
+    sync_at: Option<Instant>,
     /// Whether a request has no answer yet.
     has_pending_request: bool,
     /// Declared after the files, so that the channel closes only after they are closed.
@@ -293,7 +330,7 @@ impl Worker {
     fn run(mut self) {
         loop {
             let retry = self.retry.filter(|_| !self.has_pending_request);
-            let work = self.queue.next(retry);
+            let work = self.queue.next(retry.into_iter().chain(self.sync_at).min());
             if work.incomplete {
                 self.compact_later();
             }
@@ -305,6 +342,7 @@ impl Worker {
                 }
             }
             self.append(&work.merged);
+            self.sync_if_due(work.sync);
             if work.closing {
                 self.log.iter().for_each(|log| log.note_size(&self.folder));
                 work.topics.iter().for_each(|saved| topics::save(&self.folder, &self.key, saved));
@@ -323,7 +361,27 @@ impl Worker {
         }
     }
 
+    fn sync_if_due(&mut self, request: Option<u64>) {
+        if self.sync_at.is_some_and(|at| request.is_some() || at <= Instant::now()) {
+            self.sync_at = None;
+            if let Some(Err(error)) = self.log.as_mut().map(Log::sync) {
+                self.log = None;
+                self.fail(&error);
+            }
+        }
+
+        if let Some(number) = request {
+            let mut state = self.queue.state.lock();
+            state.sync_done = number;
+            state.was_complete = self.retry.is_none();
+            self.queue.synced.notify_all();
+        }
+    }
+
     fn append(&mut self, merged: &[Bytes]) {
+        if !merged.is_empty() {
+            self.sync_at.get_or_insert_with(|| Instant::now() + SYNC_DELAY);
+        }
         for file in 0..2 {
             let log = if file == 0 { &mut self.log } else { &mut self.next };
             if let Some(Err(error)) = log.as_mut().map(|log| log.append(merged)) {
@@ -378,221 +436,4 @@ impl Worker {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tempfile::TempDir;
-
-    const MESH: MeshId = MeshId([2; 32]);
-    const LIMIT: Duration = Duration::from_secs(20);
-
-    async fn next_request(others: &mut Option<OthersThread>) -> Option<Request> {
-        tokio::time::timeout(LIMIT, OthersThread::request(others)).await.expect("a request")
-    }
-
-    fn open(folder: &TempDir, key: u8) -> (OthersThread, Vec<Bytes>) {
-        super::super::create_folder(folder.path()).unwrap();
-        let opened = OthersThread::open(folder.path(), &Keypair::from_secret(&[key; 32]), MESH);
-        opened.map(|(thread, [others, _])| (thread, others.collect())).unwrap()
-    }
-
-    fn message(number: u32) -> Bytes {
-        Bytes::from(number.to_le_bytes().repeat(50))
-    }
-
-    fn size(folder: &TempDir) -> u64 {
-        std::fs::metadata(folder.path().join(FILE_NAME)).unwrap().len()
-    }
-
-    #[tokio::test]
-    async fn kept_messages_are_in_the_file_soon_and_in_order() {
-        let folder = TempDir::new().unwrap();
-        let (others, found) = open(&folder, 1);
-        assert!(found.is_empty());
-        (0..300).for_each(|number| others.keep(&message(number)));
-        // A process that is killed now leaves this copy behind.
-        let copy = TempDir::new().unwrap();
-        let deadline = Instant::now() + LIMIT;
-        let found = loop {
-            std::fs::copy(folder.path().join(FILE_NAME), copy.path().join(FILE_NAME)).unwrap();
-            let (reader, found) = open(&copy, 1);
-            reader.close().await;
-            if found.len() >= 300 || Instant::now() >= deadline {
-                break found;
-            }
-            tokio::time::sleep(WRITE_INTERVAL).await;
-        };
-        assert_eq!(found, (0..300).map(message).collect::<Vec<_>>());
-        others.close().await;
-    }
-
-    #[tokio::test]
-    async fn a_cut_entry_is_normal_and_a_changed_one_is_damage() {
-        let folder = TempDir::new().unwrap();
-        let (others, _) = open(&folder, 1);
-        others.keep(&message(1));
-        others.close().await;
-        let first = size(&folder) as usize;
-        let (others, _) = open(&folder, 1);
-        others.keep(&message(2));
-        others.close().await;
-        let path = folder.path().join(FILE_NAME);
-        let whole = std::fs::read(&path).unwrap();
-        let flipped = |at: usize| {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1;
-            bytes
-        };
-        let zeros = [&whole[..first], &[0; 9_000]].concat();
-        let len = whole.len();
-        for (bytes, key, left, damaged) in [
-            (whole.clone(), 1, 2, 0),
-            (whole[..len - 1].to_vec(), 1, 1, 0),
-            (whole[..first + 1].to_vec(), 1, 1, 0),
-            (zeros, 1, 1, 0),
-            (flipped(len - 1), 1, 1, len - first),
-            (flipped(first), 1, 1, len - first),
-            (flipped(0), 1, 1, first),
-            (whole.clone(), 9, 0, len),
-        ] {
-            std::fs::write(&path, &bytes).unwrap();
-            // The node crashed in its first run.
-            std::fs::remove_file(folder.path().join("others.size")).unwrap();
-            let (others, found) = open(&folder, key);
-            assert_eq!((found.len(), others.status().damaged), (left, damaged as u64));
-            others.keep(&message(3));
-            others.close().await;
-            let (others, found) = open(&folder, key);
-            assert_eq!((found.len(), others.status().damaged), (left + 1, 0));
-            others.close().await;
-        }
-    }
-
-    /// Returns the bytes of a file with two entries, and the offset of the second.
-    async fn two_entries(folder: &TempDir) -> (Vec<u8>, usize) {
-        let mut second = 0;
-        for number in 0..2 {
-            let (others, _) = open(folder, 1);
-            second = size(folder) as usize;
-            others.keep(&message(number));
-            others.close().await;
-        }
-        (std::fs::read(folder.path().join(FILE_NAME)).unwrap(), second)
-    }
-
-    #[tokio::test]
-    async fn after_a_stop_every_cut_and_every_flipped_bit_is_damage() {
-        let folder = TempDir::new().unwrap();
-        let (whole, _) = two_entries(&folder).await;
-        let damaged = |bytes: &[u8]| {
-            std::fs::write(folder.path().join(FILE_NAME), bytes).unwrap();
-            super::super::inspect_others(folder.path(), &Keypair::from_secret(&[1; 32]), MESH)
-                .unwrap()
-        };
-        assert_eq!(damaged(&whole), 0);
-        for at in 0..whole.len() {
-            assert!(damaged(&whole[..at]) > 0, "cut at {at}");
-            for bit in 0..8 {
-                let mut bytes = whole.clone();
-                bytes[at] ^= 1 << bit;
-                assert!(damaged(&bytes) > 0, "byte {at}, bit {bit}");
-            }
-        }
-        damaged(&[]);
-        for lost in [whole.len() as u64, 0] {
-            let (others, _) = open(&folder, 1);
-            assert_eq!(others.status().damaged, lost, "it is reported once");
-            others.close().await;
-        }
-    }
-
-    #[tokio::test]
-    async fn a_file_with_an_entry_of_a_newer_format_is_not_cut() {
-        let folder = TempDir::new().unwrap();
-        let (mut bytes, second) = two_entries(&folder).await;
-        let keypair = Keypair::from_secret(&[1; 32]);
-        for (format, has_our_tag) in [(2, false), (3, true)] {
-            bytes[second + 32] = format;
-            if has_our_tag {
-                let tag = hmac::sign(&key_of(&keypair, MESH), &bytes[second + 32..]);
-                bytes[second..second + 32].copy_from_slice(tag.as_ref());
-            }
-            std::fs::write(folder.path().join(FILE_NAME), &bytes).unwrap();
-            let refused = OthersThread::open(folder.path(), &keypair, MESH).err().unwrap();
-            assert!(refused.to_string().contains("newer release"), "{refused}");
-            assert_eq!(std::fs::read(folder.path().join(FILE_NAME)).unwrap(), bytes);
-        }
-    }
-
-    /// A large message of random bytes, which cannot be compressed.
-    fn large(number: u64) -> Bytes {
-        let mut rng = knhk_mesh_core::rng::Rng::new(number);
-        (0..25_000).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
-    }
-
-    #[tokio::test]
-    async fn messages_that_can_be_compressed_do_not_fill_the_memory_of_the_next_start() {
-        let folder = TempDir::new().unwrap();
-        let (others, _) = open(&folder, 1);
-        let message = Bytes::from([&large(0)[..10_000], &[0; 190_000]].concat());
-        (0..MARGIN / 200_000 + 1).for_each(|_| others.keep(&message));
-        let mut others = Some(others);
-        assert_eq!(next_request(&mut others).await, Some(Request::First));
-        assert!(size(&folder) < MARGIN / 8);
-    }
-
-    #[tokio::test]
-    async fn a_compaction_during_which_a_message_is_dropped_is_aborted() {
-        let folder = TempDir::new().unwrap();
-        let (others, _) = open(&folder, 1);
-        (0..6).for_each(|number| others.keep(&large(number)));
-        others.note_live(0, 0);
-        let mut others = Some(others);
-        assert_eq!(next_request(&mut others).await, Some(Request::First));
-        let others = others.unwrap();
-        let next = folder.path().join("others.next");
-        assert!(next.exists());
-        others.keep(&vec![0; MAX_QUEUED_BYTES + 1]);
-        others.answer(Vec::new());
-        others.close().await;
-        assert!(!next.exists());
-        assert_eq!(open(&folder, 1).1.len(), 6);
-    }
-
-    #[tokio::test]
-    async fn a_long_file_is_replaced_by_the_live_records_and_what_comes_meanwhile() {
-        let folder = TempDir::new().unwrap();
-        let (others, _) = open(&folder, 1);
-        let mut others = Some(others);
-        let mut number = 0;
-        let first = loop {
-            others.as_ref().unwrap().keep(&large(number));
-            number += 1;
-            let request = OthersThread::request(&mut others);
-            match tokio::time::timeout(Duration::from_millis(1), request).await {
-                Ok(request) => break request,
-                Err(_) => assert!(number < 500, "the file grows for ever"),
-            }
-        };
-        assert_eq!(first, Some(Request::First));
-        let thread = others.as_ref().unwrap();
-        thread.answer(vec![message(1), message(2)]);
-        thread.keep(&message(3));
-        assert_eq!(next_request(&mut others).await, Some(Request::Next));
-        let thread = others.take().unwrap();
-        assert!(size(&folder) > MARGIN, "the old file is there until the new one is complete");
-        thread.answer(Vec::new());
-        let deadline = Instant::now() + LIMIT;
-        while thread.status().bytes > MARGIN {
-            assert!(Instant::now() < deadline, "the file is not replaced");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        thread.keep(&message(4));
-        thread.close().await;
-        let (others, mut found) = open(&folder, 1);
-        found.retain(|message| message.len() == 200);
-        found.sort_unstable();
-        assert_eq!(found, [1, 2, 3, 4].map(message));
-        assert!(size(&folder) < MARGIN / 2);
-        assert_eq!(others.status().failure, None);
-    }
-}
+mod tests;

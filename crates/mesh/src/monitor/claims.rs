@@ -41,7 +41,8 @@ pub(super) fn assess(
             matches!(obstacle.kind, ObstacleKind::VotersAbsent | ObstacleKind::NoLeaders);
         (!is_plain).then_some(Problem::Voters(obstacle))
     };
-    if leaders.context.led_scopes().next().is_none() {
+    // The group of a region does not stand in for that of the mesh.
+    if leaders.context.announced("").is_none() {
         let mut wanted =
             Scope::ALL.into_iter().filter_map(|scope| leaders.client.known(scope).wanted_leaders);
         // A mesh with passes has had leaders since it was founded, so this node has not met them.

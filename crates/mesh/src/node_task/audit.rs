@@ -20,7 +20,8 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    pub(super) fn note(&mut self, event: Event) {
+    /// Returns whether `event` is news about a member.
+    pub(super) fn note(&mut self, event: Event) -> bool {
         if self.logged.len() >= MAX_LOGGED {
             self.logged.clear();
         }
@@ -31,6 +32,7 @@ impl Audit {
             _ => false,
         };
         self.events.extend(is_wanted.then_some(event));
+        is_wanted
     }
 
     /// Logs the events, with the details that the state has now.

@@ -394,7 +394,12 @@ impl Sink for Effects {
 
     fn emit(&mut self, event: Event) {
         self.observe(|observer| observer.event(event));
-        self.audit.note(event);
+        // A node that forgot a member would drop deletions that this member still has to get.
+        if self.audit.note(event)
+            && let Some(others) = &self.others
+        {
+            others.request_sync();
+        }
         // The transport learns of denials from these events, so that it refuses denied nodes.
         if let Event::Denied(node)
         | Event::Forgotten(node, _)

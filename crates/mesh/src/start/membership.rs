@@ -375,4 +375,6 @@ async fn ask_through(
 /// in any case.
 pub(super) async fn until_member(handle: &NodeHandle) {
     let _ = timeout(JOIN_TIMEOUT / 2, handle.until_joined()).await;
+    // After a power cut, the node would otherwise not know the voters. The health shows a failure.
+    handle.sync_others().await;
 }

@@ -120,6 +120,14 @@ impl NodeHandle {
         self.run(|task| task.effects.others.as_ref().map(OthersThread::status)).await
     }
 
+    /// Syncs the records of others. Returns false if the node has a disk that has not taken them.
+    pub(crate) async fn sync_others(&self) -> Option<bool> {
+        match self.run(|task| task.effects.others.as_ref().map(OthersThread::sync)).await? {
+            Some(synced) => Some(synced.await),
+            None => Some(true),
+        }
+    }
+
     /// Copies the node's own store to the file `to`, and waits until that is done.
     pub(crate) async fn back_up(&self, to: PathBuf) -> Result<Summary, BackupError> {
         let copied = self.run(|task| task.effects.store.back_up(to));
