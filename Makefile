@@ -8,7 +8,7 @@ SHELL := bash
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
-	clients-test mypy ruff wheel dist dist-check arm-check
+	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -131,8 +131,20 @@ machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
 	CHAOS_NODES=$(CHAOS_NODES) .ci/test --only --crate mesh chaos
 
-leaders: ## Checks 200 histories of claims under faults, and kills leaders 100 times; part of test with fewer.
-	HISTORIES=200 FAILOVERS=100 RESTARTS=20 LOSSES=40 $(CARGO) test $(LOCKED) --workspace --test all leaders:: -- --nocapture
+leaders: ## Kills leaders 100 times, and prints how long the failovers take; part of test with fewer.
+	FAILOVERS=100 .ci/test --only --crate mesh leaders::
+
+# Only the command line sets an option, because a shell may have variables such as JOBS or SEED.
+explore_option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
+explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, JOBS, FAILURES, OUTPUT=json. SEED=N replays one.
+	@$(CARGO) build $(LOCKED) --workspace --example explore
+	@"$${CARGO_TARGET_DIR:-target}/debug/examples/explore" $(call explore_option,SEED,seed) \
+		$(call explore_option,MINUTES,minutes) $(call explore_option,SEEDS,seeds) \
+		$(call explore_option,FROM,from) $(call explore_option,JOBS,jobs) \
+		$(call explore_option,FAILURES,failures) $(call explore_option,OUTPUT,output)
+
+explore-planted: ## Plants ten faults, one at a time, and checks that explore finds them; FAULT, SEEDS (100), FROM (1).
+	@crates/explore/plant $(FAULT)
 
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)

@@ -1,5 +1,5 @@
 # Line coverage per crate from an lcov file. Only shipped code counts: the files of crates/*/src,
-# without testkit and without the modules under `#[cfg(test)]`.
+# without the test harnesses and without the modules under `#[cfg(test)]`.
 # usage: awk -f .ci/coverage.awk lcov.info
 
 # Marks the lines of the inline test modules of `file`, and the paths of its other test modules.
@@ -37,7 +37,7 @@ function is_test_file(file,    path) {
         while ((sources | getline source) > 0) find_tests(source)
     }
     split(substr(file, RSTART), part, "/")
-    if (part[2] != "testkit" && !is_test_file(file)) crate = part[2]
+    if (part[2] !~ /^(testkit|machine|explore)$/ && !is_test_file(file)) crate = part[2]
 }
 
 /^DA:/ && crate != "" {

@@ -162,7 +162,8 @@ def contents(trial: Trial) -> None:
     need(all((source / name).is_file() for name in LICENCES), "the sdist lacks a licence")
     run(CARGO, "metadata", "--locked", "--format-version", "1", cwd=source / "rust")
     packed = [unpack(file, trial.work) for file in trial.dist.glob("*.crate")]
-    published = [it for it in ROOT.glob("crates/*/Cargo.toml") if it.parent.name != "testkit"]
+    manifests = ROOT.glob("crates/*/Cargo.toml")
+    published = [it for it in manifests if "publish = false" not in it.read_text()]
     need(len(packed) == len(published), "a crate is missing")
     for crate in [*packed, *source.glob("rust/crates/*")]:
         wanted = [*LICENCES, "README.md"]

@@ -18,6 +18,7 @@ from .build import ROOT, TARGETS, build
 CARGO = os.environ.get("CARGO", "cargo")
 PACKAGE = [CARGO, "package", "--locked", "--allow-dirty", "--workspace"]
 PACKAGE += ["--exclude", "knhk-mesh-fuzz", "--exclude", "knhk-mesh-testkit"]
+PACKAGE += ["--exclude", "knhk-mesh-machine", "--exclude", "knhk-mesh-explore"]
 COMPLETIONS = {
     "bash": "bash-completion/completions/knhk-mesh",
     "fish": "fish/vendor_completions.d/knhk-mesh.fish",

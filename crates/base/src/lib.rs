@@ -15,3 +15,4 @@ pub mod future;
 pub mod host;
 pub mod permits;
 pub mod refusals;
+pub mod simulation;

@@ -69,6 +69,7 @@ struct State {
     backups: VecDeque<(PathBuf, Reply)>,
     failure: Option<StoreFault>,
     closing: bool,
+    is_abandoned: bool,
 }
 
 #[derive(Default)]
@@ -89,6 +90,7 @@ enum Work {
     /// Open the file again if it has failed, and otherwise compact it.
     Timer,
     End,
+    Abandon,
 }
 
 impl Queue {
@@ -96,6 +98,9 @@ impl Queue {
     fn next(&self, timer: Option<Instant>) -> Work {
         let mut state = self.state.lock();
         loop {
+            if state.is_abandoned {
+                return Work::Abandon;
+            }
             if let Some((last, changes)) = state.waiting.take() {
                 return Work::Commit { id: last, changes };
             }
@@ -169,6 +174,11 @@ impl DiskThread {
         self.queue.wake.notify_one();
     }
 
+    pub(super) fn abandon(&self) {
+        self.queue.state.lock().is_abandoned = true;
+        self.queue.wake.notify_one();
+    }
+
     pub(super) fn close(&self) {
         self.queue.state.lock().closing = true;
         self.queue.wake.notify_one();
@@ -212,6 +222,7 @@ impl<O: Fn() -> Result<LoggedState, StoreError>> Worker<O> {
                 Work::Timer if matches!(self.disk, Disk::Good(_)) => self.compact(),
                 Work::Timer => self.retry(),
                 Work::End => return self.close(),
+                Work::Abandon => return,
             }
         }
     }

@@ -190,6 +190,14 @@ impl Store {
         answer
     }
 
+    /// Like [`Store::close`], but drops the queued batches and leaves the write-ahead log, as a
+    /// killed process does.
+    pub fn abandon(&self) {
+        if let Store::Disk(disk) = self {
+            disk.abandon();
+        }
+    }
+
     /// Commits the queued batches and closes the file. It is closed when [`Store::answer`] returns
     /// `None`.
     pub fn close(&self) {

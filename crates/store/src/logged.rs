@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_core::identity::Incarnation;
 
 use super::backup::{self, BackupError, Summary};
@@ -29,7 +30,7 @@ const LOG_BYTES: usize = 2 << 20;
 
 /// The log of the database in `folder`.
 pub(super) fn log_in(folder: &Path) -> WalFile {
-    WalFile { path: folder.join(FILE_NAME), size: LOG_BYTES, backend: None }
+    WalFile { path: folder.join(FILE_NAME), size: simulation::scaled(LOG_BYTES), backend: None }
 }
 
 /// Verifies the log in `folder`. Changes nothing.
@@ -82,6 +83,9 @@ impl LoggedState {
         let (wal, pending) = match file.log_generation()? {
             Some(generation) => {
                 let (wal, entries) = log.recover(generation)?;
+                if !entries.is_empty() {
+                    simulation::reached(Rare::ReplayedLog);
+                }
                 (Some(wal), replay(&entries, &log.path)?)
             }
             None => {

@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use knhk_mesh_base::simulation::{self, Rare};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::database::{self, FORMAT, META};
@@ -45,7 +46,7 @@ pub type Rows = BTreeMap<u64, Vec<u8>>;
 
 /// The log of the database at `path`.
 pub fn log_of(path: &Path) -> WalFile {
-    WalFile { path: path.with_extension("wal"), size: LOG_BYTES, backend: None }
+    WalFile { path: path.with_extension("wal"), size: simulation::scaled(LOG_BYTES), backend: None }
 }
 
 /// All rows of the database at `path`, with those that are only in its log. Changes nothing.
@@ -152,6 +153,9 @@ impl RowFile {
     /// `database` is the one at `path`. Afterwards it durably holds all that [`read`] returns.
     pub fn open(database: Database, path: &Path, log: WalFile) -> Result<Self, StoreError> {
         let pending = logged(&database, path, &log)?.unwrap_or_default();
+        if !pending.inserted.is_empty() {
+            simulation::reached(Rare::ReplayedLog);
+        }
         let format = database::format_of(&database).map_err(|error| failure(path, error))?;
         let (was_written, has_failed) = (false, false);
         let mut file = RowFile {

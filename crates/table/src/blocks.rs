@@ -17,6 +17,8 @@ use crate::protocol::{Name, hash_prefix};
 
 /// The most bytes of a block.
 pub const BLOCK_BYTES: usize = 256 << 10;
+/// The encoded bytes of the tasks that stay in memory. A smaller table needs no block.
+pub const CACHE_BYTES: usize = 4 << 20;
 const HEAD_BYTES: usize = 12;
 
 /// Stores blocks of up to [`BLOCK_BYTES`], and counts the references to each.
@@ -31,6 +33,10 @@ pub trait BlockStore: Send + Sync {
     fn release(&self, index: u32);
     /// Called when a table could not read a task, and has recorded that as its fault.
     fn on_fault(&self) {}
+    /// The encoded bytes of the tasks that stay in memory.
+    fn cache_bytes(&self) -> usize {
+        CACHE_BYTES
+    }
 }
 
 /// A reference to a block.

@@ -15,9 +15,8 @@ mod sorted;
 
 pub mod protocol;
 
-pub use blocks::{BLOCK_BYTES, BlockStore};
+pub use blocks::{BLOCK_BYTES, BlockStore, CACHE_BYTES};
 pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Salvage, Table};
 pub use tasks::difference::Difference;
-pub use tasks::paging::CACHE_BYTES;
 pub use tasks::prefetch::Pending;
 pub use tasks::{FORGOTTEN_AT_ONCE, Parts, Queue, Tasks};

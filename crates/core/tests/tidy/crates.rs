@@ -7,7 +7,7 @@ use super::tree::Tree;
 use super::{Violation, found, holds};
 
 /// Each crate's folder, and the crates of this repository that it may depend on.
-const ARROWS: [(&str, &[&str]); 11] = [
+const ARROWS: [(&str, &[&str]); 13] = [
     ("core", &[]),
     ("base", &["knhk-mesh-core"]),
     ("net", &["knhk-mesh-base", "knhk-mesh-core"]),
@@ -37,6 +37,8 @@ const ARROWS: [(&str, &[&str]); 11] = [
         ],
     ),
     ("testkit", &["knhk-mesh"]),
+    ("machine", &["knhk-mesh-core"]),
+    ("explore", &["knhk-mesh", "knhk-mesh-base", "knhk-mesh-core", "knhk-mesh-machine"]),
 ];
 /// The test harness, which mesh, gateway and cli may have as a dev-dependency.
 const TESTKIT: &str = "knhk-mesh-testkit";

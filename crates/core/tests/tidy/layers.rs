@@ -44,7 +44,7 @@ const CORE: Crate = Crate {
 const BASE: Crate = Crate {
     root: "crates/base/src/lib.rs",
     layers: &[
-        &["error", "dropped", "refusals", "clock", "host", "future", "permits"],
+        &["error", "dropped", "refusals", "clock", "host", "future", "permits", "simulation"],
         &["background", "fs", "protocol"],
     ],
     beside: &[],
@@ -186,8 +186,31 @@ const CLI: Crate = Crate {
     beside: &[],
 };
 
-const CRATES: &[Crate] =
-    &[CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI];
+const MACHINE: Crate = Crate {
+    root: "crates/machine/src/lib.rs",
+    layers: &[&["disk", "host"], &["kernel"], &["c_library", "machine"]],
+    beside: &[],
+};
+
+const EXPLORE: Crate = Crate {
+    root: "crates/explore/src/lib.rs",
+    layers: &[
+        &["random", "timeline"],
+        &["log", "report"],
+        &["losses", "plan", "rules"],
+        &["network", "node"],
+        &["cluster", "simulation"],
+        &["faults", "operator", "work"],
+        &["disasters"],
+        &["run"],
+    ],
+    beside: &[],
+};
+
+const CRATES: &[Crate] = &[
+    CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI, MACHINE,
+    EXPLORE,
+];
 
 impl Crate {
     /// The folder of its sources, with the final `/`.

@@ -95,10 +95,18 @@ impl Mesh {
         self.stop(Farewell::Silent).await;
     }
 
-    /// Stops the node without telling the mesh, as a crash would. This is for tests and drills.
+    /// Stops the node without telling the mesh, and closes its files cleanly.
     #[doc(hidden)]
     pub async fn vanish(&self) {
         self.stop(Farewell::None).await;
+    }
+
+    /// Stops the node as `kill -9` would: queued writes are lost, and the next start replays the
+    /// write-ahead logs. This is for tests and drills.
+    #[doc(hidden)]
+    pub async fn crash(&self) {
+        self.inner.leaders.voters.is_crashing.store(true, Ordering::Relaxed);
+        self.stop(Farewell::Crash).await;
     }
 
     /// Whether this node has stopped because it left the mesh.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::{CACHE_BYTES, Decoder, Table};
+use knhk_mesh_table::{BlockStore, Decoder, Table};
 
 use crate::fs::new_file;
 use crate::protocol::snapshot::SnapshotData;
@@ -51,6 +51,6 @@ pub(crate) fn move_to(blocks: &Arc<BlockFile>, mut table: Table) -> io::Result<T
     if table.tasks.blocks().len() > 0 && !table.tasks.is_stored_in(&blocks.as_store()) {
         return read_table(SnapshotData::Table(table.freeze().into()), Some(blocks));
     }
-    table.tasks.store_in(blocks.as_store(), CACHE_BYTES);
+    table.tasks.store_in(blocks.as_store(), blocks.cache_bytes());
     Ok(table)
 }

@@ -88,6 +88,8 @@ pub(super) enum Command {
 pub(crate) enum Farewell {
     /// Nothing.
     None,
+    /// Nothing, and it leaves its files as a killed process does.
+    Crash,
     /// That it stays a member, but does not count until it is back.
     Silent,
     /// That it is not a member any more.

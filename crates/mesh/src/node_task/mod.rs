@@ -127,6 +127,8 @@ struct NodeTask {
 enum End {
     /// A handle stopped the node.
     Stopped(oneshot::Sender<()>),
+    /// A drill kills the node.
+    Crashed(oneshot::Sender<()>),
     /// The last handle was dropped.
     Dropped,
 }
@@ -135,6 +137,10 @@ impl NodeTask {
     /// Runs until a handle stops the node or the last handle is dropped.
     async fn run(mut self) {
         let end = self.handle_inputs().await;
+        if let End::Crashed(_reply) = end {
+            // The caller waits until the reply is dropped.
+            return self.abandon_files().await;
+        }
         self.context().end_questions();
         self.effects.withheld.expire_barriers();
         self.effects.release_calls();
@@ -156,6 +162,16 @@ impl NodeTask {
             // The caller may have stopped waiting.
             let _ = reply.send(());
         }
+    }
+
+    /// Frees the address and the folder, without saving or answering anything.
+    async fn abandon_files(mut self) {
+        self.effects.store.abandon();
+        self.transport.shutdown(Duration::ZERO).await;
+        if let Some(others) = self.effects.others.take() {
+            others.close().await;
+        }
+        while self.effects.store.answer().await.is_some() {}
     }
 
     async fn handle_inputs(&mut self) -> End {
@@ -382,6 +398,7 @@ impl NodeTask {
             Some(Command::Stop { farewell, reply }) => {
                 self.effects.has_more = false;
                 match farewell {
+                    Farewell::Crash => return Some(End::Crashed(reply)),
                     Farewell::None => self.node.sign_all(self.clock.now(), &mut self.effects),
                     Farewell::Silent => self.node.stop(self.clock.now(), &mut self.effects),
                     _ => self.input(Input::Leave { purge: farewell == Farewell::Purge }),

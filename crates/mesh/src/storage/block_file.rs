@@ -12,8 +12,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::{BLOCK_BYTES, BlockStore};
+use knhk_mesh_table::{BLOCK_BYTES, BlockStore, CACHE_BYTES};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -239,6 +240,7 @@ impl BlockStore for BlockFile {
     }
 
     fn read(&self, index: u32, offset: u32, into: &mut [u8]) -> io::Result<()> {
+        simulation::reached(Rare::PagedTask);
         self.file(false)?.read_exact_at(into, offset_of(index) + u64::from(offset))
     }
 
@@ -248,6 +250,10 @@ impl BlockStore for BlockFile {
 
     fn release(&self, index: u32) {
         self.state.lock().release(index);
+    }
+
+    fn cache_bytes(&self) -> usize {
+        simulation::scaled(CACHE_BYTES)
     }
 
     fn on_fault(&self) {

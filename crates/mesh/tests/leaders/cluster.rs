@@ -84,7 +84,7 @@ impl Cluster {
     /// Stops a node as in a crash.
     pub(super) async fn kill(&self, i: usize) {
         self.net.kill(address(i));
-        self.nodes[i].vanish().await;
+        self.nodes[i].crash().await;
     }
 
     /// Starts a node again, and ends all cuts.

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
-use super::{HOUR, claim, is_taken, runs, seconds};
+use super::{HOUR, claim, is_taken, seconds};
 
 pub(super) async fn copies(node: &Mesh) -> Option<Copies> {
     node.copies().await.unwrap().into_iter().next()
@@ -63,7 +63,7 @@ async fn work(node: Mesh, worker: usize, seen: Arc<Mutex<Acknowledged>>) -> Opti
 
 #[tokio::test(start_paused = true)]
 async fn nothing_that_was_acknowledged_is_lost_with_the_only_voter() {
-    for seed in 0..runs("LOSSES", 4) {
+    for seed in 0..4 {
         let cluster = with_three_copies(Cluster::without_disks("Aaa").await).await;
         let seen = Arc::new(Mutex::default());
         let nodes = cluster.nodes.iter().cycle().take(6).enumerate();

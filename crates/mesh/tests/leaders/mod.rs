@@ -1,10 +1,9 @@
-//! Leaders and claims, in virtual time. `make leaders` runs more histories and failovers.
+//! Leaders and claims, in virtual time. `make leaders` runs more failovers.
 
 mod attempts;
 mod cluster;
 mod copies;
 mod exclusion;
-mod histories;
 mod large_tables;
 mod merge;
 mod prefetch;

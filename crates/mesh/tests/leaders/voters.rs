@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
-use super::{HOUR, claim, is_taken, runs, seconds};
+use super::{HOUR, claim, is_taken, seconds};
 use tempfile::TempDir;
 
 impl Cluster {
@@ -126,11 +126,9 @@ async fn restart_all(regions: &'static str, seed: u64, downtime: Duration) -> Du
 
 #[tokio::test(start_paused = true)]
 async fn a_rolling_restart_fails_no_claim_at_a_running_node() {
-    for seed in 0..runs("RESTARTS", 1) {
-        for regions in sized(vec!["aaa", "aa", "abc"], vec!["aaaaa", "aaa", "aa", "abc"]) {
-            let longest = restart_all(regions, seed, seconds(seed % 3)).await;
-            println!("{regions}: {longest:?} at most");
-        }
+    for regions in sized(vec!["aaa", "aa", "abc"], vec!["aaaaa", "aaa", "aa", "abc"]) {
+        let longest = restart_all(regions, 0, Duration::ZERO).await;
+        println!("{regions}: {longest:?} at most");
     }
 }
 

@@ -26,7 +26,6 @@ use crate::protocol::tasks::{Part, Task};
 use crate::protocol::{ClaimState, Name, encode};
 use crate::tasks::events::{Cursor, task_chunks};
 use crate::tasks::lost::Unreadable;
-use crate::tasks::paging::CACHE_BYTES;
 use crate::tasks::settings::ChangeTimes;
 use crate::tasks::task_map::{Place, TaskMap};
 use crate::tasks::throttle::SavedThrottles;
@@ -269,7 +268,9 @@ impl Table {
         store: Option<Arc<dyn BlockStore>>,
     ) -> io::Result<Table> {
         let mut table = Table::read_claims(from)?;
-        store.into_iter().for_each(|store| table.tasks.store_in(store, CACHE_BYTES));
+        if let Some(store) = store {
+            table.tasks.store_in(Arc::clone(&store), store.cache_bytes());
+        }
         table.read_tasks(from, |table, from, queue, count| {
             for _ in 0..count {
                 let part = Part { queue: queue.clone(), tasks: vec![from.value()?] };
@@ -345,7 +346,9 @@ impl Table {
             }
             Ok(())
         })?;
-        writable.into_iter().for_each(|store| table.tasks.store_in(store, CACHE_BYTES));
+        if let Some(store) = writable {
+            table.tasks.store_in(Arc::clone(&store), store.cache_bytes());
+        }
         Ok(table)
     }
 

@@ -4,6 +4,7 @@
 mod attempts;
 mod authors;
 mod batch;
+mod consistency;
 pub(crate) mod difference;
 pub(crate) mod events;
 mod eviction;

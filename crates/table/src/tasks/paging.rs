@@ -16,8 +16,6 @@ use super::task_map::Place;
 use crate::blocks::{BLOCK_BYTES, Block, BlockStore, Fault, NewBlock};
 use crate::protocol::{Name, encode};
 
-/// The encoded bytes of the tasks that stay in memory. A smaller table needs no block.
-pub const CACHE_BYTES: usize = 4 << 20;
 /// So many blocks may be in use beyond twice the bytes of their tasks.
 const SPARE_BLOCKS: usize = 16;
 /// The most blocks that are compacted after one batch.

@@ -125,6 +125,20 @@ fn repetitions_change_nothing_and_the_result_of_an_old_attempt_is_refused() {
 }
 
 #[test]
+fn an_index_or_a_total_that_does_not_fit_the_tasks_is_named() {
+    let sound = Bench::with(vec![spec("a", &[]), spec("b", &["a"])]).0.tasks;
+    assert_eq!(sound.check_indexes(), Ok(()));
+
+    let mut tasks = sound.clone();
+    tasks.queues.get_mut(&name()).unwrap().dependents.set((1, 2), false);
+    assert!(tasks.check_indexes().unwrap_err().starts_with("`dependents`"));
+
+    let mut tasks = sound;
+    tasks.totals.open.bytes += 1;
+    assert!(tasks.check_indexes().unwrap_err().starts_with("`open`"));
+}
+
+#[test]
 fn pauses_grow_and_a_failure_reaches_the_dependents_until_it_is_retried() {
     let mut bench = Bench::with(vec![spec("a", &[]), spec("b", &["a"]), spec("c", &["b"])]);
     for (fence, pause_ms) in [(1, 1_000), (2, 2_000), (3, 4_000)] {
@@ -209,6 +223,7 @@ proptest! {
                 10 if a == 0 => drop(bench.request(0, TaskOp::Clear)),
                 _ => bench.pass(if a == 0 { RETENTION / 2 } else { TTL / 2 }),
             }
+            prop_assert_eq!(bench.0.tasks.check_indexes(), Ok(()));
             let copy = Table::decode(&bench.0.freeze().encode()).unwrap();
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
             for queue in bench.0.tasks.queues.values() {

@@ -102,7 +102,7 @@ impl Chaos {
             // Cut the network first, so that no peer receives the node's goodbye.
             network.kill(self.known[i].1);
             if let Some(node) = self.nodes.replace(i, None) {
-                self.ending.spawn(boxed(async move { node.vanish().await }));
+                self.ending.spawn(boxed(async move { node.crash().await }));
                 self.in_force.killed.push(i);
             }
         }

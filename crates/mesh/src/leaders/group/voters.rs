@@ -101,6 +101,8 @@ pub(crate) struct Voters {
     pub(crate) superseded: Superseded,
     pub(crate) outgoing: Mutex<[Option<Outgoing>; 2]>,
     pub(crate) is_stopping: AtomicBool,
+    /// Whether a drill kills the node, so that its logs are not closed cleanly.
+    pub(crate) is_crashing: AtomicBool,
     has_stopped: watch::Sender<bool>,
     pub(crate) is_restored: AtomicBool,
     /// Whether the node was started from a secret. It then returns as itself after a lost disk.
@@ -122,6 +124,7 @@ impl Voters {
             superseded,
             outgoing: Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            is_crashing: AtomicBool::new(false),
             has_stopped: watch::Sender::new(false),
             is_restored: AtomicBool::new(is_restored),
             is_of_fleet: AtomicBool::new(false),
@@ -248,7 +251,11 @@ impl Voters {
         self.context.missing[scope as usize].send_replace(MissingContents::default());
         // It may have stopped by itself.
         let _ = voter.raft.shutdown().await;
-        voter.log.close().await;
+        if self.is_crashing.load(Relaxed) {
+            voter.log.abandon().await;
+        } else {
+            voter.log.close().await;
+        }
         self.running.lock()[scope as usize] = None;
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::simulation;
 use knhk_mesh_table::CACHE_BYTES;
 use tokio::time::{sleep, timeout};
 
@@ -23,7 +24,7 @@ const BYTES_PER_STORED_TASK: u64 = 16;
 const SLACK_BYTES: u64 = 4 << 20;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// So many entries before the end of a snapshot stay in memory.
-const KEPT_ENTRIES: u64 = 200;
+const KEPT_ENTRIES: usize = 200;
 
 /// Takes a snapshot of all that is applied. Returns false if that takes too long.
 async fn take_snapshot(voter: &Voter) -> Result<bool, Stopped> {
@@ -108,7 +109,8 @@ async fn purge(voter: &Voter) -> Result<(), Stopped> {
     // openraft purges only what it knows a snapshot of.
     let mut metrics = voter.raft.metrics();
     metrics.wait_for(|now| now.snapshot >= snapshot).await.map_err(|_| Stopped)?;
-    let Some(end) = snapshot.and_then(|last| last.index.checked_sub(KEPT_ENTRIES)) else {
+    let kept = simulation::scaled(KEPT_ENTRIES) as u64;
+    let Some(end) = snapshot.and_then(|last| last.index.checked_sub(kept)) else {
         return Ok(());
     };
     let mut until = last_unneeded(voter).map_or(Some(end), |last| last.map(|it| it.min(end)));

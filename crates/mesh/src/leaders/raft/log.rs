@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use knhk_mesh_base::background::Background;
+use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_table::Table;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
@@ -343,6 +344,9 @@ impl RaftSnapshotBuilder<Types> for Log {
         let (mut meta, table) = {
             let mut state = self.state();
             state.check_table().map_err(|error| failed(&error))?;
+            if simulation::is_running() && state.table.tasks.check_store().is_ok() {
+                assert_eq!(state.table.tasks.check_indexes(), Ok(()));
+            }
             state.growth = Growth::default();
             (state.applied.clone(), Arc::new(state.table.freeze()))
         };
@@ -426,6 +430,7 @@ impl RaftStateMachine<Types> for Log {
         });
         let table = installed.await.map_err(|error| self.state().fail(&error))?;
         *self.receiving.lock() = Receiving::default();
+        simulation::reached(Rare::InstalledSnapshot);
         self.keep_snapshot(meta, table).await.map_err(|error| failed(&error))
     }
 

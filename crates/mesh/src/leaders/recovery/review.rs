@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_core::identity::Scope;
 use tokio::time::timeout;
 
@@ -89,6 +90,7 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
                 Ok(Some(some)) => {
                     let unmerged = some.len();
                     tracing::warn!(target: "knhk_mesh", unmerged, "a diverged log was merged");
+                    simulation::reached(Rare::Merge);
                     left.extend(some);
                 }
                 // That also holds for a region whose tasks have moved to its own group since.

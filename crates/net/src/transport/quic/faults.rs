@@ -67,8 +67,8 @@ pub struct Trace {
 /// The one-way latency between two nodes, which may be random.
 type OneWay = Box<dyn Fn(usize, usize, &mut Rng) -> Duration + Send>;
 
-/// Whether a datagram passes from one node to another.
-type Filter = Box<dyn FnMut(usize, usize) -> bool + Send>;
+/// How long a datagram of some bytes is delayed from one node to another; `None` drops it.
+type Filter = Box<dyn FnMut(usize, usize, usize) -> Option<Duration> + Send>;
 
 /// The handle of one node. Clones share the network.
 #[derive(Clone)]
@@ -158,8 +158,13 @@ impl Network {
     }
 
     /// Drops the datagrams between two nodes, by their numbers, unless `passes` returns true.
-    pub fn set_filter(&self, passes: impl FnMut(usize, usize) -> bool + Send + 'static) {
-        self.switch.lock().filter = Some(Box::new(passes));
+    pub fn set_filter(&self, mut passes: impl FnMut(usize, usize) -> bool + Send + 'static) {
+        self.set_shaper(Box::new(move |from, to, _| passes(from, to).then_some(Duration::ZERO)));
+    }
+
+    /// Replaces the filter by one that also gets the size, and returns a delay or `None`.
+    pub fn set_shaper(&self, shaper: Filter) {
+        self.switch.lock().filter = Some(shaper);
     }
 
     /// Sets what happens to all datagrams from now on.
@@ -281,7 +286,7 @@ impl Switch {
         let addr = from.addr();
         let listener = self.listeners.get(&to);
         let listener = listener.and_then(|found| Some((found.node, found.inbox.upgrade()?)));
-        let outcome = self.outcome(now, from, to, listener.as_ref().map(|(node, _)| *node));
+        let outcome = self.outcome(now, from, to, listener.as_ref().map(|it| it.0), b.len());
         self.note(now, addr, to, b.len(), outcome);
         if let (Outcome::Arrives(due), Some((_, inbox))) = (outcome, listener) {
             let datagram = Datagram { from: addr, ecn, bytes: b.to_vec() };
@@ -297,6 +302,7 @@ impl Switch {
         from: &Socket,
         to: SocketAddr,
         node: Option<usize>,
+        bytes: usize,
     ) -> Outcome {
         let addr = from.addr();
         let is_cut = match [addr, to].map(|addr| self.cut.side.contains(&addr)) {
@@ -308,12 +314,14 @@ impl Switch {
             return Outcome::Cut;
         }
         let Some(node) = node else { return Outcome::Elsewhere };
-        if self.filter.as_mut().is_some_and(|passes| !passes(from.network.node, node)) {
-            return Outcome::Cut;
+        let queued = match &mut self.filter {
+            Some(filter) => filter(from.network.node, node, bytes),
+            None => Some(Duration::ZERO),
+        };
+        let Some(mut way) = queued else { return Outcome::Cut };
+        if let Some(one_way) = &self.one_way {
+            way += one_way(from.network.node, node, &mut self.rng);
         }
-        let one_way = self.one_way.as_ref();
-        let mut way =
-            one_way.map_or(Duration::ZERO, |way| way(from.network.node, node, &mut self.rng));
         let Conditions { delay, jitter, loss } = self.conditions;
         let exposed = &self.exposed;
         if exposed.is_empty() || exposed.contains(&addr) || exposed.contains(&to) {

@@ -8,6 +8,7 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use knhk_mesh_base::simulation;
 use knhk_mesh_table::Frozen;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
@@ -55,7 +56,8 @@ impl State {
         let Growth { entries, bytes } = &mut self.growth;
         *entries += 1;
         *bytes += length + BYTES_PER_ENTRY;
-        (*entries >= MIN_ENTRIES || *bytes >= MIN_BYTES) && *bytes >= self.snapshot.len
+        let is_long = *entries >= simulation::scaled(MIN_ENTRIES) || *bytes >= MIN_BYTES;
+        is_long && *bytes >= self.snapshot.len
     }
 }
 

@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use super::OWNER;
 use super::{Log, State, VOTE};
 use crate::dropped::Dropped;
+use crate::fs::blocking;
 use crate::protocol::{Types, VoterId, encode};
 use crate::storage::rows::RowFile;
 
@@ -140,6 +141,13 @@ impl Log {
         ended.unwrap_or_else(|| Err(io::Error::other("a panic has interrupted the write")))
     }
 
+    /// Releases the file, and leaves its write-ahead log and its vote as a crash does.
+    pub(crate) async fn abandon(&self) {
+        if let Some(file) = self.file.clone() {
+            blocking(move || *file.lock() = None).await;
+        }
+    }
+
     /// Closes the file, after any write that is in progress.
     pub(crate) async fn close(&self) {
         let Some(file) = self.file.clone() else { return };
@@ -213,10 +221,6 @@ mod tests {
         log
     }
 
-    fn crash(log: &Log) {
-        drop(log.file.as_ref().unwrap().lock().take());
-    }
-
     #[tokio::test]
     async fn only_a_leader_that_may_have_lost_an_entry_needs_a_new_term() {
         let (alone, three) = (&[ME][..], &[ME, 8, 9][..]);
@@ -231,7 +235,7 @@ mod tests {
             let folder = TempDir::new().unwrap();
             let log = log_with(&folder, leader, sets).await;
             if crashes {
-                crash(&log);
+                log.abandon().await;
             }
             log.close().await;
             assert_eq!(folder.path().join("leaders.wal").exists(), crashes);
@@ -251,7 +255,7 @@ mod tests {
     async fn after_a_failed_write_in_the_background_nothing_is_committed_sent_or_stored() {
         let folder = TempDir::new().unwrap();
         let mut log = log_with(&folder, ME, &[&[ME, 8, 9]]).await;
-        crash(&log);
+        log.abandon().await;
         append(&log, batch()).await.unwrap();
         assert!(log.until_synced().await.is_err());
         assert!(log.limited_get_log_entries(0, 1).await.is_err());

@@ -1,0 +1,240 @@
+//! The nodes of a run. Each has a supervisor that starts it again, as systemd would.
+
+use std::fs;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh::admission::{AdmissionError, Grant, Invitation};
+use knhk_mesh::config::{Config, Detect, Mode};
+use knhk_mesh::storage::StoreError;
+use knhk_mesh::storage::backup::{self, Trust};
+use knhk_mesh::{JoinError, Mesh, MeshBuilder};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::losses::Losses;
+use crate::network::Lines;
+use crate::node::Node;
+use crate::plan::Layout;
+use crate::random::next_number;
+use crate::rules::{NODES_CONVERGE, NODES_RESTART, WORK_GOES_ON, on_host, text};
+use crate::timeline::note;
+
+type OnStart = Box<dyn Fn(&'static Node, &Mesh) + Send + Sync>;
+
+/// A mesh on simulated machines. All its permanent members are admins.
+pub struct Cluster {
+    /// The network between them.
+    pub lines: Lines,
+    pub(crate) layout: Layout,
+    pub(crate) losses: Losses,
+    /// Runs in each process whose node has started.
+    pub(crate) on_start: OnceLock<OnStart>,
+    nodes: Mutex<Vec<&'static Node>>,
+}
+
+impl Cluster {
+    /// Founds a mesh, and lets the other nodes of `layout` join.
+    pub async fn start(layout: Layout) -> &'static Cluster {
+        knhk_mesh_base::simulation::start(layout.size_divisor);
+        let cluster: &Cluster = Box::leak(Box::new(Cluster {
+            lines: Lines::new(layout.regions),
+            layout,
+            losses: Losses::default(),
+            on_start: OnceLock::new(),
+            nodes: Mutex::default(),
+        }));
+        for _ in 0..cluster.layout.nodes {
+            cluster.add(false).until_running().await;
+        }
+        cluster
+    }
+
+    /// The node with this number.
+    pub fn node(&self, number: usize) -> &'static Node {
+        self.nodes.lock()[number]
+    }
+
+    /// All nodes, also those that are gone.
+    pub(crate) fn all(&self) -> Vec<&'static Node> {
+        self.nodes.lock().clone()
+    }
+
+    /// The nodes that are not gone.
+    pub fn members(&self) -> Vec<&'static Node> {
+        self.all().into_iter().filter(|node| !node.is_gone()).collect()
+    }
+
+    /// The permanent members that are up.
+    pub(crate) fn running(&self) -> Vec<&'static Node> {
+        self.members().into_iter().filter(|it| it.is_running() && !it.is_ephemeral).collect()
+    }
+
+    /// The leader of the mesh, according to the first node that runs.
+    pub async fn leader(&self) -> Option<&'static Node> {
+        let asked = *self.running().first()?;
+        let group = asked.call(|mesh| async move { mesh.leaders().first().cloned().ok_or("none") });
+        let leader = group.await.ok()?.leader;
+        self.members().into_iter().find(|node| node.id.get() == Some(&leader))
+    }
+
+    /// Adds a machine, which joins as soon as it can.
+    pub fn add(&'static self, is_ephemeral: bool) -> &'static Node {
+        let node: &Node = Box::leak(Box::new(Node::new(self.all().len(), is_ephemeral)));
+        self.nodes.lock().push(node);
+        note!("{node} is a new {} member", if is_ephemeral { "ephemeral" } else { "permanent" });
+        tokio::spawn(self.supervise(node));
+        node
+    }
+
+    async fn supervise(&'static self, node: &'static Node) {
+        loop {
+            let mut invitation = None;
+            if node.number > 0 && node.id.get().is_none() {
+                invitation = Some(self.invite(node.is_ephemeral).await);
+            }
+            node.kept_down.closed().await;
+            if node.is_gone() {
+                return;
+            }
+
+            node.start_process();
+            match node.run(self.serve(node, self.builder(node, invitation))).await {
+                None => sleep(Duration::from_millis(10)).await,
+                Some(error) => {
+                    note!("{node} does not start: {error}");
+                    node.end_process();
+                    follow_advice(node, &error);
+                    sleep(Duration::from_secs(1)).await;
+                }
+            }
+        }
+    }
+
+    /// The main function of a process. It returns only if the node does not start.
+    async fn serve(&self, node: &'static Node, builder: MeshBuilder) -> JoinError {
+        let mesh = match builder.join().await {
+            Ok(mesh) => mesh,
+            Err(error) => return error,
+        };
+        note!("has started as {}", mesh.node_id().short());
+        if *node.id.get_or_init(|| mesh.node_id()) != mesh.node_id() {
+            NODES_RESTART.broken(format!("{node} has another key"));
+        }
+        *node.mesh.lock() = Some(mesh.clone());
+        if let Some(on_start) = self.on_start.get() {
+            on_start(node, &mesh);
+        }
+        std::future::pending().await
+    }
+
+    async fn invite(&self, is_ephemeral: bool) -> Invitation {
+        loop {
+            for inviter in self.running() {
+                let invited = inviter.call(|mesh| async move {
+                    let grant = Grant { uses: Some(1), ..Grant::default() };
+                    if is_ephemeral {
+                        mesh.invite_ephemeral(grant).await
+                    } else {
+                        mesh.invite_admin(grant).await
+                    }
+                });
+                match invited.await {
+                    Ok(invitation) => return invitation,
+                    Err(why) => note!("no invitation: {why}"),
+                }
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    fn builder(&self, node: &Node, invitation: Option<Invitation>) -> MeshBuilder {
+        let Layout { regions, zones, has_one_voter, is_read_only, .. } = self.layout;
+        let config = Config {
+            name: node.to_string(),
+            region: format!("r{}", node.number % regions),
+            zone: format!("z{}", node.number / regions % zones),
+            mode: if is_read_only { Mode::ReadOnly } else { Mode::Available },
+            detect: Detect::Auto,
+            ..Config::default()
+        };
+        let builder = Mesh::builder()
+            .config(config)
+            .always_on(has_one_voter && node.number == 0)
+            .data_dir(&node.folder)
+            .bind(node.address())
+            .tcp(false)
+            .transport(self.lines.transport_of(node.number));
+        match invitation {
+            Some(invitation) => builder.invitation(invitation),
+            None if node.id.get().is_none() => builder.found(),
+            None => builder,
+        }
+    }
+
+    /// Waits until all members run, and hold the same records of the mesh.
+    pub async fn until_converged(&self) {
+        for node in self.members() {
+            node.until_running().await;
+        }
+        let check = || async {
+            let mut roots = Vec::new();
+            for node in self.members() {
+                let root = node.call(|mesh| async move { mesh.digest().await }).await?;
+                roots.push((node.number, root));
+            }
+            if roots.iter().all(|(_, root)| *root == roots[0].1) {
+                Ok(())
+            } else {
+                Err(format!("the roots differ: {roots:?}"))
+            }
+        };
+        NODES_CONVERGE.eventually(check).await;
+    }
+
+    /// Waits until the leader confirms that all copies of the log are current.
+    pub async fn until_copied(&self) {
+        let check = || async {
+            let leader = self.leader().await.ok_or("there is no leader")?;
+            let copies = leader.call(|mesh| async move { mesh.copies().await }).await?;
+            let wanted = self.running().len().min(3);
+            match copies.first() {
+                Some(it) if it.behind.is_empty() && it.current.len() >= wanted => Ok(()),
+                other => Err(format!("the log has too few copies: {other:?}")),
+            }
+        };
+        WORK_GOES_ON.eventually(check).await;
+    }
+}
+
+/// Does what the error of a start tells the operator to do.
+fn follow_advice(node: &Node, error: &JoinError) {
+    match error {
+        JoinError::Admission(AdmissionError::Left) => node.is_gone.store(true, Relaxed),
+        JoinError::Store(StoreError::Damaged { path, .. }) => {
+            if !node.is_damaged.load(Relaxed) {
+                NODES_RESTART.broken(error);
+            }
+            node.machine.sync();
+            let moved = format!("moved-{}", next_number());
+            let database = path.with_extension("redb");
+            note!("the operator moves {} away", database.display());
+            on_host(fs::rename(database, &moved));
+            if path.ends_with("state.wal")
+                && let Err(why) = restore_own_store(node, Path::new(&moved))
+            {
+                NODES_RESTART.broken(why);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn restore_own_store(node: &Node, moved: &Path) -> Result<(), String> {
+    let contents = backup::inspect(moved).map_err(text)?.ok_or("it has an old format")?;
+    backup::restore(moved, &node.folder, contents.node, contents.mesh, Trust::AskPeers)
+        .map_err(text)?;
+    Ok(())
+}

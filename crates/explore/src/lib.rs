@@ -1,0 +1,32 @@
+//! Whole nodes on simulated machines, with random work and faults that a seed repeats.
+//! docs/internals/explore.md is the manual, and `examples/explore` the program.
+//!
+//! A process runs one simulation, and a killed node never frees anything. So shared state is
+//! `'static`. No lock is held while a thread waits, because that thread may be killed there.
+#![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
+#![forbid(unsafe_code)]
+
+// The layers, from the top.
+pub mod run;
+
+mod disasters;
+
+mod faults;
+mod operator;
+mod work;
+
+pub mod cluster;
+pub mod simulation;
+
+pub mod network;
+pub mod node;
+
+mod losses;
+pub mod plan;
+pub mod rules;
+
+mod log;
+pub mod report;
+
+mod random;
+mod timeline;

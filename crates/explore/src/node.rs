@@ -1,0 +1,193 @@
+//! One machine, and the process that runs on it. Each process has a tokio runtime of its own.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh::Mesh;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh_machine::{Machine, now};
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::random::{below, chance, one_of};
+use crate::report::TORN_WRITES;
+use crate::rules::{NODES_RESTART, on_host};
+use crate::timeline::note;
+
+/// A member of the mesh, or a machine that is about to join it.
+pub struct Node {
+    /// Its position in the cluster.
+    pub number: usize,
+    /// Its clock and its disk.
+    pub machine: Machine,
+    /// Its data folder.
+    pub folder: PathBuf,
+    /// Whether it joins as an ephemeral member.
+    pub is_ephemeral: bool,
+    /// Set after its first start.
+    pub id: OnceLock<NodeId>,
+    /// It has left or is lost, and never starts again.
+    pub(crate) is_gone: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
+    /// A bit was flipped, so it may find a damaged file.
+    pub(crate) is_damaged: AtomicBool,
+    pub(crate) mesh: Mutex<Option<Mesh>>,
+    /// Each receiver keeps the node down.
+    pub(crate) kept_down: watch::Sender<()>,
+    runtime: watch::Sender<Option<Handle>>,
+}
+
+impl fmt::Display for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "n{}", self.number)
+    }
+}
+
+impl Node {
+    pub(crate) fn new(number: usize, is_ephemeral: bool) -> Node {
+        // A relative path is the same in every run, also where an error names it.
+        let folder = PathBuf::from(format!("n{number}"));
+        Node {
+            number,
+            machine: Machine::new(&folder),
+            folder,
+            is_ephemeral,
+            id: OnceLock::new(),
+            is_gone: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            is_damaged: AtomicBool::new(false),
+            mesh: Mutex::default(),
+            kept_down: watch::Sender::new(()),
+            runtime: watch::Sender::new(None),
+        }
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], 2_000 + self.number as u16))
+    }
+
+    pub(crate) fn is_gone(&self) -> bool {
+        self.is_gone.load(Relaxed)
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.mesh.lock().is_some()
+    }
+
+    /// Replaces its process by one that has nothing to do yet.
+    pub(crate) fn start_process(&self) {
+        self.end_process();
+        let runtime = on_host(Builder::new_current_thread().enable_time().build());
+        self.runtime.send_replace(Some(runtime.handle().clone()));
+        on_host(self.machine.spawn(move || runtime.block_on(std::future::pending())));
+    }
+
+    pub(crate) fn end_process(&self) {
+        self.machine.kill();
+        // Its destructor would run here, and could wait for a lock of the dead process.
+        std::mem::forget(self.mesh.lock().take());
+        self.is_stopping.store(false, Relaxed);
+        self.runtime.send_replace(None);
+    }
+
+    /// Runs `work` in its process; `None` if there is none, or if that ends first.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let mut runtime = self.runtime.subscribe();
+        let work: std::pin::Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(work);
+        let task = runtime.borrow().as_ref()?.spawn(work);
+        tokio::select! {
+            biased;
+            _ = runtime.changed() => None,
+            result = task => result.ok(),
+        }
+    }
+
+    /// Calls the library in its process. It is an error if the node is down, or ends meanwhile.
+    pub async fn call<T, E, F>(&self, work: impl FnOnce(Mesh) -> F) -> Result<T, String>
+    where
+        T: Send + 'static,
+        E: fmt::Display,
+        F: Future<Output = Result<T, E>> + Send + 'static,
+    {
+        let mesh = self.mesh.lock().clone().ok_or(format!("{self} is down"))?;
+        let work = work(mesh);
+        match self.run(async { work.await.map_err(|error| error.to_string()) }).await {
+            Some(result) => result.map_err(|error| format!("at {self}: {error}")),
+            None => Err(format!("{self} has ended")),
+        }
+    }
+
+    /// Waits until it has started.
+    pub async fn until_running(&self) {
+        let check = || async {
+            if self.is_running() || self.is_gone() {
+                Ok(())
+            } else {
+                Err(format!("{self} does not start"))
+            }
+        };
+        NODES_RESTART.eventually(check).await;
+    }
+
+    /// A node that ends starts again by itself, except while this guard exists.
+    #[must_use]
+    pub fn keep_down(&self) -> watch::Receiver<()> {
+        self.kept_down.subscribe()
+    }
+
+    /// Like `kill -9`.
+    pub fn kill(&self) {
+        note!("{self} is killed");
+        self.end_process();
+    }
+
+    /// Kills it, and drops or tears what it has not synced.
+    pub fn cut_power(&self) {
+        self.end_process();
+        let torn = on_host(self.machine.cut_power());
+        TORN_WRITES.fetch_add(torn, Relaxed);
+        note!("{self} loses power, which tears {torn} writes");
+    }
+
+    /// Lets it run until it halts at one of its next disk operations, or for a second.
+    pub(crate) async fn until_mid_write(&self) {
+        self.machine.halt_after(below(one_of(&[4, 30, 200])) as u32);
+        let deadline = now() + Duration::from_secs(1);
+        while !self.machine.is_halted() && now() < deadline {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Ends what it is about to do, by a kill or a power cut.
+    pub(crate) async fn interrupt(&self) {
+        self.until_mid_write().await;
+        if chance(0.5) { self.kill() } else { self.cut_power() }
+    }
+
+    /// Shuts it down cleanly. An ephemeral node leaves by that.
+    pub async fn stop(&self) {
+        if !self.is_running() || self.is_stopping.swap(true, Relaxed) {
+            return;
+        }
+        note!("{self} shuts down");
+        let closed = self.call(|mesh| async move {
+            mesh.close().await;
+            Ok::<_, String>(mesh.has_left())
+        });
+        if let Ok(has_left) = closed.await {
+            note!("{self} has {}", if has_left { "left" } else { "stopped" });
+            self.is_gone.fetch_or(has_left, Relaxed);
+            self.end_process();
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The repairs of docs/RECOVERY.md and docs/BACKUPS.md. Each is sometimes interrupted, and repeated.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh::Mesh;
+use knhk_mesh::identity::Scope;
+use knhk_mesh::storage::RESTORING;
+use knhk_mesh::storage::backup::{Keys, RestoreError, Trust, restore_with_keys};
+use knhk_mesh_machine::now;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::random::{any_of, chance, next_number};
+use crate::report::RECOVERIES;
+use crate::rules::{REPAIRS_WORK, text};
+use crate::timeline::note;
+
+/// For how long claims have to fail before the operator recovers the voters.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+async fn maybe_interrupted<T>(node: &Node, repair: impl Future<Output = T>) -> T {
+    if chance(0.25) { tokio::join!(node.interrupt(), repair).1 } else { repair.await }
+}
+
+/// Returns the path of a complete backup, and when that began.
+pub(crate) async fn back_up(node: &Node) -> (PathBuf, Duration) {
+    let attempt = || async {
+        let began = now();
+        let path = PathBuf::from(format!("backup-{}", next_number()));
+        let to = path.clone();
+        let written = node.call(|mesh| async move { mesh.back_up_with(to, Keys::Included).await });
+        let contents = written.await?;
+        note!("backup of {node}: {contents:?}");
+        if contents.claims.is_none() || contents.files_missing > 0 {
+            return Err(format!("the backup of {node} is incomplete"));
+        }
+        Ok((path, began))
+    };
+    REPAIRS_WORK.eventually(attempt).await
+}
+
+/// The caller keeps the node down.
+pub(crate) async fn restore(node: &'static Node, backup: &std::path::Path) {
+    let attempt = || async {
+        let backup = backup.to_owned();
+        node.start_process();
+        let restored = node.run(async move {
+            if node.folder.join(RESTORING).exists() {
+                // As the command line does, this replaces the store of an interrupted restore.
+                let _ = fs::remove_file(node.folder.join("state.redb"));
+            }
+            match restore_with_keys(&backup, &node.folder, Trust::AskPeers) {
+                // It was interrupted after its last step.
+                Ok(_) | Err(RestoreError::Exists { .. }) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            }
+        });
+        let restored = maybe_interrupted(node, restored).await.unwrap_or(Err("interrupted".into()));
+        note!("restore of {node}: {restored:?}");
+        restored
+    };
+    REPAIRS_WORK.eventually(attempt).await;
+    node.end_process();
+}
+
+pub(crate) async fn retire(cluster: &Cluster, lost: &Node) {
+    let Some(&id) = lost.id.get() else { return };
+    let attempt = || async {
+        let admin = any_of(&cluster.running()).ok_or("no admin runs")?;
+        let retired = admin.call(|mesh| async move { mesh.retire(id, None).await }).await;
+        note!("{admin} retires {lost}: {retired:?}");
+        retired
+    };
+    REPAIRS_WORK.eventually(attempt).await;
+}
+
+fn in_scope(mesh: &Mesh, scope: Scope) -> Mesh {
+    if scope == Scope::Region { mesh.region() } else { mesh.clone() }
+}
+
+/// Returns whether it has succeeded.
+pub(crate) async fn recover(cluster: &Cluster, node: &Node, scope: Scope) -> bool {
+    if scope == Scope::Mesh {
+        cluster.losses.allow_divergence();
+    }
+    note!("{node} begins to recover the voters of its {scope:?}");
+    let recovered = node.call(|mesh| async move {
+        in_scope(&mesh, scope).recover_leaders(None).await.map_err(text)?;
+        let copies = mesh.copies().await.map_err(text)?;
+        Ok::<_, String>(copies.into_iter().nth(scope as usize).and_then(|it| it.recovery))
+    });
+    let recovered = maybe_interrupted(node, recovered).await;
+    note!("{node} recovers the voters: {recovered:?}");
+    RECOVERIES.fetch_add(recovered.is_ok().into(), Relaxed);
+    recovered.is_ok()
+}
+
+/// After a log was destroyed: recovers the voters whenever claims stay stopped although all
+/// members run.
+pub(crate) async fn recover_when_needed(cluster: &Cluster) {
+    // By the region of each group.
+    let mut failing_since = BTreeMap::new();
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        let Some(node) = any_of(&cluster.running()) else { continue };
+        for scope in Scope::ALL {
+            let check =
+                node.call(|mesh| async move { in_scope(&mesh, scope).check_claims().await });
+            let Ok(check) = check.await else { break };
+            let Some(obstacle) = check.obstacle else {
+                failing_since.remove(&check.region);
+                continue;
+            };
+
+            let since = failing_since.entry(check.region).or_insert_with(now);
+            let all_run =
+                cluster.members().iter().all(|it| it.is_running() || it.id.get().is_none());
+            if all_run && now() > *since + PATIENCE {
+                note!("{node} says: {obstacle:?}");
+                if recover(cluster, node, scope).await {
+                    *since = now();
+                }
+            }
+            // The voters of the mesh come first.
+            break;
+        }
+    }
+}
+
+/// Merges each `unmerged.jsonl` that appears or grows.
+pub(crate) async fn merge_when_needed(cluster: &Cluster) {
+    let mut merged = Vec::new();
+    loop {
+        sleep(Duration::from_secs(2)).await;
+        for node in cluster.running() {
+            let path = node.folder.join("unmerged.jsonl");
+            let Ok(list) = fs::read(&path) else { continue };
+            if merged.contains(&list) {
+                continue;
+            }
+            let done = node.call(|mesh| async move { mesh.merge_unmerged(&path, None).await });
+            let done = maybe_interrupted(node, done).await;
+            note!("{node} merges its list: {done:?}");
+            if done.is_ok() {
+                merged.push(list);
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The choices of a run, and contents that can be checked by their number.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh_core::rng::Rng;
+use parking_lot::Mutex;
+
+static RNG: Mutex<Rng> = Mutex::new(Rng::new(0));
+
+pub(crate) fn set_seed(seed: u64) {
+    *RNG.lock() = Rng::new(seed);
+}
+
+pub(crate) fn chance(share: f64) -> bool {
+    RNG.lock().chance(share)
+}
+
+pub(crate) fn below(bound: usize) -> usize {
+    RNG.lock().below(bound as u32) as usize
+}
+
+pub(crate) fn one_of<T: Clone>(all: &[T]) -> T {
+    all[below(all.len())].clone()
+}
+
+/// Like [`one_of`], for a list that may be empty.
+pub(crate) fn any_of<T: Clone>(all: &[T]) -> Option<T> {
+    if all.is_empty() { None } else { Some(one_of(all)) }
+}
+
+/// Whole milliseconds, from 1 to `most`.
+pub(crate) fn up_to_ms(most: usize) -> Duration {
+    Duration::from_millis(1 + below(most) as u64)
+}
+
+/// A number that is greater than all earlier ones.
+pub(crate) fn next_number() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    LAST.fetch_add(1, Relaxed) + 1
+}
+
+/// Bytes that begin with `number`, and follow from it. One in eight has up to `longest` bytes, and
+/// the others up to a tenth of that.
+pub(crate) fn content(number: u64, longest: u32) -> Vec<u8> {
+    let mut rng = Rng::new(number);
+    let limit = if rng.below(8) == 0 { longest } else { longest / 10 };
+    let mut bytes = number.to_le_bytes().to_vec();
+    for _ in 0..rng.below(limit) / 8 {
+        bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
+    }
+    bytes
+}
+
+/// Reverses [`content`]; `None` if the bytes have changed.
+pub(crate) fn number_of(bytes: &[u8], longest: u32) -> Option<u64> {
+    let number = u64::from_le_bytes(*bytes.first_chunk()?);
+    (content(number, longest) == bytes).then_some(number)
+}

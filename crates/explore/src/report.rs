@@ -1,0 +1,58 @@
+//! The result of a run, which is the last line of its process.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use knhk_mesh_base::simulation::{Rare, count};
+use knhk_mesh_machine::now;
+use serde::{Deserialize, Serialize};
+
+use crate::timeline;
+
+pub(crate) static TORN_WRITES: AtomicU64 = AtomicU64::new(0);
+pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
+
+/// The result of one seed.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// Of all datagrams, faults, operations and answers, with their times.
+    pub hash: String,
+    /// How long it ran.
+    pub virtual_seconds: u64,
+    /// How often each rare path was reached.
+    pub counts: BTreeMap<String, u64>,
+    /// `None` if it has passed.
+    pub failure: Option<Failure>,
+}
+
+/// The rule that broke.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Failure {
+    /// Its name.
+    pub rule: String,
+    /// Where the manual promises it.
+    pub promise: String,
+    /// What was seen.
+    pub detail: String,
+}
+
+/// Prints the report, and ends the process.
+pub(crate) fn finish(failure: Option<Failure>) -> ! {
+    let counts = [
+        ("replayed logs", count(Rare::ReplayedLog)),
+        ("torn writes", TORN_WRITES.load(Relaxed)),
+        ("installed snapshots", count(Rare::InstalledSnapshot)),
+        ("reads of paged tasks", count(Rare::PagedTask)),
+        ("recoveries", RECOVERIES.load(Relaxed)),
+        ("merges", count(Rare::Merge)),
+    ];
+    let report = Report {
+        hash: format!("{:016x}", timeline::hash()),
+        virtual_seconds: now().as_secs(),
+        counts: counts.map(|(name, count)| (name.to_owned(), count)).into(),
+        failure,
+    };
+    timeline::print_raw(&serde_json::to_string(&report).unwrap_or_default());
+    std::process::exit(report.failure.is_some().into())
+}

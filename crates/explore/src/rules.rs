@@ -1,0 +1,108 @@
+//! What a run checks. Each rule quotes the sentence of the manual that promises it.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use knhk_mesh_machine::now;
+use tokio::time::{sleep, timeout};
+
+use crate::report::{self, Failure};
+
+/// How long a mesh without faults gets to make a rule true. Its longest backoffs are shorter.
+const SETTLE_WITHIN: Duration = Duration::from_secs(150);
+
+/// A guarantee of the manual.
+#[derive(Clone, Copy, Debug)]
+pub struct Rule {
+    /// Its name in reports.
+    pub name: &'static str,
+    /// The file that promises it, from the root of the repository.
+    pub file: &'static str,
+    /// Words of that file.
+    pub quote: &'static str,
+}
+
+macro_rules! rules {
+    ($($constant:ident: $file:literal, $quote:literal;)*) => {
+        $(
+            #[doc = $quote]
+            pub const $constant: Rule =
+                Rule { name: stringify!($constant), file: $file, quote: $quote };
+        )*
+        /// All rules.
+        pub const ALL: &[Rule] = &[$($constant),*];
+    };
+}
+
+rules! {
+    WRITES_STAY: "docs/reference/storage.md", "loses no acknowledged write or direct message";
+    NODES_CONVERGE: "docs/reference/values.md", "Every node holds all keys of the mesh";
+    NODES_RESTART: "docs/RECOVERY.md", "A machine that only restarts needs nothing.";
+    MESSAGES_ONCE: "docs/reference/messages.md",
+        "A message is on the disk of the sender when `send` returns, and is delivered once";
+    MESSAGES_IN_ORDER: "docs/reference/messages.md", "The messages of one node arrive in order";
+    GAPS_ARE_REPORTED: "docs/reference/messages.md",
+        "`sub` says on standard error if some are missing";
+    FILES_STAY: "docs/reference/files.md", "Two permanent members hold the bytes";
+    ONE_HOLDER: "docs/reference/claims.md", "of all who ask for it, one gets it";
+    FENCES_RISE: "docs/reference/claims.md", "a number that is greater than all earlier ones";
+    DONE_STAYS_DONE: "docs/reference/claims.md", "is done, and nobody gets it for 30 days";
+    SMOOTH_RESTARTS: "docs/reference/claims.md",
+        "A leader that stops transfers the leadership first, and claims wait";
+    TASKS_STAY: "docs/reference/tasks.md",
+        "An acknowledged task, or a result of up to 4,096 bytes, is on the disks of a majority";
+    ONE_RESULT: "docs/reference/tasks.md",
+        "That result counts unless another worker has taken the task meanwhile";
+    DEPENDENCIES_FIRST: "docs/reference/tasks.md", "the task starts when this task or batch is done";
+    CHECKPOINTS_STAY: "docs/reference/tasks.md", "Each later attempt gets the last one";
+    REPLIES_STAY: "docs/reference/tasks.md", "each attempt gets all replies";
+    THROTTLES_HOLD: "docs/reference/tasks.md",
+        "A throttle holds for all workers together, through elections";
+    WORK_GOES_ON: "docs/reference/claims.md",
+        "Claims and tasks need more than half of the voters, and a link with the leader";
+    REPAIRS_WORK: "docs/RECOVERY.md", "If the command or its node is interrupted, run it again.";
+    PROBLEMS_ARE_REPORTED: "docs/internals/explore.md", "A node that cannot work reports a problem";
+    NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
+}
+
+impl Rule {
+    /// The report of its violation.
+    pub fn failure(self, detail: impl Display) -> Failure {
+        let promise = format!("{}: \"{}\"", self.file, self.quote);
+        Failure { rule: self.name.into(), promise, detail: detail.to_string() }
+    }
+
+    /// Ends the run with a failure.
+    pub fn broken(self, detail: impl Display) -> ! {
+        report::finish(Some(self.failure(detail)))
+    }
+
+    /// Repeats `check` until it succeeds. If that takes too long, its last error breaks the rule.
+    pub async fn eventually<T, F>(self, check: impl Fn() -> F) -> T
+    where
+        F: Future<Output = Result<T, String>>,
+    {
+        let began = now();
+        loop {
+            match timeout(SETTLE_WITHIN, check()).await {
+                Ok(Ok(result)) => return result,
+                Ok(Err(why)) if now() > began + SETTLE_WITHIN => self.broken(why),
+                Ok(Err(_)) => sleep(Duration::from_millis(100) + (now() - began) / 4).await,
+                Err(_) => self.broken("a call has not returned"),
+            }
+        }
+    }
+}
+
+/// Ends the run if the real machine has failed, for example because its disk is full.
+pub(crate) fn on_host<T>(result: std::io::Result<T>) -> T {
+    result.unwrap_or_else(|error| {
+        let promise = "the simulation itself has failed".into();
+        report::finish(Some(Failure { rule: "HOST".into(), promise, detail: error.to_string() }))
+    })
+}
+
+/// Makes the error of a check from that of a call.
+pub(crate) fn text(error: impl Display) -> String {
+    error.to_string()
+}

@@ -1,0 +1,34 @@
+//! What each kind of work gets to use a node.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use knhk_mesh::Mesh;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::losses::Losses;
+use crate::node::Node;
+use crate::plan::Plan;
+use crate::random::up_to_ms;
+
+/// A program in the process of a node.
+#[derive(Clone)]
+pub(super) struct Agent {
+    /// With the scope of the run.
+    pub(super) mesh: Mesh,
+    pub(super) node: &'static Node,
+    pub(super) cluster: &'static Cluster,
+    pub(super) losses: &'static Losses,
+    pub(super) plan: &'static Plan,
+    pub(super) is_winding_down: &'static AtomicBool,
+}
+
+impl Agent {
+    /// Waits so long that all nodes together act about every `interval_ms`. Returns whether new
+    /// work is still wanted.
+    pub(super) async fn pause(&self, interval_ms: usize) -> bool {
+        sleep(up_to_ms(2 * interval_ms * self.plan.layout.nodes)).await;
+        !self.is_winding_down.load(Relaxed)
+    }
+}

@@ -1,0 +1,91 @@
+//! Files.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh::FileError;
+use knhk_mesh_machine::now;
+use parking_lot::Mutex;
+
+use super::agent::Agent;
+use crate::losses::Data;
+use crate::random::{any_of, chance, content, next_number};
+use crate::rules::FILES_STAY;
+use crate::timeline::note;
+
+/// Some have more than one range of 128 KiB.
+const LONGEST: u32 = 200_000;
+
+#[derive(Clone, Default)]
+struct File {
+    stored: Option<Duration>,
+    has_two_copies: bool,
+    may_be_deleted: bool,
+    deleted: Option<Duration>,
+}
+
+static HISTORY: Mutex<BTreeMap<u64, File>> = Mutex::new(BTreeMap::new());
+
+pub(super) async fn run(agent: Agent) {
+    while agent.pause(1_200).await {
+        let known = Vec::from_iter(HISTORY.lock().keys().copied());
+        match any_of(&known) {
+            Some(number) if chance(0.2) => {
+                let result = get(&agent, number).await;
+                note!("get file #{number}: {result:?}");
+            }
+            Some(number) if chance(0.15) => delete(&agent, number).await,
+            _ => put(&agent).await,
+        }
+    }
+}
+
+async fn put(agent: &Agent) {
+    let number = next_number();
+    let result =
+        agent.mesh.put_file(&number.to_string(), &content(number, LONGEST)[..], None).await;
+    let result = result.map(|stored| stored.shortfall);
+    note!("put file #{number}: {result:?}");
+    if let Ok(shortfall) = result {
+        let file =
+            File { stored: Some(now()), has_two_copies: shortfall.is_none(), ..File::default() };
+        HISTORY.lock().insert(number, file);
+    }
+}
+
+async fn delete(agent: &Agent, number: u64) {
+    HISTORY.lock().entry(number).or_default().may_be_deleted = true;
+    let result = agent.mesh.delete_file(&number.to_string()).await.map(drop);
+    note!("delete file #{number}: {result:?}");
+    if result.is_ok() {
+        HISTORY.lock().entry(number).or_default().deleted = Some(now());
+    }
+}
+
+async fn get(agent: &Agent, number: u64) -> Result<(), FileError> {
+    let mut bytes = Vec::new();
+    agent.mesh.get_file(&number.to_string(), &mut bytes).await?;
+    if bytes != content(number, LONGEST) {
+        FILES_STAY.broken(format!("the bytes of file #{number} have changed"));
+    }
+    Ok(())
+}
+
+pub(super) async fn check(agent: Agent) -> Result<(), String> {
+    let losses = agent.losses;
+    let history = HISTORY.lock().clone();
+    for (number, file) in history {
+        let has_a_copy = file.has_two_copies || !losses.affects(Data::Contents);
+        if losses.must_keep(Data::Contents, file.deleted) {
+            if !matches!(get(&agent, number).await, Err(FileError::NotFound(_))) {
+                return Err(format!("the deleted file #{number} is back"));
+            }
+        } else if !file.may_be_deleted
+            && has_a_copy
+            && losses.must_keep(Data::Contents, file.stored)
+        {
+            get(&agent, number).await.map_err(|error| format!("file #{number}: {error}"))?;
+        }
+    }
+    Ok(())
+}

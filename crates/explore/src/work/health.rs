@@ -1,0 +1,75 @@
+//! Compares what a node reports with what it can do.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use knhk_mesh::Problem;
+use knhk_mesh_machine::now;
+use tokio::time::{sleep, timeout};
+
+use super::agent::Agent;
+use crate::random::next_number;
+use crate::rules::{PROBLEMS_ARE_REPORTED, text};
+use crate::timeline::note;
+
+const CHECK_EVERY: Duration = Duration::from_secs(4);
+/// So many checks in a row may fail while the node reports nothing.
+const MAX_SILENT_FAILURES: u32 = 3;
+
+pub(super) async fn run(agent: Agent) {
+    let mut reported = Vec::new();
+    let mut silent_failures = 0;
+    loop {
+        sleep(CHECK_EVERY).await;
+        let Ok(health) = agent.mesh.health().await else { return };
+        let names = Vec::from_iter(health.problems.iter().map(Problem::name));
+        if names != reported {
+            note!("problems: {names:?}");
+            reported = names;
+        }
+        if !reported.is_empty() || agent.node.is_stopping.load(Relaxed) {
+            silent_failures = 0;
+            continue;
+        }
+
+        let probe = async {
+            agent.mesh.set(format!("probe-{}", agent.node), "").await.map_err(text)?;
+            agent.mesh.claims("probe").await.map_err(text)
+        };
+        match timeout(2 * CHECK_EVERY, probe).await {
+            Ok(Ok(_)) => silent_failures = 0,
+            failure if silent_failures == MAX_SILENT_FAILURES => {
+                PROBLEMS_ARE_REPORTED
+                    .broken(format!("{} reports nothing: {failure:?}", agent.node));
+            }
+            _ => silent_failures += 1,
+        }
+    }
+}
+
+/// After the faults, every node writes and claims.
+pub(super) async fn check_work(agent: Agent) -> Result<(), String> {
+    let name = format!("last-{}", next_number());
+    agent.mesh.set(&name, format!("{:?}", now())).await.map_err(text)?;
+    match agent.mesh.claim(&name, Duration::from_secs(10)).await {
+        Ok(claim) => claim.release().await.map_err(text),
+        Err(error) => Err(format!("{error}; {:?}", agent.mesh.claims_obstacle().await)),
+    }
+}
+
+/// Only a disaster leaves something for a person to do.
+pub(super) async fn check_no_problem(agent: Agent) -> Result<(), String> {
+    for problem in agent.mesh.health().await.map_err(text)?.problems {
+        let is_expected = match problem.name() {
+            "set_aside" | "damaged_file" => agent.node.is_damaged.load(Relaxed),
+            "unmerged" | "writes_displaced" => agent.plan.disaster.is_some(),
+            // The only member waits an hour before it trusts a clock that went back.
+            "wrong_clock" => agent.cluster.running().len() == 1,
+            _ => false,
+        };
+        if !is_expected {
+            return Err(format!("it still reports {problem:?}"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The work of a run, through the public library. Each kind keeps a history of its calls, checks
+//! the answers against it, and at the end checks the whole mesh. A call without an acknowledgement
+//! may have had its effect or not.
+
+mod agent;
+mod claims;
+mod files;
+mod health;
+mod messages;
+mod tasks;
+mod topics;
+mod values;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use knhk_mesh::Mesh;
+use knhk_mesh_base::future::{BoxFuture, boxed};
+
+use self::agent::Agent;
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::plan::{Plan, Work};
+use crate::random::one_of;
+use crate::rules::{self, Rule};
+use crate::timeline::note;
+
+type Check = fn(Agent) -> BoxFuture<'static, Result<(), String>>;
+
+pub(crate) struct Workload {
+    cluster: &'static Cluster,
+    plan: &'static Plan,
+    is_winding_down: AtomicBool,
+}
+
+impl Workload {
+    /// Starts agents at every node, now and after each of its starts.
+    pub(crate) async fn start(cluster: &'static Cluster, plan: &'static Plan) -> &'static Workload {
+        let is_winding_down = AtomicBool::new(false);
+        let workload: &Workload = Box::leak(Box::new(Workload { cluster, plan, is_winding_down }));
+        if plan.work.contains(&Work::Tasks) {
+            workload.at_one(rules::WORK_GOES_ON, |it| boxed(tasks::prepare(it))).await;
+        }
+
+        cluster.on_start.get_or_init(|| Box::new(|node, mesh| workload.start_agents(node, mesh)));
+        for node in cluster.members() {
+            let Some(mesh) = node.mesh.lock().clone() else { continue };
+            node.run(async move { workload.start_agents(node, &mesh) }).await;
+        }
+        workload
+    }
+
+    fn is_in_scope(&self, node: &Node) -> bool {
+        !self.plan.is_regional || node.number.is_multiple_of(self.plan.layout.regions)
+    }
+
+    fn agent(&'static self, node: &'static Node, mesh: &Mesh) -> Agent {
+        let Workload { cluster, plan, is_winding_down } = self;
+        let mesh = if plan.is_regional { mesh.region() } else { mesh.clone() };
+        Agent { mesh, node, cluster, losses: &cluster.losses, plan, is_winding_down }
+    }
+
+    fn start_agents(&'static self, node: &'static Node, mesh: &Mesh) {
+        let agent = self.agent(node, mesh);
+        for work in &self.plan.work {
+            let agent = agent.clone();
+            tokio::spawn(match work {
+                // Direct messages have no scope.
+                Work::Messages => boxed(messages::run(agent)),
+                _ if !self.is_in_scope(node) => continue,
+                Work::Values => boxed(values::run(agent)),
+                Work::Topics => boxed(topics::run(agent)),
+                Work::Claims => boxed(claims::run(agent)),
+                Work::Tasks => boxed(tasks::run(agent)),
+                Work::Files => boxed(files::run(agent)),
+            });
+        }
+        tokio::spawn(boxed(health::run(agent)));
+    }
+
+    /// Ends the new work. Readers and workers go on.
+    pub(crate) fn wind_down(&self) {
+        self.is_winding_down.store(true, Relaxed);
+    }
+
+    /// Checks all that was acknowledged.
+    pub(crate) async fn check(&'static self) {
+        self.at_each(rules::WORK_GOES_ON, |it| boxed(health::check_work(it))).await;
+        for work in &self.plan.work {
+            note!("checking {work:?}");
+            match work {
+                Work::Values => {
+                    self.at_each(rules::WRITES_STAY, |it| boxed(values::check(it))).await
+                }
+                Work::Topics => {
+                    self.at_each(rules::GAPS_ARE_REPORTED, |it| boxed(topics::check(it))).await
+                }
+                Work::Messages => {
+                    self.at_one(rules::MESSAGES_ONCE, |it| {
+                        boxed(async move { messages::check(&it) })
+                    })
+                    .await
+                }
+                Work::Files => self.at_one(rules::FILES_STAY, |it| boxed(files::check(it))).await,
+                Work::Claims => {
+                    self.at_one(rules::DONE_STAYS_DONE, |it| boxed(claims::check_done(it))).await;
+                    self.at_one(rules::FENCES_RISE, |it| boxed(claims::check_fence(it))).await;
+                }
+                Work::Tasks => {
+                    self.at_one(rules::TASKS_STAY, |it| boxed(tasks::check_kept(it))).await;
+                    self.at_one(rules::WORK_GOES_ON, |it| boxed(tasks::check_finished(it))).await;
+                    self.at_one(rules::ONE_RESULT, |it| boxed(tasks::check_results(it))).await;
+                    self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
+                    self.at_one(rules::THROTTLES_HOLD, |it| boxed(tasks::check_throttles(it)))
+                        .await;
+                }
+            }
+        }
+        self.at_each(rules::NODES_RESTART, |it| boxed(health::check_no_problem(it))).await;
+    }
+
+    fn nodes_in_scope(&self) -> Vec<&'static Node> {
+        self.cluster.members().into_iter().filter(|node| self.is_in_scope(node)).collect()
+    }
+
+    async fn at_each(&'static self, rule: Rule, check: Check) {
+        for node in self.nodes_in_scope() {
+            self.at(node, rule, check).await;
+        }
+    }
+
+    async fn at_one(&'static self, rule: Rule, check: Check) {
+        self.at(one_of(&self.nodes_in_scope()), rule, check).await;
+    }
+
+    async fn at(&'static self, node: &'static Node, rule: Rule, check: Check) {
+        rule.eventually(|| node.call(move |mesh| check(self.agent(node, &mesh)))).await;
+    }
+}

@@ -1,0 +1,148 @@
+//! The final checks of tasks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh::tasks::{Payload, TaskInfo, TaskState};
+
+use super::history::{JOBS, LONGEST, PARKED, PAUSED, TASKS, Task};
+use super::worker::checkpoint_of;
+use crate::losses::Data;
+use crate::random::number_of;
+use crate::rules::text;
+use crate::work::agent::Agent;
+
+/// Whether it stands for a task that a damaged disk has destroyed.
+fn is_placeholder(task: &TaskInfo) -> bool {
+    task.error.as_ref().is_some_and(|error| error.starts_with("it was lost with a damaged disk"))
+}
+
+async fn list(agent: &Agent, queue: &str) -> Result<Vec<TaskInfo>, String> {
+    agent.mesh.queue(queue).list(None, 0, usize::MAX).await.map_err(text)
+}
+
+/// Whether a task has to stay. A merge cannot add one whose dependency is lost.
+fn must_stay(agent: &Agent, history: &BTreeMap<u64, Task>, task: &Task) -> bool {
+    agent.losses.must_keep(Data::Log, task.added)
+        && task.after.is_none_or(|after| must_stay(agent, history, &history[&after]))
+}
+
+fn must_be_readable(agent: &Agent, payload: &Payload, acknowledged: Option<Duration>) -> bool {
+    payload.stored().is_none()
+        || !agent.losses.affects(Data::Contents)
+        || agent.losses.must_keep(Data::Contents, acknowledged)
+}
+
+async fn read(agent: &Agent, queue: &str, task: &str, payload: &Payload) -> Result<u64, String> {
+    let bytes = agent.mesh.queue(queue).read(payload).await;
+    let bytes = bytes.map_err(|error| format!("task {task}: {error}"))?;
+    number_of(&bytes, LONGEST).ok_or(format!("a content of task {task} has changed"))
+}
+
+/// Each acknowledged task is there with its body, or is reported as destroyed.
+pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
+    let history = TASKS.lock().clone();
+    let all = [list(&agent, JOBS).await?, list(&agent, PARKED).await?].concat();
+    let mut placeholders = all.iter().filter(|task| is_placeholder(task)).count() as u64;
+    if placeholders > agent.losses.destroyed_tasks() && !agent.losses.affects(Data::Log) {
+        return Err(format!("{placeholders} tasks are reported as lost"));
+    }
+
+    for (number, known) in &history {
+        if !must_stay(&agent, &history, known) {
+            continue;
+        }
+        let id = number.to_string();
+        let Some(task) = all.iter().find(|task| task.id == id && !is_placeholder(task)) else {
+            placeholders =
+                placeholders.checked_sub(1).ok_or(format!("task {id} is gone: {known:?}"))?;
+            continue;
+        };
+        if let Some(rejection) = &task.rejected {
+            return Err(format!("task {id} is rejected: {rejection}"));
+        }
+        let queue = if known.is_parked { PARKED } else { JOBS };
+        if must_be_readable(&agent, &task.body, known.added)
+            && read(&agent, queue, &id, &task.body).await? != *number
+        {
+            return Err(format!("task {id} has another body"));
+        }
+    }
+    Ok(())
+}
+
+pub(in crate::work) async fn check_finished(agent: Agent) -> Result<(), String> {
+    let all = list(&agent, JOBS).await?;
+    let has_placeholder = all.iter().any(is_placeholder);
+    for task in &all {
+        let may_fail = is_placeholder(task) || (has_placeholder && !task.after.is_empty());
+        if task.state != TaskState::Done && !(task.state == TaskState::Failed && may_fail) {
+            let TaskInfo { id, state, waits_for, error, after, .. } = task;
+            return Err(format!(
+                "task {id} is {state:?} ({waits_for:?}, {error:?}, after {after:?})"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Each result is the acknowledged one. Diverged copies may each have accepted one.
+pub(in crate::work) async fn check_results(agent: Agent) -> Result<(), String> {
+    for task in list(&agent, JOBS).await? {
+        let Some(payload) = &task.result else { continue };
+        let known = TASKS.lock().get(&task.id.parse().unwrap_or(0)).cloned().unwrap_or_default();
+        if !known.results.values().all(|time| must_be_readable(&agent, payload, *time)) {
+            continue;
+        }
+
+        let result = read(&agent, JOBS, &task.id, payload).await?;
+        let is_right = match known.results.get(&result) {
+            Some(Some(_)) => true,
+            Some(None) => {
+                agent.losses.may_have_diverged() || known.results.values().all(Option::is_none)
+            }
+            None => false,
+        };
+        if !is_right {
+            return Err(format!("task {} has the result #{result}: {known:?}", task.id));
+        }
+    }
+    Ok(())
+}
+
+/// A parked task has its checkpoint, unless a diverged copy has begun another attempt.
+pub(in crate::work) async fn check_parked(agent: Agent) -> Result<(), String> {
+    let history = TASKS.lock().clone();
+    let queue = agent.mesh.queue(PARKED);
+    for task in list(&agent, PARKED).await? {
+        let Some(known) = history.get(&task.id.parse().unwrap_or(0)) else { continue };
+        let Some((last, saved)) = known.checkpoints.last_key_value() else { continue };
+        let has_other_attempt =
+            known.attempts.len() > 1 || ![0, known.attempts[0]].contains(&task.fence);
+        if is_placeholder(&task)
+            || (has_other_attempt && agent.losses.may_have_diverged())
+            || !agent.losses.must_keep(Data::Log, *saved)
+            || !agent.losses.must_keep(Data::Contents, *saved)
+        {
+            continue;
+        }
+
+        let task = queue.get(&task.id).await.map_err(text)?;
+        let found = checkpoint_of(&queue, &task).await.map_err(text)?;
+        if found < Some(*last) {
+            return Err(format!("task {} has checkpoint {found:?}: {known:?}", task.id));
+        }
+    }
+    Ok(())
+}
+
+pub(in crate::work) async fn check_throttles(agent: Agent) -> Result<(), String> {
+    let paused = PAUSED.lock().clone();
+    for (name, time) in paused {
+        let throttle = agent.mesh.queue(&name).obstacles().await.map_err(text)?.throttle;
+        if throttle.concurrency != Some(0) && agent.losses.must_keep(Data::Log, Some(time)) {
+            return Err(format!("the queue {name} has {throttle:?}"));
+        }
+    }
+    Ok(())
+}

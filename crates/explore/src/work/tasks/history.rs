@@ -1,0 +1,38 @@
+//! What the agents know about each task.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+/// The queue whose tasks all have to be done in the end.
+pub(super) const JOBS: &str = "jobs";
+/// The queue whose tasks save a checkpoint and ask a question that nobody answers.
+pub(super) const PARKED: &str = "parked";
+/// How many tasks of [`JOBS`] run at a time.
+pub(super) const CONCURRENCY: u32 = 3;
+/// Above 4,096 bytes, a body, result or checkpoint is stored outside the log.
+pub(super) const LONGEST: u32 = 10_000;
+
+/// The times are those of acknowledgements.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Task {
+    pub(super) is_parked: bool,
+    pub(super) after: Option<u64>,
+    pub(super) added: Option<Duration>,
+    /// The fences of its attempts.
+    pub(super) attempts: Vec<u64>,
+    /// By the numbers of their contents.
+    pub(super) results: BTreeMap<u64, Option<Duration>>,
+    pub(super) checkpoints: BTreeMap<u64, Option<Duration>>,
+    pub(super) replied: Option<Duration>,
+}
+
+/// By the number of its body, which is also its id.
+pub(super) static TASKS: Mutex<BTreeMap<u64, Task>> = Mutex::new(BTreeMap::new());
+/// The queues that were paused, and when.
+pub(super) static PAUSED: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
+
+pub(super) fn with_task<R>(number: u64, work: impl FnOnce(&mut Task) -> R) -> R {
+    work(TASKS.lock().entry(number).or_default())
+}

@@ -1,0 +1,153 @@
+//! Takes tasks as the workers of the gateway do, and checks what each attempt gets.
+
+use std::time::Duration;
+
+use knhk_mesh::tasks::{Next, Queue, TakeOptions, TaskAction, TaskError, TaskInfo};
+use knhk_mesh_machine::now;
+use tokio::time::sleep;
+
+use super::history::{JOBS, LONGEST, PARKED, with_task};
+use crate::random::{below, chance, content, next_number, number_of, up_to_ms};
+use crate::rules::{CHECKPOINTS_STAY, DEPENDENCIES_FIRST, ONE_RESULT, REPLIES_STAY, TASKS_STAY};
+use crate::timeline::note;
+use crate::work::agent::Agent;
+
+const TTL: Duration = Duration::from_secs(4);
+const RETRY: Duration = Duration::from_millis(500);
+
+pub(super) async fn serve_jobs(agent: &Agent) {
+    let queue = agent.mesh.queue(JOBS);
+    let worker = next_number();
+    loop {
+        let (number, task) = take(agent, &queue, worker).await;
+        let fence = task.fence;
+        // Sometimes the worker sleeps beyond its lease.
+        sleep(up_to_ms(if chance(0.02) { 7_000 } else { 200 })).await;
+        if chance(0.2) {
+            save_checkpoint(&queue, number, fence).await;
+        }
+        if chance(0.1) {
+            act(&queue, number, TaskAction::Renew(fence, TTL)).await;
+        }
+
+        let action = match below(20) {
+            0 => TaskAction::Release(fence),
+            1 if task.attempts == 1 => TaskAction::Fail(fence, "on purpose".into()),
+            2 if task.replies.is_empty() => TaskAction::NeedsInput(fence, "go on?".into()),
+            _ => {
+                finish(agent, &queue, number, fence).await;
+                continue;
+            }
+        };
+        act(&queue, number, action).await;
+    }
+}
+
+/// Only the first node does this, so that the progress is in one copy if they diverge.
+pub(super) async fn park(agent: &Agent) {
+    let queue = agent.mesh.queue(PARKED);
+    let worker = next_number();
+    while agent.node.number == 0 && agent.pause(2_000 / agent.plan.layout.nodes).await {
+        let (number, task) = take(agent, &queue, worker).await;
+        save_checkpoint(&queue, number, task.fence).await;
+        act(&queue, number, TaskAction::NeedsInput(task.fence, "go on?".into())).await;
+    }
+}
+
+async fn take(agent: &Agent, queue: &Queue, worker: u64) -> (u64, TaskInfo) {
+    let mut options = TakeOptions::new(next_number(), worker);
+    options.ttl = TTL;
+    options.wait = Duration::from_secs(5);
+    loop {
+        let asked = now();
+        match queue.take_with(options).await {
+            Ok(Next::Task(task)) => {
+                note!("take task {}: fence {}", task.id, task.fence);
+                let number = task.id.parse().unwrap_or(0);
+                with_task(number, |known| known.attempts.push(task.fence));
+                if !agent.losses.may_have_diverged() {
+                    check_attempt(queue, number, &task, asked).await;
+                }
+                return (number, *task);
+            }
+            Ok(Next::Nothing(_)) => {}
+            other => {
+                note!("take: {other:?}");
+                sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// The attempt has to show all that was acknowledged before the worker `asked` for it.
+async fn check_attempt(queue: &Queue, number: u64, task: &TaskInfo, asked: Duration) {
+    let known = with_task(number, |known| known.clone());
+    let is_earlier = |time: &Option<Duration>| time.is_some_and(|time| time < asked);
+    if known.results.values().any(is_earlier) {
+        ONE_RESULT.broken(format!("task {number} runs again: {known:?}"));
+    }
+    if known.after.is_some_and(|after| with_task(after, |it| it.results.is_empty())) {
+        DEPENDENCIES_FIRST.broken(format!("task {number} runs too early: {known:?}"));
+    }
+    if is_earlier(&known.replied) && task.replies.is_empty() {
+        REPLIES_STAY.broken(format!("task {number} has no reply: {known:?}"));
+    }
+
+    // The holders of a long content may be offline.
+    if let Ok(body) = queue.read(&task.body).await
+        && body != content(number, LONGEST)
+    {
+        TASKS_STAY.broken(format!("the body of task {number} has changed"));
+    }
+    if let Some((last, _)) = known.checkpoints.iter().rfind(|(_, time)| is_earlier(time))
+        && let Ok(found) = checkpoint_of(queue, task).await
+        && found < Some(*last)
+    {
+        CHECKPOINTS_STAY.broken(format!("task {number} has checkpoint {found:?}: {known:?}"));
+    }
+}
+
+pub(super) async fn checkpoint_of(
+    queue: &Queue,
+    task: &TaskInfo,
+) -> Result<Option<u64>, TaskError> {
+    let Some(checkpoint) = &task.checkpoint else { return Ok(None) };
+    Ok(number_of(&queue.read(checkpoint).await?, LONGEST))
+}
+
+async fn save_checkpoint(queue: &Queue, number: u64, fence: u64) {
+    let state = next_number();
+    let result = queue.save_checkpoint(&number.to_string(), fence, content(state, LONGEST)).await;
+    note!("checkpoint #{state} of task {number}: {result:?}");
+    with_task(number, |task| task.checkpoints.insert(state, result.is_ok().then(now)));
+}
+
+async fn finish(agent: &Agent, queue: &Queue, number: u64, fence: u64) {
+    let result = next_number();
+    with_task(number, |task| task.results.insert(result, None));
+    note!("task {number} has the result #{result}");
+    if act(queue, number, TaskAction::Finish(fence, content(result, LONGEST).into())).await {
+        with_task(number, |task| {
+            task.results.insert(result, Some(now()));
+            if task.results.values().flatten().count() > 1 && !agent.losses.may_have_diverged() {
+                ONE_RESULT.broken(format!("two results of task {number} were accepted: {task:?}"));
+            }
+        });
+    }
+}
+
+/// Repeats `action` until the voters answer. Returns whether it was accepted.
+async fn act(queue: &Queue, number: u64, action: TaskAction) -> bool {
+    let name = match &action {
+        TaskAction::Finish(fence, _) => format!("Finish({fence})"),
+        other => format!("{other:?}"),
+    };
+    loop {
+        let result = queue.act(&number.to_string(), action.clone()).await;
+        note!("{name} of task {number}: {result:?}");
+        match result {
+            Err(error) if error.is_transient() => sleep(RETRY).await,
+            _ => return result.is_ok(),
+        }
+    }
+}

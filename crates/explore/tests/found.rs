@@ -1,0 +1,99 @@
+//! The faults that the search has found, each in its fewest steps.
+
+use std::time::Duration;
+
+use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::node::Node;
+use knhk_mesh_explore::plan::Layout;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn set(node: &Node, key: &'static str) {
+    node.call(|mesh| async move { mesh.set(key, key.repeat(50)).await }).await.unwrap();
+}
+
+async fn has(node: &Node, key: &'static str) -> bool {
+    node.call(|mesh| async move { mesh.get(key).await }).await.unwrap().is_some()
+}
+
+async fn power_cycle(node: &Node) {
+    node.cut_power();
+    node.until_running().await;
+}
+
+simulated!(what_a_member_has_handed_over_survives_a_power_cut, 4, power_cut_after_leave);
+async fn power_cut_after_leave() {
+    let cluster = Cluster::start(Layout::of(1)).await;
+    let job = cluster.add(true);
+    job.until_running().await;
+    set(job, "result").await;
+    // The sync for its goodbye has not ended when the power goes.
+    cluster.node(0).machine.set_sync_time(SECOND / 2);
+    job.stop().await;
+    assert_eq!(cluster.members().len(), 1, "it has not left");
+
+    power_cycle(cluster.node(0)).await;
+    assert!(has(cluster.node(0), "result").await);
+}
+
+simulated!(a_torn_write_takes_no_old_record_of_another_node, 4, torn_write);
+async fn torn_write() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [reader, author] = [0, 1].map(|number| cluster.node(number));
+    set(author, "old").await;
+    sleep(40 * SECOND).await;
+    set(author, "new").await;
+    cluster.until_converged().await;
+
+    let _down = author.keep_down();
+    author.kill();
+    power_cycle(reader).await;
+    assert!(has(reader, "old").await);
+}
+
+simulated!(a_power_cut_revives_no_deleted_value, 4, power_cut_after_deletion);
+async fn power_cut_after_deletion() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [deleter, author] = [0, 1].map(|number| cluster.node(number));
+    set(author, "deleted").await;
+    cluster.until_converged().await;
+    deleter.call(|mesh| async move { mesh.delete("deleted").await }).await.unwrap();
+
+    // A node that has forgotten the author gives the slot of its deletion to a new key.
+    let down = author.keep_down();
+    author.kill();
+    power_cycle(deleter).await;
+    sleep(15 * SECOND).await;
+    set(deleter, "other").await;
+
+    drop(down);
+    cluster.until_converged().await;
+    assert!(!has(deleter, "deleted").await);
+}
+
+simulated!(a_node_that_has_just_joined_knows_the_voters_after_a_power_cut, 4, power_cut_after_join);
+async fn power_cut_after_join() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let _down = cluster.node(0).keep_down();
+    cluster.node(0).kill();
+    power_cycle(cluster.node(1)).await;
+    assert_eq!(cluster.leader().await.map(|leader| leader.number), Some(0));
+}
+
+simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);
+async fn crash_of_drill() {
+    let node = Cluster::start(Layout::of(1)).await.node(0);
+    set(node, "kept").await;
+    let crashed = node.call(|mesh| async move {
+        let done = mesh.claim("job", SECOND).await?.done().await;
+        mesh.crash().await;
+        done
+    });
+    crashed.await.unwrap();
+    assert!(node.folder.join("state.wal").exists() && node.folder.join("leaders.wal").exists());
+
+    power_cycle(node).await;
+    assert!(has(node, "kept").await);
+    assert_eq!(node.call(|mesh| async move { mesh.claims("job").await }).await.unwrap().len(), 1);
+}

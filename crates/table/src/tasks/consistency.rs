@@ -1,0 +1,67 @@
+//! Checks the indexes and totals of a table against its tasks. Both are updated step by step, so a
+//! missed step would otherwise show only much later, or only on a voter that has not restarted.
+
+use std::fmt::Debug;
+
+use super::task_map::Place;
+use super::{Queue, Tasks, Totals};
+
+/// Compares the named fields. The pattern lists all others, so a new one has to be decided about.
+macro_rules! compare {
+    ($type:ident, $kept:expr, $rebuilt:expr, [$($field:ident),*], except [$($other:ident),*]) => {{
+        let $type { $($field,)* $($other: _,)* } = $kept;
+        $(compare(stringify!($field), $field, &$rebuilt.$field)?;)*
+    }};
+}
+
+fn compare(field: &str, kept: &dyn Debug, rebuilt: &dyn Debug) -> Result<(), String> {
+    let kept = format!("{kept:?}");
+    let rebuilt = format!("{rebuilt:?}");
+    if kept != rebuilt {
+        return Err(format!("`{field}` does not fit the tasks: it is {kept}, not {rebuilt}"));
+    }
+    Ok(())
+}
+
+impl Tasks {
+    /// Builds all indexes and totals anew, and names the first that differs. This reads every task.
+    pub fn check_indexes(&self) -> Result<(), String> {
+        let mut rebuilt = Tasks::default();
+        for (name, queue) in &self.queues {
+            for (number, slot) in queue.tasks.slots.iter() {
+                let task = match &slot.place {
+                    Place::Memory(task) => task.clone(),
+                    Place::Block(location) => match location.read() {
+                        Ok(task) => task.into(),
+                        // Damage is left for a real reader to find.
+                        Err(_) => return Ok(()),
+                    },
+                };
+                compare("number", number, &task.number)?;
+                rebuilt.restore_task(name, &task, Place::Memory(task.clone()), slot.events);
+            }
+        }
+
+        compare("queues", &self.queues.keys(), &rebuilt.queues.keys())?;
+        for (kept, rebuilt) in self.queues.values().zip(rebuilt.queues.values()) {
+            compare!(
+                Queue, kept, rebuilt,
+                [
+                    by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
+                    timers, open, open_batches, with_contents, shares, batches, by_worker,
+                    prefetched, retried, attempts, asking, delayed, of_version_4, lost
+                ],
+                except [tasks, forgotten, removals, recent_questions, hold]
+            );
+        }
+        compare!(
+            Totals, &self.totals, rebuilt.totals,
+            [timers, finished, open, finished_size, shares, in_use, in_use_digest],
+            except [
+                budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
+                clock
+            ]
+        );
+        Ok(())
+    }
+}
