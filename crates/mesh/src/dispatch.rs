@@ -222,9 +222,13 @@ impl Dispatcher {
     /// The asker leaves after this answer, so nobody could send its records again.
     async fn holdings(&self, asker: NodeId) -> Answered {
         let holdings = self.handle.read(move |view| life::holdings(view, &asker)).await;
-        let holdings = holdings.ok_or(Stopped)?.ok_or(RefusalCause::Leaving)?;
+        let mut holdings = holdings.ok_or(Stopped)?.ok_or(RefusalCause::Leaving)?;
         if !self.handle.sync_others().await.ok_or(Stopped)? {
-            return Err(RefusalCause::NotHere("those records on disk"));
+            // It confirms nothing. A refusal would also keep the asker's messages from this node.
+            for held in &mut holdings {
+                held.hash = [0; 32];
+                held.entries = 0;
+            }
         }
         Ok(Answer::Holdings(holdings))
     }

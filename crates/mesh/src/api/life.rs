@@ -101,7 +101,7 @@ impl Mesh {
         self.stop(Farewell::None).await;
     }
 
-    /// Stops the node as `kill -9` would: queued writes are lost, and the next start replays the
+    /// Stops the node without a checkpoint: queued writes are lost, and the next start replays the
     /// write-ahead logs. This is for tests and drills.
     #[doc(hidden)]
     pub async fn crash(&self) {

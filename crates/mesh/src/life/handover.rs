@@ -26,8 +26,8 @@ use crate::protocol::{Holding, Holdings, TO_FORWARD, typed};
 
 /// How long each step may take: the records, the mail for members that are here, and the rest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one member may take to answer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long one member may take to answer. It waits up to 2 s for its disk.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two rounds of asking.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How many members are asked at a time.
