@@ -20,16 +20,17 @@ use crate::losses::Data;
 use crate::network::LineFault;
 use crate::node::Node;
 use crate::operator;
-use crate::plan::Disaster;
+use crate::plan::{Disaster, Fault};
 use crate::random::{any_of, below, chance, one_of, up_to_ms};
-use crate::rules::on_host;
+use crate::rules::{NODES_RESTART, on_host};
 use crate::timeline::note;
 
-/// A copy that `status` lists as current can lag by this much.
-const MAX_LAG: Duration = Duration::from_millis(2_500);
+/// After this time, a node has synced the records of others.
+const SYNC_DELAY: Duration = Duration::from_millis(5_200);
 
 struct Scene {
     cluster: &'static Cluster,
+    faults: &'static Faults,
     victim: &'static Node,
     /// All that was acknowledged before this time has its copies.
     copied_until: Duration,
@@ -48,7 +49,7 @@ pub(crate) async fn strike(disaster: Disaster, cluster: &'static Cluster, faults
         _ => one_of(&cluster.running()),
     };
 
-    let scene = Scene { cluster, victim, copied_until: Duration::ZERO, calm };
+    let mut scene = Scene { cluster, faults, victim, copied_until: Duration::ZERO, calm };
     tokio::spawn(operator::merge_when_needed(cluster));
     match disaster {
         Disaster::LostMachine => scene.lose_machine().await,
@@ -58,18 +59,29 @@ pub(crate) async fn strike(disaster: Disaster, cluster: &'static Cluster, faults
         Disaster::FlippedBit => scene.flip_bit().await,
         Disaster::NeedlessRecovery => scene.recover_needlessly().await,
     }
+    if scene.calm.is_some() {
+        cluster.until_converged().await;
+        cluster.until_copied().await;
+    }
+    note!("the disaster is over");
 }
 
 impl Scene {
     /// Waits until all so far has its copies, and then lets some more happen.
     async fn secure_copies(&mut self) {
         self.copied_until = now();
-        sleep(MAX_LAG).await;
         self.cluster.until_converged().await;
-        self.cluster.until_copied().await;
         for node in self.cluster.members() {
-            node.machine.sync();
+            let is_written = || {
+                node.call(|mesh| async move {
+                    let file = mesh.others_file().await.unwrap_or_default();
+                    file.and_then(|file| file.failure).map_or(Ok(()), Err)
+                })
+            };
+            NODES_RESTART.eventually(is_written).await;
         }
+        sleep(SYNC_DELAY).await;
+        self.cluster.until_copied().await;
 
         if chance(0.5) {
             note!("the faults go on");
@@ -87,16 +99,27 @@ impl Scene {
         losses.allow(Data::Contents, self.copied_until);
     }
 
-    /// What goes with the log of one node. Without other faults, each entry has a second copy.
+    /// What goes with the log of one node. Beside other faults, a single voter may have had the
+    /// only copy of an entry, and one that was rolled back may elect a voter that lacks it.
     fn allow_loss_of_log(&self) {
-        if self.calm.is_none() {
+        let plan = self.faults.plan;
+        // A group shrinks when its voters shut down.
+        let may_vote_alone = plan.layout.has_one_voter
+            || plan.layout.nodes < 3
+            || plan.faults.contains(&Fault::Restart);
+        if self.calm.is_none() && (may_vote_alone || plan.disaster == Some(Disaster::Rollback)) {
             self.cluster.losses.allow(Data::Log, self.copied_until);
             self.cluster.losses.allow_divergence();
         }
-        tokio::spawn(operator::recover_when_needed(self.cluster));
+        self.watch_voters();
     }
 
-    async fn lose_machine(mut self) {
+    fn watch_voters(&self) {
+        let faults = self.faults;
+        tokio::spawn(operator::recover_when_needed(self.cluster, || faults.are_suspended()));
+    }
+
+    async fn lose_machine(&mut self) {
         self.secure_copies().await;
         note!("{} is lost for good", self.victim);
         self.victim.is_gone.store(true, Relaxed);
@@ -104,12 +127,11 @@ impl Scene {
         self.allow_loss_of_state(self.victim);
         self.allow_loss_of_log();
 
-        self.calm = None;
         operator::retire(self.cluster, self.victim).await;
         self.cluster.add(false);
     }
 
-    async fn lose_disks(mut self, victims: Vec<&'static Node>) {
+    async fn lose_disks(&mut self, victims: Vec<&'static Node>) {
         let are_all = victims.len() == self.cluster.running().len();
         let mut backups = Vec::new();
         let mut newest = Duration::ZERO;
@@ -136,6 +158,7 @@ impl Scene {
         }
         if are_all {
             self.cluster.losses.allow(Data::Log, newest);
+            self.cluster.losses.allow_divergence();
         }
         self.allow_loss_of_log();
 
@@ -144,8 +167,8 @@ impl Scene {
         }
     }
 
-    async fn roll_back(mut self) {
-        let Scene { cluster, victim, .. } = self;
+    async fn roll_back(&mut self) {
+        let Scene { cluster, victim, .. } = *self;
         note!("the disk of {victim} is saved in a snapshot");
         let taken = now();
         let snapshot = on_host(victim.machine.snapshot());
@@ -171,12 +194,12 @@ impl Scene {
         }
         if self.calm.is_some() {
             cluster.until_converged().await;
-            sleep(MAX_LAG).await;
+            sleep(SYNC_DELAY).await;
         }
     }
 
-    async fn flip_bit(mut self) {
-        let Scene { cluster, victim, .. } = self;
+    async fn flip_bit(&mut self) {
+        let Scene { cluster, victim, .. } = *self;
         let is_alone = cluster.running().len() == 1;
         self.secure_copies().await;
         let _down = victim.keep_down();
@@ -195,7 +218,8 @@ impl Scene {
 
         if is_alone {
             cluster.losses.allow_destroyed_tasks(1);
-            tokio::spawn(operator::recover_when_needed(cluster));
+            cluster.losses.allow_divergence();
+            self.watch_voters();
         } else if name.starts_with("leaders") {
             self.allow_loss_of_log();
         } else if name.starts_with("state") {
@@ -205,7 +229,7 @@ impl Scene {
         }
     }
 
-    async fn recover_needlessly(mut self) {
+    async fn recover_needlessly(&mut self) {
         let mut others = self.cluster.running();
         others.retain(|node| node.number != self.victim.number);
         let node = one_of(&others);
@@ -214,9 +238,10 @@ impl Scene {
         }
 
         let _offline = self.cluster.lines.impair(&[node.number], LineFault::Cut);
+        self.cluster.losses.allow_divergence();
         for _ in 0..3 {
             sleep(up_to_ms(2_000)).await;
-            if operator::recover(self.cluster, node, Scope::Mesh).await {
+            if operator::recover(node, Scope::Mesh).await {
                 break;
             }
         }

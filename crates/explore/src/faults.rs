@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use knhk_mesh::storage::backup;
 use knhk_mesh_machine::{DiskFault, now};
 use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::task::JoinSet;
@@ -12,7 +13,8 @@ use crate::cluster::Cluster;
 use crate::network::LineFault;
 use crate::node::Node;
 use crate::plan::{Fault, Plan};
-use crate::random::{below, chance, next_number, one_of, up_to_ms};
+use crate::random::{any_of, below, chance, next_number, one_of, up_to_ms};
+use crate::rules::REPAIRS_WORK;
 use crate::timeline::note;
 
 const MAX_MEMBERS: usize = 9;
@@ -23,7 +25,7 @@ const SYNC_TIMES_MS: [u64; 3] = [1, 4, 20];
 
 pub(crate) struct Faults {
     cluster: &'static Cluster,
-    plan: &'static Plan,
+    pub(crate) plan: &'static Plan,
     /// Each fault holds a read lock while it is in force.
     gate: RwLock<()>,
 }
@@ -39,6 +41,10 @@ impl Faults {
     /// Waits for the end of the faults in force. No new one begins while the guard exists.
     pub(crate) async fn suspend(&self) -> RwLockWriteGuard<'_, ()> {
         self.gate.write().await
+    }
+
+    pub(crate) fn are_suspended(&self) -> bool {
+        self.gate.try_read().is_err()
     }
 
     /// Injects one fault after the other until `end`.
@@ -60,10 +66,15 @@ impl Faults {
         }
     }
 
+    /// The node that is asked may be paused.
+    async fn leader(&self) -> Option<&'static Node> {
+        timeout(Duration::from_millis(5), self.cluster.leader()).await.ok()?
+    }
+
     /// Any member, and often the leader.
     async fn victim(&self) -> &'static Node {
         if chance(0.4)
-            && let Ok(Some(leader)) = timeout(Duration::from_millis(5), self.cluster.leader()).await
+            && let Some(leader) = self.leader().await
         {
             return leader;
         }
@@ -90,7 +101,7 @@ impl Faults {
             }
             Fault::Crash => crash(node, Node::kill, time).await,
             Fault::PowerCut => crash(node, Node::cut_power, time).await,
-            Fault::Blackout => self.black_out(node, time).await,
+            Fault::Blackout => self.black_out(time).await,
             Fault::Pause => {
                 note!("{node} is paused for {time:.3?}");
                 node.machine.pause(time);
@@ -114,11 +125,7 @@ impl Faults {
             Fault::Restart => self.restart(node, time).await,
             Fault::Join => self.join(),
             Fault::Leave => self.leave(node).await,
-            Fault::Backup => {
-                let path = format!("backup-{}", next_number());
-                let done = node.call(|mesh| async move { mesh.back_up(path).await }).await;
-                note!("backup of {node}: {done:?}");
-            }
+            Fault::Backup => back_up(node).await,
         }
     }
 
@@ -133,22 +140,31 @@ impl Faults {
     }
 
     /// Cuts the power of all at one instant. They return at different times.
-    async fn black_out(&self, node: &Node, time: Duration) {
-        // With a slow disk and a node that lags, few copies have the last acknowledged writes.
+    pub(crate) async fn black_out(&self, time: Duration) {
+        let members = self.cluster.members();
+        let mut first = members.clone();
         let mut cut = None;
-        if chance(0.5) {
-            let lagging = one_of(&self.cluster.members()).number;
-            cut = Some(self.cluster.lines.impair(&[lagging], LineFault::Cut));
-            slow_down(node, 1_500, up_to_ms(600)).await;
+        if chance(0.6)
+            && let Some(leader) = self.leader().await
+        {
+            // The worst case for a quorum: those that return first are a leader with a slow disk,
+            // and a node that has missed its last entries.
+            first.retain(|other| other.number != leader.number);
+            let lagging = any_of(&first).unwrap_or(leader);
+            first = vec![leader, lagging];
+            cut = Some(self.cluster.lines.impair(&[lagging.number], LineFault::Cut));
+            slow_down(leader, 1_500, up_to_ms(1_000)).await;
         } else {
-            node.until_mid_write().await;
+            first.retain(|_| chance(0.7));
+            one_of(&members).until_mid_write().await;
         }
 
         let mut outages = JoinSet::new();
         for node in self.cluster.members() {
             let down = node.keep_down();
             node.cut_power();
-            let outage = if chance(0.3) { time + Duration::from_secs(2) } else { up_to_ms(500) };
+            let is_first = first.iter().any(|other| other.number == node.number);
+            let outage = if is_first { up_to_ms(500) } else { time + Duration::from_secs(3) };
             outages.spawn(async move {
                 sleep(outage).await;
                 drop(down);
@@ -221,4 +237,16 @@ async fn slow_down(node: &Node, sync_ms: u64, time: Duration) {
     node.machine.set_sync_time(Duration::from_millis(sync_ms));
     sleep(time).await;
     node.machine.set_sync_time(Duration::from_millis(one_of(&SYNC_TIMES_MS)));
+}
+
+async fn back_up(node: &Node) {
+    let path = format!("backup-{}", next_number());
+    let to = path.clone();
+    let done = node.call(|mesh| async move { mesh.back_up(to).await }).await;
+    note!("backup of {node}: {done:?}");
+    if done.is_ok()
+        && let Err(error) = backup::inspect(path.as_ref())
+    {
+        REPAIRS_WORK.broken(error);
+    }
 }

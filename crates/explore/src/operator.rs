@@ -32,12 +32,20 @@ pub(crate) async fn back_up(node: &Node) -> (PathBuf, Duration) {
     let attempt = || async {
         let began = now();
         let path = PathBuf::from(format!("backup-{}", next_number()));
-        let to = path.clone();
+        let on_disk = node.folder.join(&path);
+        let to = on_disk.clone();
         let written = node.call(|mesh| async move { mesh.back_up_with(to, Keys::Included).await });
         let contents = written.await?;
         note!("backup of {node}: {contents:?}");
         if contents.claims.is_none() || contents.files_missing > 0 {
             return Err(format!("the backup of {node} is incomplete"));
+        }
+        if chance(0.3) {
+            node.cut_power();
+            node.until_running().await;
+        }
+        if let Err(error) = fs::copy(on_disk, &path) {
+            REPAIRS_WORK.broken(format!("the backup of {node} is gone: {error}"));
         }
         Ok((path, began))
     };
@@ -72,7 +80,8 @@ pub(crate) async fn retire(cluster: &Cluster, lost: &Node) {
     let Some(&id) = lost.id.get() else { return };
     let attempt = || async {
         let admin = any_of(&cluster.running()).ok_or("no admin runs")?;
-        let retired = admin.call(|mesh| async move { mesh.retire(id, None).await }).await;
+        let retired = admin.call(|mesh| async move { mesh.retire(id, None).await });
+        let retired = maybe_interrupted(admin, retired).await;
         note!("{admin} retires {lost}: {retired:?}");
         retired
     };
@@ -84,10 +93,7 @@ fn in_scope(mesh: &Mesh, scope: Scope) -> Mesh {
 }
 
 /// Returns whether it has succeeded.
-pub(crate) async fn recover(cluster: &Cluster, node: &Node, scope: Scope) -> bool {
-    if scope == Scope::Mesh {
-        cluster.losses.allow_divergence();
-    }
+pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
     note!("{node} begins to recover the voters of its {scope:?}");
     let recovered = node.call(|mesh| async move {
         in_scope(&mesh, scope).recover_leaders(None).await.map_err(text)?;
@@ -101,8 +107,8 @@ pub(crate) async fn recover(cluster: &Cluster, node: &Node, scope: Scope) -> boo
 }
 
 /// After a log was destroyed: recovers the voters whenever claims stay stopped although all
-/// members run.
-pub(crate) async fn recover_when_needed(cluster: &Cluster) {
+/// members run. Beside other faults, the old voters may only be out of reach.
+pub(crate) async fn recover_when_needed(cluster: &Cluster, is_calm: impl Fn() -> bool) {
     // By the region of each group.
     let mut failing_since = BTreeMap::new();
     loop {
@@ -122,7 +128,10 @@ pub(crate) async fn recover_when_needed(cluster: &Cluster) {
                 cluster.members().iter().all(|it| it.is_running() || it.id.get().is_none());
             if all_run && now() > *since + PATIENCE {
                 note!("{node} says: {obstacle:?}");
-                if recover(cluster, node, scope).await {
+                if scope == Scope::Mesh && !is_calm() {
+                    cluster.losses.allow_divergence();
+                }
+                if recover(node, scope).await {
                     *since = now();
                 }
             }

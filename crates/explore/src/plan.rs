@@ -144,6 +144,10 @@ impl Plan {
                 disasters.extend([NeedlessRecovery; 2]);
             }
             plan.disaster = Some(one_of(&disasters));
+            // Most of what a repair has to keep belongs to tasks.
+            if !plan.work.contains(&Tasks) && chance(0.6) {
+                plan.work.push(Tasks);
+            }
         } else if (3..6).contains(&nodes) && chance(0.12) {
             plan.is_rolling_restart = true;
             plan.layout.has_one_voter = false;

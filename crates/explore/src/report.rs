@@ -16,7 +16,7 @@ pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
 /// The result of one seed.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// Of all datagrams, faults, operations and answers, with their times.
+    /// Of the timeline, and of the time, addresses and size of each datagram.
     pub hash: String,
     /// How long it ran.
     pub virtual_seconds: u64,

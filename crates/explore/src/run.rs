@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use crate::disasters;
 use crate::faults::Faults;
 use crate::plan::Plan;
+use crate::random::chance;
 use crate::timeline::note;
 use crate::work::Workload;
 
@@ -35,6 +36,10 @@ pub async fn random_run() {
         disasters::strike(disaster, cluster, faults).await;
     }
     injectors.join_all().await;
+    if !plan.is_rolling_restart && chance(0.5) {
+        // The checks then see only what the disks have, and often the table of another voter.
+        faults.black_out(Duration::ZERO).await;
+    }
 
     note!("==== the faults have ended");
     workload.wind_down();

@@ -19,7 +19,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(300);
 /// A run that takes this much virtual time waits for something that will not happen.
 const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(1_200);
 /// Nodes see the real free space, and refuse work if there is little.
-const MIN_FREE_BYTES: u64 = 4 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Runs `scenario` in the current folder, prints its timeline and its report, and ends the process.
 pub fn run_here<F: Future<Output = ()>>(seed: u64, scenario: fn() -> F) -> !
@@ -90,6 +90,11 @@ fn empty_folder() -> io::Result<TempDir> {
     let memory = Path::new("/dev/shm");
     if Space::of(memory).is_some_and(|space| space.free_bytes >= MIN_FREE_BYTES) {
         return TempDir::with_prefix_in("knhk-explore-", memory);
+    }
+    if Space::of(&std::env::temp_dir()).is_some_and(|space| space.free_bytes < MIN_FREE_BYTES) {
+        return Err(io::Error::other(
+            "TMPDIR has less than 1 GiB free; set it to a folder with more",
+        ));
     }
     TempDir::with_prefix("knhk-explore-")
 }

@@ -81,6 +81,33 @@ async fn power_cut_after_join() {
     assert_eq!(cluster.leader().await.map(|leader| leader.number), Some(0));
 }
 
+simulated!(a_node_that_knows_only_the_voters_of_its_region_reports_that, 1, only_regional_voters);
+async fn only_regional_voters() {
+    let cluster = Cluster::start(Layout { regions: 2, ..Layout::of(2) }).await;
+    sleep(5 * SECOND).await;
+    let [founder, node] = [0, 1].map(|number| cluster.node(number));
+    let _down = founder.keep_down();
+    founder.kill();
+    node.kill();
+    std::fs::remove_file(node.folder.join("others.log")).unwrap();
+    sleep(10 * SECOND).await;
+
+    node.call(|mesh| async move { mesh.region().claims("").await }).await.unwrap();
+    let health = node.call(|mesh| async move { mesh.health().await }).await.unwrap();
+    assert!(health.problems.contains(&knhk_mesh::Problem::NoMajority), "{health:?}");
+}
+
+simulated!(a_member_leaves_beside_a_slow_disk, 1, leave_beside_slow_disk);
+async fn leave_beside_slow_disk() {
+    let cluster = Cluster::start(Layout::of(1)).await;
+    let job = cluster.add(true);
+    job.until_running().await;
+    cluster.node(0).machine.set_sync_time(2 * SECOND);
+    set(job, "result").await;
+    job.call(|mesh| async move { mesh.depart(false).await }).await.unwrap();
+    assert!(has(cluster.node(0), "result").await);
+}
+
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);
 async fn crash_of_drill() {
     let node = Cluster::start(Layout::of(1)).await.node(0);

@@ -75,6 +75,7 @@ impl Machine {
     }
 
     /// Like `kill -9`: no thread runs again, and no destructor. Their memory is not freed.
+    /// All files of its disk are closed, so no other thread may have one open.
     #[allow(unsafe_code, reason = "it closes the descriptors of other threads")]
     pub fn kill(self) {
         in_simulation(|kernel| {

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::agent::Agent;
 use crate::losses::Data;
+use crate::plan::Disaster;
 use crate::random::{any_of, chance, content, next_number};
 use crate::rules::FILES_STAY;
 use crate::timeline::note;
@@ -19,6 +20,7 @@ const LONGEST: u32 = 200_000;
 #[derive(Clone, Default)]
 struct File {
     stored: Option<Duration>,
+    author: usize,
     has_two_copies: bool,
     may_be_deleted: bool,
     deleted: Option<Duration>,
@@ -47,8 +49,12 @@ async fn put(agent: &Agent) {
     let result = result.map(|stored| stored.shortfall);
     note!("put file #{number}: {result:?}");
     if let Ok(shortfall) = result {
-        let file =
-            File { stored: Some(now()), has_two_copies: shortfall.is_none(), ..File::default() };
+        let file = File {
+            stored: Some(now()),
+            author: agent.node.number,
+            has_two_copies: shortfall.is_none(),
+            ..File::default()
+        };
         HISTORY.lock().insert(number, file);
     }
 }
@@ -71,19 +77,26 @@ async fn get(agent: &Agent, number: u64) -> Result<(), FileError> {
     Ok(())
 }
 
+fn must_stay(agent: &Agent, file: &File) -> bool {
+    let losses = agent.losses;
+    let has_name = losses.must_keep(Data::Values(file.author), file.stored);
+    let has_bytes = if agent.plan.disaster == Some(Disaster::LostMesh) {
+        losses.must_keep(Data::Contents, file.stored)
+    } else {
+        file.has_two_copies || !losses.affects(Data::Contents)
+    };
+    has_name && has_bytes && !file.may_be_deleted
+}
+
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let losses = agent.losses;
     let history = HISTORY.lock().clone();
     for (number, file) in history {
-        let has_a_copy = file.has_two_copies || !losses.affects(Data::Contents);
         if losses.must_keep(Data::Contents, file.deleted) {
             if !matches!(get(&agent, number).await, Err(FileError::NotFound(_))) {
                 return Err(format!("the deleted file #{number} is back"));
             }
-        } else if !file.may_be_deleted
-            && has_a_copy
-            && losses.must_keep(Data::Contents, file.stored)
-        {
+        } else if must_stay(&agent, &file) {
             get(&agent, number).await.map_err(|error| format!("file #{number}: {error}"))?;
         }
     }

@@ -65,6 +65,8 @@ pub(super) async fn check_no_problem(agent: Agent) -> Result<(), String> {
             "unmerged" | "writes_displaced" => agent.plan.disaster.is_some(),
             // The only member waits an hour before it trusts a clock that went back.
             "wrong_clock" => agent.cluster.running().len() == 1,
+            // The nodes see how full the real disk is.
+            "quota" => matches!(problem.subject(), "disk" | "inodes"),
             _ => false,
         };
         if !is_expected {

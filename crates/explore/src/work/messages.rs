@@ -107,7 +107,8 @@ fn check_arrival(agent: &Agent, number: u64) {
 
 pub(super) fn check(agent: &Agent) -> Result<(), String> {
     for (number, message) in HISTORY.lock().iter() {
-        let is_settled = message.has_arrived || message.has_returned;
+        let is_settled = message.has_arrived
+            || (message.has_returned && agent.cluster.node(message.to).is_gone());
         // Nothing returns to a sender that has left, or from the lost disk of a forwarder.
         let has_no_way = agent.cluster.node(message.from).is_gone()
             && (agent.cluster.node(message.to).is_gone() || agent.losses.affects(Data::Contents));

@@ -71,6 +71,14 @@ unsafe extern "C" fn write(descriptor: c_int, bytes: *const c_void, len: usize) 
     real!(write(descriptor, bytes, len) -> isize)
 }
 
+/// Writes only the first buffer that has bytes, as any write may be short.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn writev(descriptor: c_int, buffers: *const libc::iovec, count: c_int) -> isize {
+    let buffers = std::slice::from_raw_parts(buffers, count as usize);
+    let first = buffers.iter().find(|buffer| buffer.iov_len > 0);
+    first.map_or(0, |buffer| write(descriptor, buffer.iov_base, buffer.iov_len))
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pwrite64(
     descriptor: c_int,

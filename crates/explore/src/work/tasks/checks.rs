@@ -39,7 +39,7 @@ async fn read(agent: &Agent, queue: &str, task: &str, payload: &Payload) -> Resu
     number_of(&bytes, LONGEST).ok_or(format!("a content of task {task} has changed"))
 }
 
-/// Each acknowledged task is there with its body, or is reported as destroyed.
+/// Each acknowledged task is there with its body and its end, or is reported as destroyed.
 pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
     let history = TASKS.lock().clone();
     let all = [list(&agent, JOBS).await?, list(&agent, PARKED).await?].concat();
@@ -48,6 +48,7 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
         return Err(format!("{placeholders} tasks are reported as lost"));
     }
 
+    placeholders = placeholders.min(agent.losses.destroyed_tasks());
     for (number, known) in &history {
         if !must_stay(&agent, &history, known) {
             continue;
@@ -60,6 +61,10 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
         };
         if let Some(rejection) = &task.rejected {
             return Err(format!("task {id} is rejected: {rejection}"));
+        }
+        let is_done = known.results.values().any(|time| agent.losses.must_keep(Data::Log, *time));
+        if is_done && task.state != TaskState::Done {
+            return Err(format!("task {id} is {:?}: {known:?}", task.state));
         }
         let queue = if known.is_parked { PARKED } else { JOBS };
         if must_be_readable(&agent, &task.body, known.added)
@@ -119,7 +124,7 @@ pub(in crate::work) async fn check_parked(agent: Agent) -> Result<(), String> {
         let Some((last, saved)) = known.checkpoints.last_key_value() else { continue };
         let has_other_attempt =
             known.attempts.len() > 1 || ![0, known.attempts[0]].contains(&task.fence);
-        if is_placeholder(&task)
+        if task.state.is_finished()
             || (has_other_attempt && agent.losses.may_have_diverged())
             || !agent.losses.must_keep(Data::Log, *saved)
             || !agent.losses.must_keep(Data::Contents, *saved)

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 /// The queue whose tasks all have to be done in the end.
 pub(super) const JOBS: &str = "jobs";
-/// The queue whose tasks save a checkpoint and ask a question that nobody answers.
+/// The queue whose tasks end at their first attempt, or ask a question that nobody answers. So
+/// what a merge or recovery loses of them stays lost.
 pub(super) const PARKED: &str = "parked";
 /// How many tasks of [`JOBS`] run at a time.
 pub(super) const CONCURRENCY: u32 = 3;

@@ -18,8 +18,8 @@ use crate::timeline::note;
 
 pub(super) use checks::{check_finished, check_kept, check_parked, check_results, check_throttles};
 
-/// Enough for one every two seconds.
-const PARKED_TASKS: usize = 30;
+/// Enough for the time of the faults.
+const PARKED_TASKS: usize = 40;
 /// No run has so many faults that a task could fail.
 const ATTEMPTS: u32 = 50;
 

@@ -47,8 +47,13 @@ pub(super) async fn serve_jobs(agent: &Agent) {
 pub(super) async fn park(agent: &Agent) {
     let queue = agent.mesh.queue(PARKED);
     let worker = next_number();
-    while agent.node.number == 0 && agent.pause(2_000 / agent.plan.layout.nodes).await {
+    while agent.node.number == 0 && agent.pause(1_200 / agent.plan.layout.nodes).await {
         let (number, task) = take(agent, &queue, worker).await;
+        // A second result would hide the loss of the first.
+        if chance(0.4) && with_task(number, |known| known.attempts.len()) == 1 {
+            finish(agent, &queue, number, task.fence).await;
+            continue;
+        }
         save_checkpoint(&queue, number, task.fence).await;
         act(&queue, number, TaskAction::NeedsInput(task.fence, "go on?".into())).await;
     }
