@@ -96,6 +96,7 @@ impl Unverified {
         let mut r = Reader::new(bytes);
         r.u8()?;
         let header = Arc::new(SignedHeader::read(&mut r)?);
+
         let mut message = Unverified {
             tag,
             header,
@@ -110,6 +111,7 @@ impl Unverified {
             Tag::Head => {}
             Tag::Conviction => message.read_second_header(&mut r)?,
         }
+
         r.end()?;
         Ok(message)
     }
@@ -119,6 +121,7 @@ impl Unverified {
         if r.remaining() != fields.body_len as usize {
             return Err(Refused::Truncated);
         }
+
         self.parts.reserve_exact(usize::from(fields.count));
         let mut latest = Hlc::default();
         for index in 0..fields.count {
@@ -129,15 +132,21 @@ impl Unverified {
             let end = self.bytes.len() - r.remaining();
             self.parts.push(Part { index, bytes: start as u32..end as u32, path: 0..0 });
         }
-        if latest == fields.hlc_max { Ok(()) } else { Err(Refused::Malformed) }
+
+        if latest != fields.hlc_max {
+            return Err(Refused::Malformed);
+        }
+        Ok(())
     }
 
     fn read_proofs(&mut self, r: &mut Reader<'_>) -> Result<(), Refused> {
         let count = usize::from(self.header.fields.count);
-        let proven = r.count(count, 26)?;
+        // Each record takes at least its index and its head.
+        let proven = r.count(count, size_of::<u16>() + record::RECORD_HEAD_LEN)?;
         if proven == 0 {
             return Err(Refused::Malformed);
         }
+
         self.parts.reserve_exact(proven);
         for _ in 0..proven {
             let index = r.u16()?;
@@ -145,6 +154,7 @@ impl Unverified {
             if !ascends || usize::from(index) >= count {
                 return Err(Refused::Malformed);
             }
+
             let path = self.bytes.len() - r.remaining();
             r.take(32 * merkle::siblings(usize::from(index), count))?;
             let start = self.bytes.len() - r.remaining();
@@ -153,11 +163,13 @@ impl Unverified {
             if head.hlc > self.header.fields.hlc_max {
                 return Err(Refused::Malformed);
             }
+
             let end = self.bytes.len() - r.remaining();
             let bytes = start as u32..end as u32;
             let path = path as u32..start as u32;
             self.parts.push(Part { index, bytes, path });
         }
+
         Ok(())
     }
 
@@ -166,6 +178,7 @@ impl Unverified {
         if !self.header.equivocates(&other) {
             return Err(Refused::Malformed);
         }
+
         self.other = Some(Arc::new(other));
         Ok(())
     }
@@ -189,8 +202,7 @@ impl Unverified {
 
     /// The sequence numbers and slots of the records.
     pub(crate) fn slots(&self) -> impl Iterator<Item = (Seq, SlotId)> {
-        let seq = |part: &Part| Seq(self.header.fields.seq_lo.0 + u64::from(part.index));
-        self.parts.iter().map(move |part| (seq(part), SlotId::of(self.slice(&part.bytes))))
+        self.parts.iter().map(move |part| (self.seq_of(part), SlotId::of(self.slice(&part.bytes))))
     }
 
     /// The header, which is not verified.
@@ -201,10 +213,9 @@ impl Unverified {
 
     /// The records with their sequence numbers, which are not verified.
     pub fn records(&self) -> impl Iterator<Item = (Seq, Record<'_>)> {
-        let seq_lo = self.header.fields.seq_lo.0;
         self.parts.iter().filter_map(move |part| {
             let record = Record::stored(self.slice(&part.bytes))?;
-            Some((Seq(seq_lo + u64::from(part.index)), record))
+            Some((self.seq_of(part), record))
         })
     }
 
@@ -212,6 +223,10 @@ impl Unverified {
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    fn seq_of(&self, part: &Part) -> Seq {
+        Seq(self.header.fields.seq_lo.0 + u64::from(part.index))
     }
 
     fn slice(&self, range: &Range<u32>) -> &[u8] {
@@ -294,67 +309,61 @@ pub fn verify(job: Job) -> Result<Verified, Refused> {
         Tag::Proof => (proof_leaves(&message, &mesh)?, None),
         Tag::Head | Tag::Conviction => (Vec::new(), None),
     };
+
     if !header_known {
         message.header.check_signature(&mesh)?;
     }
     if let Some(other) = &message.other {
         other.check_signature(&mesh)?;
     }
+
     let Unverified { tag, header, other, bytes, .. } = message;
     Ok(Verified { tag, header, other, leaves, tree, bytes })
 }
 
 fn leaf_ids(message: &Unverified, mesh: &MeshId) -> Vec<Leaf> {
     let context = message.header.fields.leaf_context(mesh);
-    let seq_lo = message.header.fields.seq_lo.0;
-    let record = |part: &Part| (Seq(seq_lo + u64::from(part.index)), message.slice(&part.bytes));
-    let ids = context.leaves(message.parts.iter().map(record));
-    let leaf = |(part, id): (&Part, Hash)| Leaf {
-        index: part.index,
-        id,
-        path: message.path(part).into(),
-        bytes: part.bytes.clone(),
-    };
-    message.parts.iter().zip(ids).map(leaf).collect()
+    let records =
+        message.parts.iter().map(|part| (message.seq_of(part), message.slice(&part.bytes)));
+    let ids = context.leaves(records);
+
+    let mut leaves = Vec::with_capacity(ids.len());
+    for (part, id) in message.parts.iter().zip(ids) {
+        let path = message.path(part).into();
+        leaves.push(Leaf { index: part.index, id, path, bytes: part.bytes.clone() });
+    }
+    leaves
 }
 
 fn frame_leaves(message: &Unverified, mesh: &MeshId) -> Result<(Vec<Leaf>, Arc<[Hash]>), Refused> {
     let leaves = leaf_ids(message, mesh);
     let ids: Vec<Hash> = leaves.iter().map(|leaf| leaf.id).collect();
     let tree = merkle::tree(&ids);
-    if tree.last() == Some(&message.header.fields.root) {
-        Ok((leaves, tree.into()))
-    } else {
-        Err(Refused::Root)
+    if tree.last() != Some(&message.header.fields.root) {
+        return Err(Refused::Root);
     }
+
+    Ok((leaves, tree.into()))
 }
 
 fn proof_leaves(message: &Unverified, mesh: &MeshId) -> Result<Vec<Leaf>, Refused> {
     let fields = &message.header.fields;
     let leaves = leaf_ids(message, mesh);
-    let is_valid = |leaf: &Leaf| {
-        let index = usize::from(leaf.index);
-        let count = usize::from(fields.count);
-        merkle::root_over(leaf.id, index, count, &leaf.path) == Some(fields.root)
-    };
-    if leaves.iter().all(is_valid) { Ok(leaves) } else { Err(Refused::Root) }
+    let count = usize::from(fields.count);
+
+    for leaf in &leaves {
+        let root = merkle::root_over(leaf.id, usize::from(leaf.index), count, &leaf.path);
+        if root != Some(fields.root) {
+            return Err(Refused::Root);
+        }
+    }
+
+    Ok(leaves)
 }
 
 impl Verified {
     /// A frame that this process signed and need not check.
-    fn own(
-        header: SignedHeader,
-        leaves: Vec<(Hash, Range<u32>)>,
-        tree: Vec<Hash>,
-        bytes: Bytes,
-    ) -> Self {
-        let leaf = |(index, (id, bytes)): (usize, (Hash, Range<u32>))| Leaf {
-            index: index as u16,
-            id,
-            path: Box::default(),
-            bytes,
-        };
-        let leaves = leaves.into_iter().enumerate().map(leaf).collect();
+    fn own(header: SignedHeader, leaves: Vec<Leaf>, tree: Vec<Hash>, bytes: Bytes) -> Self {
         let header = Arc::new(header);
         let tree = Some(tree.into());
         Verified { tag: Tag::Frame, header, other: None, leaves, tree, bytes }
@@ -455,6 +464,7 @@ pub fn sign_frame(
     assert!(!records.is_empty() && records.len() <= MAX_RECORDS, "a frame has 1-256 records");
     let body_len: usize = records.iter().map(Vec::len).sum();
     assert!(body_len <= MAX_BODY, "a body has at most {MAX_BODY} bytes");
+
     let hlc_max = records.iter().filter_map(|r| Record::stored(r)).map(|r| r.head.hlc).max();
     let mut fields = Header {
         scope: chain.scope,
@@ -468,6 +478,7 @@ pub fn sign_frame(
         prev_root: chain.last_root,
         root: [0; 32],
     };
+
     let context = fields.leaf_context(mesh);
     let seqs = (chain.next.0..).map(Seq);
     let ids = context.leaves(seqs.zip(records.iter().map(Vec::as_slice)));
@@ -480,12 +491,15 @@ pub fn sign_frame(
     let mut w = Writer::with_capacity(1 + HEADER_LEN + body_len);
     w.u8(Tag::Frame as u8);
     header.write(&mut w);
+
     let mut leaves = Vec::with_capacity(records.len());
-    for (id, record) in ids.into_iter().zip(records) {
+    for (index, (id, record)) in ids.into_iter().zip(records).enumerate() {
         let start = w.len() as u32;
         w.bytes(record);
-        leaves.push((id, start..w.len() as u32));
+        let bytes = start..w.len() as u32;
+        leaves.push(Leaf { index: index as u16, id, path: Box::default(), bytes });
     }
+
     Verified::own(header, leaves, tree, Bytes::from(w.into_vec()))
 }
 
@@ -497,10 +511,12 @@ pub fn sign_frame(
 #[must_use]
 pub fn write_proof<'a>(header: &SignedHeader, records: &[(u16, &'a [Hash], &'a [u8])]) -> Bytes {
     assert!(!records.is_empty(), "a proof holds at least one record");
+
     let len: usize = records.iter().map(|(_, path, bytes)| 2 + 32 * path.len() + bytes.len()).sum();
     let mut w = Writer::with_capacity(3 + HEADER_LEN + len);
     w.u8(Tag::Proof as u8);
     header.write(&mut w);
+
     w.u16(records.len() as u16);
     for (index, path, bytes) in records {
         w.u16(*index).bytes(path.as_flattened()).bytes(bytes);
@@ -511,8 +527,10 @@ pub fn write_proof<'a>(header: &SignedHeader, records: &[(u16, &'a [Hash], &'a [
 /// Encodes one header ([`Tag::Head`]), or two that prove a fork ([`Tag::Conviction`]).
 #[must_use]
 pub fn write_head(header: &SignedHeader, other: Option<&SignedHeader>) -> Bytes {
+    let tag = if other.is_some() { Tag::Conviction } else { Tag::Head };
+
     let mut w = Writer::with_capacity(1 + 2 * HEADER_LEN);
-    w.u8(if other.is_some() { Tag::Conviction as u8 } else { Tag::Head as u8 });
+    w.u8(tag as u8);
     header.write(&mut w);
     if let Some(other) = other {
         other.write(&mut w);

@@ -35,9 +35,13 @@ fn weight(leader: &NodeId, author: &NodeId) -> u64 {
 
 /// The author of a signed message. All other messages count as those of one unknown author.
 fn author_of(message: &Message) -> NodeId {
-    let signed =
-        if let Message::Signed(bytes) = message { Unverified::read(bytes).ok() } else { None };
-    signed.map_or(NodeId([0; 32]), |signed| signed.header().fields.author)
+    if let Message::Signed(bytes) = message
+        && let Ok(signed) = Unverified::read(bytes)
+    {
+        return signed.header().fields.author;
+    }
+
+    NodeId([0; 32])
 }
 
 impl Gossip {
@@ -50,19 +54,27 @@ impl Gossip {
     ) -> Vec<PeerIx> {
         let Context { registry, links, settings, .. } = context;
         let Some(me) = registry.own_leader() else { return Vec::new() };
-        let leaders = |role| links.with_role(role).filter_map(|peer| registry.get(peer));
-        let mut bridges: Vec<_> = leaders(Role::Bridge).collect();
+        let mut bridges: Vec<_> =
+            links.with_role(Role::Bridge).filter_map(|peer| registry.get(peer)).collect();
         if self.scope != Scope::Mesh || bridges.is_empty() {
             return Vec::new();
         }
+
         let author = author_of(message);
         let home = registry.by_id(&author).and_then(|ix| registry.get(ix)).map(|view| view.region);
         let has_crossed = from.is_some_and(|from| !links.may_be_eager(from))
             || home.is_some_and(|home| home != settings.region && registry.has_leaders(home));
-        let mine = weight(&me, &author);
-        if has_crossed || leaders(Role::Colleague).any(|other| weight(&other.id, &author) > mine) {
+        if has_crossed {
             return Vec::new();
         }
+
+        let own_weight = weight(&me, &author);
+        let mut colleagues = links.with_role(Role::Colleague).filter_map(|peer| registry.get(peer));
+        if colleagues.any(|colleague| weight(&colleague.id, &author) > own_weight) {
+            return Vec::new();
+        }
+
+        // One leader for each region: a second copy would prune a link that its tree needs.
         bridges.sort_by_key(|leader| (leader.region, Reverse(weight(&leader.id, &author))));
         bridges.dedup_by_key(|leader| leader.region);
         bridges.iter().map(|leader| leader.ix).collect()
@@ -78,6 +90,7 @@ impl Gossip {
         if self.scope != Scope::Mesh || context.now.mono < self.next_bridge_round {
             return;
         }
+
         let bridges: Vec<PeerIx> = context.links.with_role(Role::Bridge).collect();
         if !bridges.is_empty() {
             self.next_bridge_round = context.now.mono + context.settings.inter_region_interval;
@@ -103,10 +116,10 @@ impl Gossip {
         peer: PeerIx,
         entries: Vec<EntryIx>,
     ) -> Vec<EntryIx> {
-        match Self::is_behind_leaders(context, peer) {
-            true => self.without_newer(CROSS_REGION_DELAY, context.now.mono, entries),
-            false => entries,
+        if !Self::is_behind_leaders(context, peer) {
+            return entries;
         }
+        self.without_newer(CROSS_REGION_DELAY, context.now.mono, entries)
     }
 
     /// Removes the entries that have changed within `grace`. Entries that change constantly are
@@ -117,16 +130,16 @@ impl Gossip {
         now: Time,
         mut entries: Vec<EntryIx>,
     ) -> Vec<EntryIx> {
-        let older = |age| self.recent.partition_point(|recent| now.since(recent.at) >= age);
-        let first = older(2 * grace);
-        let split = match first == 0 && self.dropped > 0 {
+        let first = self.recent.partition_point(|recent| now.since(recent.at) >= 2 * grace);
+        let mut split = self.recent.partition_point(|recent| now.since(recent.at) >= grace);
+        if first == 0 && self.dropped > 0 {
             // The remembered changes cover less time, so a shorter part of it has to do.
-            true => older(grace).max(self.recent.len() / 4),
-            false => older(grace),
-        };
+            split = split.max(self.recent.len() / 4);
+        }
+
         let (before, crossing) = self.recent.split_at(split);
-        let [before, crossing] = [&before[first..], crossing]
-            .map(|changes| changes.iter().map(|recent| recent.entry).collect::<BTreeSet<_>>());
+        let before: BTreeSet<_> = before[first..].iter().map(|recent| recent.entry).collect();
+        let crossing: BTreeSet<_> = crossing.iter().map(|recent| recent.entry).collect();
         entries.retain(|entry| !crossing.contains(entry) || before.contains(entry));
         entries
     }

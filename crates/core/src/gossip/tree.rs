@@ -15,7 +15,7 @@ use core::time::Duration;
 use super::{Context, Gossip};
 use crate::config::Delivery;
 use crate::identity::{NodeId, PeerIx, Scope};
-use crate::links::{Link, LinkScope, Links};
+use crate::links::{LinkScope, Links};
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
@@ -44,14 +44,24 @@ fn adds_second_zone<S: Sink + ?Sized>(context: &Context<'_, S>, peer: PeerIx) ->
     if context.settings.zone.is_empty() {
         return false;
     }
-    let zone_of = |peer| {
-        let view = context.registry.get(peer)?;
-        (view.region == context.settings.region).then_some(view.zone)
-    };
+
     let eager = context.links.iter().filter(|link| link.eager());
-    let mut zones = eager.filter_map(|link| zone_of(link.peer));
+    let mut zones = eager.filter_map(|link| zone_in_region(context, link.peer));
     let Some(first) = zones.next() else { return false };
-    zones.all(|zone| zone == first) && zone_of(peer).is_some_and(|zone| zone != first)
+    zones.all(|zone| zone == first)
+        && zone_in_region(context, peer).is_some_and(|zone| zone != first)
+}
+
+/// The zone of `peer`, if it is in the region of this node.
+fn zone_in_region<'a, S: Sink + ?Sized>(
+    context: &'a Context<'_, S>,
+    peer: PeerIx,
+) -> Option<&'a str> {
+    let view = context.registry.get(peer)?;
+    if view.region != context.settings.region {
+        return None;
+    }
+    Some(view.zone)
 }
 
 impl Gossip {
@@ -64,7 +74,8 @@ impl Gossip {
         from: Option<PeerIx>,
     ) {
         let to_all = from.is_none() && self.has_links_with_all(context);
-        self.push_on(context, if to_all { Lane::Broadcast } else { Lane::Delta }, message, from);
+        let lane = if to_all { Lane::Broadcast } else { Lane::Delta };
+        self.push_on(context, lane, message, from);
     }
 
     /// Sends a message along the tree, or on the broadcast lane to all links.
@@ -78,18 +89,21 @@ impl Gossip {
         if context.settings.delivery == Delivery::RoundsOnly {
             return;
         }
+
         let to_all = lane == Lane::Broadcast;
-        let is_recipient = |(link, in_scope): &(&Link, &LinkScope)| {
-            (to_all || in_scope.eager)
-                && !link.distrusted()
-                && !link.is_retired()
-                && Some(link.peer) != from
-        };
-        let links = context.links.carrying(self.scope).filter(is_recipient);
-        let mut to: Vec<PeerIx> = links.map(|(link, _)| link.peer).collect();
+        let mut to: Vec<PeerIx> = Vec::new();
+        for (link, in_scope) in context.links.carrying(self.scope) {
+            if link.distrusted() || link.is_retired() || Some(link.peer) == from {
+                continue;
+            }
+            if to_all || in_scope.eager {
+                to.push(link.peer);
+            }
+        }
         if !to_all {
             to.extend(self.bridges_for(context, message, from));
         }
+
         if !to.is_empty() {
             context.sink.send(&to, lane, message);
             context.counters.forwarded += to.len() as u64;
@@ -107,40 +121,59 @@ impl Gossip {
     /// Whether this node has a link with every member, and there are few.
     fn has_links_with_all<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
         let peers = self.peers(context);
-        let links = context.links.carrying(self.scope).map(|(link, _)| link);
-        let links = links.filter(|link| !link.distrusted() && !link.is_retired());
-        peers <= MAX_BROADCAST && links.count() >= peers
+        if peers > MAX_BROADCAST {
+            return false;
+        }
+
+        let links = context.links.carrying(self.scope);
+        let usable = links.filter(|(link, _)| !link.distrusted() && !link.is_retired()).count();
+        usable >= peers
     }
 
     /// Adds a new link to the tree if this node has few links there, or all are in another zone.
     pub fn join_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
+        if context.settings.delivery != Delivery::TreeAndRounds {
+            return;
+        }
+
         let enough = if self.changed || self.differed { FIRST_LINKS_IF_BUSY } else { FIRST_LINKS };
-        let is_wanted = context.links.eager() < enough || adds_second_zone(context, peer);
-        if context.settings.delivery == Delivery::TreeAndRounds && is_wanted {
-            self.graft(context, peer);
-            if context.links.may_be_eager(peer) {
-                self.request_link(context, peer);
-            }
+        if context.links.eager() >= enough && !adds_second_zone(context, peer) {
+            return;
+        }
+
+        self.graft(context, peer);
+        if context.links.may_be_eager(peer) {
+            self.request_link(context, peer);
         }
     }
 
     /// Replaces a link that has left the tree by a random one inside the region.
     pub fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
-        let near =
-            context.links.carrying(Scope::Region).filter(|(link, in_region)| match self.scope {
-                Scope::Mesh => !link.eager(),
-                Scope::Region => !in_region.eager,
-            });
-        let near: Vec<PeerIx> = near.map(|(link, _)| link.peer).collect();
-        if !near.is_empty() {
-            let peer = near[context.rng.below(near.len() as u32) as usize];
-            self.on_repair(context, peer);
+        let mut lazy = Vec::new();
+        for (link, in_region) in context.links.carrying(Scope::Region) {
+            let is_eager = match self.scope {
+                Scope::Mesh => link.eager(),
+                Scope::Region => in_region.eager,
+            };
+            if !is_eager {
+                lazy.push(link.peer);
+            }
         }
+        if lazy.is_empty() {
+            return;
+        }
+
+        let peer = lazy[context.rng.below(lazy.len() as u32) as usize];
+        self.on_repair(context, peer);
     }
 
     /// The state of the link with `peer`, if it may be part of the tree.
     fn branch<'a>(&self, links: &'a mut Links, peer: PeerIx) -> Option<&'a mut LinkScope> {
-        links.get_mut(peer).filter(|link| link.role().may_be_eager())?.in_scope_mut(self.scope)
+        let link = links.get_mut(peer)?;
+        if !link.role().may_be_eager() {
+            return None;
+        }
+        link.in_scope_mut(self.scope)
     }
 
     /// Asks a peer to add the link to the tree.
@@ -159,15 +192,21 @@ impl Gossip {
     /// Whether frames of `author` may prune the tree. Of the authors of the last seconds only the
     /// one with the smallest id may, so that two frames do not cut one cycle in two places.
     fn shapes_tree(&self, author: &NodeId, now: Time) -> bool {
-        let is_over = |(_, last): &(NodeId, Time)| now.since(*last) > SHAPING_TIME;
-        self.shaped_by.as_deref().is_none_or(|by| is_over(by) || *author <= by.0)
+        let Some(&(shaper, last_frame)) = self.shaped_by.as_deref() else { return true };
+        now.since(last_frame) > SHAPING_TIME || *author <= shaper
     }
 
     /// The time for which [`LinkScope::is_needed`] is asked. In an active scope, duplicates can be
     /// queued for long, so the links of the last frame that shapes the tree stay needed.
     fn spread_time(&self, now: Time) -> Time {
-        let last = self.shaped_by.as_deref().map(|(_, last)| *last);
-        last.filter(|last| self.is_active(now) && now.since(*last) <= SHAPING_TIME).unwrap_or(now)
+        if let Some(&(_, last_frame)) = self.shaped_by.as_deref()
+            && self.is_active(now)
+            && now.since(last_frame) <= SHAPING_TIME
+        {
+            return last_frame;
+        }
+
+        now
     }
 
     /// Adds the link to the tree, because it brought something new from `author`.
@@ -180,8 +219,12 @@ impl Gossip {
         let now = context.now.mono;
         let shapes = self.shapes_tree(author, now);
         if shapes {
-            **self.shaped_by.get_or_insert_with(|| Box::new((*author, now))) = (*author, now);
+            match &mut self.shaped_by {
+                Some(shaped_by) => **shaped_by = (*author, now),
+                None => self.shaped_by = Some(Box::new((*author, now))),
+            }
         }
+
         if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;
             if shapes {
@@ -192,8 +235,9 @@ impl Gossip {
 
     /// Adds the link to the tree at both ends, because it repaired what the tree did not bring.
     pub fn on_repair<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
-        let in_scope = self.branch(context.links, from);
-        if in_scope.is_some_and(|in_scope| !core::mem::replace(&mut in_scope.eager, true)) {
+        let Some(in_scope) = self.branch(context.links, from) else { return };
+        if !in_scope.eager {
+            in_scope.eager = true;
             self.request_link(context, from);
         }
     }
@@ -211,11 +255,21 @@ impl Gossip {
         if context.settings.delivery == Delivery::RoundsOnly || !self.shapes_tree(author, now) {
             return;
         }
-        let links = context.links.carrying(self.scope).filter(|(link, _)| !link.distrusted());
+
         let at = self.spread_time(now);
-        let needed = links.filter(|(_, in_scope)| in_scope.is_needed(at));
-        let needed: Vec<PeerIx> = needed.map(|(link, _)| link.peer).collect();
-        if !needed.is_empty() && !needed.contains(&from) {
+        let mut has_other = false;
+        for (link, in_scope) in context.links.carrying(self.scope) {
+            if link.distrusted() || !in_scope.is_needed(at) {
+                continue;
+            }
+            // This link has also brought news, so pruning it could cut the tree (ADR 0044).
+            if link.peer == from {
+                return;
+            }
+            has_other = true;
+        }
+
+        if has_other {
             let scope = context.settings.scope_id(self.scope);
             context.send(from, Lane::Control, &Message::Prune(scope));
         }
@@ -225,14 +279,16 @@ impl Gossip {
     /// link, it asks for it instead.
     pub fn on_prune<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         let now = self.spread_time(context.now.mono);
-        let is_other = |(link, in_scope): (&Link, &LinkScope)| {
-            in_scope.eager && link.peer != from && !link.distrusted()
-        };
-        let has_other = context.links.carrying(self.scope).any(is_other);
+        let has_other = context
+            .links
+            .carrying(self.scope)
+            .any(|(link, in_scope)| in_scope.eager && link.peer != from && !link.distrusted());
+
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         if !in_scope.eager {
             return;
         }
+
         if !has_other || in_scope.is_needed(now) {
             self.request_link(context, from);
         } else {

@@ -74,11 +74,13 @@ pub(super) struct Delayed {
 /// Compares the latest timestamp of a frame with mesh time. Frames of the node itself are always
 /// due, so that it gets its records back from peers even if its clock was set back.
 fn lead(fields: &Header, me: &NodeId, wall: WallMs) -> Lead {
-    match fields.hlc_max.ahead_of(wall) {
-        _ if fields.author == *me => Lead::Due,
-        ahead if ahead <= MAX_CLOCK_SKEW => Lead::Due,
-        ahead if ahead <= MAX_AHEAD => Lead::Early,
-        _ => Lead::Future,
+    let ahead = fields.hlc_max.ahead_of(wall);
+    if fields.author == *me || ahead <= MAX_CLOCK_SKEW {
+        Lead::Due
+    } else if ahead <= MAX_AHEAD {
+        Lead::Early
+    } else {
+        Lead::Future
     }
 }
 
@@ -100,6 +102,7 @@ impl Node {
         if bytes.len() > MAX_MESSAGE {
             return Err(Refused::Oversize);
         }
+
         let message = Unverified::read(bytes)?;
         let fields = &message.header().fields;
         // What else a retired node holds is outdated, or is by nodes that it has admitted since.
@@ -109,6 +112,7 @@ impl Node {
         if let Some(scope) = self.settings.topics_of(fields.scope) {
             return self.check_messages(now, scope, message);
         }
+
         let scope = self.scope_for(fields)?;
         if !self.is_admitted(&fields.author) && !may_prove_admission(&message) {
             return Err(Refused::NotAdmitted);
@@ -120,6 +124,7 @@ impl Node {
         if lead(fields, &self.id(), self.mesh_time(now)) == Lead::Future {
             return Err(Refused::Future);
         }
+
         let mesh = self.settings.mesh;
         let job = match self.store(scope).knows(&message)? {
             // A record that has lost its slot looks like an outdated one.
@@ -160,10 +165,12 @@ impl Node {
     ) {
         self.count_crossing(via, message.tag());
         self.counters.copies += message.leaves().len() as u64;
+
         let fields = &message.header().fields;
         if let Some(scope) = self.settings.topics_of(fields.scope) {
             return self.on_messages(now, via, lane, scope, message, sink);
         }
+
         // The author may have been denied while the signature was checked.
         if let Err(why) = self.scope_for(fields) {
             self.on_refused(now, via, why, sink);
@@ -173,6 +180,7 @@ impl Node {
             self.on_refused(now, via, Refused::NotAdmitted, sink);
             return;
         }
+
         let wall = self.mesh_time(now);
         match lead(fields, &self.id(), wall) {
             Lead::Due => self.merge(now, via, lane, message, sink),
@@ -187,8 +195,8 @@ impl Node {
     }
 
     fn may_delay(&self, author: &NodeId) -> bool {
-        let of_author = |delayed: &Delayed| delayed.message.header().fields.author == *author;
-        self.delayed.len() < MAX_DELAYED && !self.delayed.iter().any(of_author)
+        self.delayed.len() < MAX_DELAYED
+            && self.delayed.iter().all(|delayed| delayed.message.header().fields.author != *author)
     }
 
     pub(super) fn forget_delayed(&mut self, author: &NodeId) {
@@ -212,14 +220,16 @@ impl Node {
     ) {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
+
         self.prepare_access(now, scope, &fields.author, sink);
         self.return_displaced(now, scope, message, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
+
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
         sink.begin(Operation::Merge);
-        let on_change = &mut |f, key: &[u8]| sink.changed(scope, f, key);
-        let merged = store.merge(message, &mut changed, on_change);
+        let merged = store
+            .merge(message, &mut changed, &mut |kind, key: &[u8]| sink.changed(scope, kind, key));
         sink.end(Operation::Merge);
         let merged = match merged {
             Ok(merged) => merged,
@@ -227,17 +237,20 @@ impl Node {
         };
         self.counters.merged += u64::from(merged.won);
         self.counters.stale += u64::from(merged.stale);
+
         let author = fields.author;
         if author == self.id() {
             self.on_own_record(now, via, lane, scope, message, sink);
             self.rescue(now, scope, displaced);
             self.rewrite_displaced(now, scope, message);
         }
+
         self.drop_erased(now, scope, &author, &mut changed);
         if changed.is_empty() {
             self.on_duplicate_delta(now, via, lane, scope, &author, sink);
             return;
         }
+
         if author == self.id() {
             self.store_recovered(scope, &changed, sink);
         } else {
@@ -247,11 +260,13 @@ impl Node {
             self.replicas[scope as usize].gossip.repaired_by(via, message.bytes().len(), now.mono);
         }
         self.after_merge(now, scope, &author, &changed, fields.hlc_max, sink);
+
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         match lane {
             Lane::Bulk => gossip.on_repaired_records(&mut context, via, message),
             _ => gossip.count_frame(&context, message),
         }
+
         let signed = Message::Signed(message.bytes().clone());
         if lane == Lane::Delta && message.tag() == Tag::Frame && merged.convicted.is_none() {
             gossip.on_news(&mut context, via, &author);
@@ -259,6 +274,7 @@ impl Node {
         } else if message.tag() == Tag::Conviction {
             gossip.push(&mut context, &signed, Some(via));
         }
+
         if let Some(incarnation) = merged.convicted {
             self.spread_conviction(now, scope, &changed, sink);
             sink.emit(Event::Convicted(author, incarnation));
@@ -279,8 +295,11 @@ impl Node {
         } else if self.store(scope).is_convicted(author) {
             self.forget_member(author, Close::Denied, sink);
         }
+
         // The member record with the proof may be gone.
-        self.proof_of(author).iter().for_each(|proof| sink.keep(proof));
+        if let Some(proof) = self.proof_of(author) {
+            sink.keep(&proof);
+        }
     }
 
     /// Updates members, clock and rounds after a change of the state.
@@ -295,36 +314,58 @@ impl Node {
     ) {
         let wall = self.mesh_time(now);
         self.writer.clock.observe(hlc, wall);
+
         if scope == Scope::Mesh {
-            let store = self.store(scope);
-            let is_new = |slot| store.entry_at(author, slot).is_some_and(|e| changed.contains(&e));
-            let member = is_new(Slot::MEMBER);
-            let retired = is_new(Slot::RETIRED);
-            // A floor or a conviction may have removed the member record.
-            let access = self.restricts_authors()
-                && (member || store.entry_at(author, Slot::MEMBER).is_none());
-            if Slot::GROUPS.into_iter().any(is_new) && self.may_lead(author) {
-                sink.group_announced();
-            }
-            if self.membership.detector().is_some() && is_new(Slot::SUSPICIONS) {
-                self.membership.suspicions_changed();
-            }
-            if member || retired {
-                self.retirements_changed(now, author, sink);
-            }
-            if member {
-                self.member_changed(now, author, sink);
-                self.membership.refuted(author);
-                self.version_announced(now, author, sink);
-                self.note_limits(author);
-            }
-            if access {
-                self.update_access(now, author, sink);
-            }
+            self.after_mesh_merge(now, author, changed, sink);
         }
         self.apply_erasures(now, scope, changed, sink);
+
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.note_changes(&mut context, changed);
+    }
+
+    /// Applies changes of the member record, groups, suspicions and retirements of `author`.
+    fn after_mesh_merge(
+        &mut self,
+        now: Now,
+        author: &NodeId,
+        changed: &[EntryIx],
+        sink: &mut dyn Sink,
+    ) {
+        let member_changed = self.is_slot_among(author, Slot::MEMBER, changed);
+        let retired_changed = self.is_slot_among(author, Slot::RETIRED, changed);
+        let group_changed =
+            Slot::GROUPS.into_iter().any(|slot| self.is_slot_among(author, slot, changed));
+        // A floor or a conviction may have removed the member record.
+        let access_may_change = self.restricts_authors()
+            && (member_changed || self.store(Scope::Mesh).entry_at(author, Slot::MEMBER).is_none());
+
+        if group_changed && self.may_lead(author) {
+            sink.group_announced();
+        }
+        if self.membership.detector().is_some()
+            && self.is_slot_among(author, Slot::SUSPICIONS, changed)
+        {
+            self.membership.suspicions_changed();
+        }
+
+        if member_changed || retired_changed {
+            self.retirements_changed(now, author, sink);
+        }
+        if member_changed {
+            self.member_changed(now, author, sink);
+            self.membership.refuted(author);
+            self.version_announced(now, author, sink);
+            self.note_limits(author);
+        }
+        if access_may_change {
+            self.update_access(now, author, sink);
+        }
+    }
+
+    /// Whether the record in `slot` of `author`, in the scope of the mesh, is one of `entries`.
+    fn is_slot_among(&self, author: &NodeId, slot: Slot, entries: &[EntryIx]) -> bool {
+        self.store(Scope::Mesh).entry_at(author, slot).is_some_and(|entry| entries.contains(&entry))
     }
 
     /// Sends the proof of a fork over the tree at once, instead of leaving it to repair.
@@ -347,6 +388,7 @@ impl Node {
     pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         let Some(live) = self.store(Scope::Mesh).record(author, Slot::MEMBER) else { return };
         let Ok(member) = Member::decode(live.record.payload) else { return };
+
         // The node's own proof is kept too: repair sends it before the node's own records.
         if let Some(proof) = proof_in(author, &live.record) {
             self.admitted.renew(&self.settings, &proof);
@@ -354,12 +396,14 @@ impl Node {
         if *author == self.id() {
             return;
         }
+
         if member.left {
             if self.forget_member(author, Close::Leaving, sink) {
                 sink.emit(Event::MemberLeft(*author));
             }
             return self.mail_receiver_back(now, author);
         }
+
         // The links of a retired node stay open until it has learned of its retirement.
         if self.is_retired(author) {
             return;
@@ -368,6 +412,7 @@ impl Node {
         if self.unlist_if_absent(now, author) {
             return;
         }
+
         let Some((peer, is_new)) = self.list_member(now, author) else {
             // The member may have moved to a region that its pass does not allow.
             if self.forget_member(author, Close::Denied, sink) {
@@ -375,6 +420,7 @@ impl Node {
             }
             return;
         };
+
         if self.has_link(peer) {
             self.changed_peers.push(peer);
         }
@@ -393,7 +439,11 @@ impl Node {
         let live = self.store(Scope::Mesh).record(author, Slot::MEMBER)?;
         let incarnation = live.incarnation;
         let signed_at = live.record.head.hlc.wall();
-        let member = Member::decode(live.record.payload).ok().filter(|member| !member.left)?;
+        let member = Member::decode(live.record.payload).ok()?;
+        if member.left {
+            return None;
+        }
+
         let known = self.registry.by_id(author).and_then(|ix| self.registry.get(ix));
         let is_new = known.is_none_or(|peer| !peer.is_member());
         // Any member can bring records of invented keys, which must not become members.
@@ -401,6 +451,7 @@ impl Node {
         if (is_new || moved) && !self.admits(author, &member, signed_at) {
             return None;
         }
+
         let Member { name, region, zone, addresses, leads, .. } = member;
         let leads = leads && self.may_lead(author);
         let info = PeerInfo { id: *author, name, addresses, region, zone, leads, incarnation };
@@ -424,9 +475,11 @@ impl Node {
         if message.tag() == Tag::Frame {
             self.counters.copies += u64::from(fields.count);
         }
+
         if let Some(scope) = self.settings.topics_of(fields.scope) {
             return self.on_duplicate_delta(now, via, lane, scope, &fields.author, sink);
         }
+
         if fields.author == self.id() {
             self.count_recovered(via, lane);
         }
@@ -465,6 +518,7 @@ impl Node {
             Input::Refused(_, Refused::Rate) => return true,
             _ => 0,
         };
+
         self.accounts.charge(via, len, self.settings.rate_limit_per_peer, now.mono);
         true
     }
@@ -480,13 +534,16 @@ impl Node {
     pub(super) fn on_refused(&mut self, now: Now, via: PeerIx, why: Refused, sink: &mut dyn Sink) {
         self.counters.refuse(why);
         sink.emit(Event::Refused(why));
+
         let blame = security::blame(why);
         if blame <= 0.0 {
             return;
         }
+
         let before = self.registry.get(via).map_or(1.0, |peer| peer.reputation);
         let Some(reputation) = self.change_reputation(now, via, -blame) else { return };
         self.accounts.blame(via, why, before - reputation, now.mono);
+
         let threshold = self.settings.byzantine_threshold;
         if before >= threshold
             && reputation < threshold
@@ -494,6 +551,7 @@ impl Node {
         {
             sink.emit(Event::Distrusted(peer.id, why));
         }
+
         if reputation <= 0.0
             && let Some(node) = self.registry.get(via).map(|peer| peer.id)
             && self.links.get(via).is_some()
@@ -525,11 +583,14 @@ impl Node {
         if self.restore_at.is_none_or(|at| now.mono < at) {
             return;
         }
+
         let restored = self.registry.restore_reputations(RESTORE_STEP);
-        self.restore_at = (!restored.is_empty()).then_some(now.mono + RESTORE_INTERVAL);
-        let registry = &self.registry;
-        let is_lowered = |peer| registry.get(peer).is_some_and(|peer| peer.reputation < 1.0);
-        self.accounts.retain_blames(is_lowered);
+        self.restore_at =
+            if restored.is_empty() { None } else { Some(now.mono + RESTORE_INTERVAL) };
+
+        self.accounts.retain_blames(|peer| {
+            self.registry.get(peer).is_some_and(|view| view.reputation < 1.0)
+        });
         for (peer, reputation) in restored {
             self.reputation_changed(peer, reputation);
         }

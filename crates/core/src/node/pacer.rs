@@ -95,14 +95,16 @@ struct Queue {
 }
 
 impl Queue {
+    /// Returns false if the queue is full, and so drops the message.
     fn push(&mut self, queued: Queued) -> bool {
-        let fits = self.cost < MAX_QUEUED && self.bytes < MAX_QUEUED_BYTES;
-        if fits {
-            self.cost += queued.cost;
-            self.bytes += size_in_queue(&queued.message);
-            self.messages.push_back(queued);
+        if self.cost >= MAX_QUEUED || self.bytes >= MAX_QUEUED_BYTES {
+            return false;
         }
-        fits
+
+        self.cost += queued.cost;
+        self.bytes += size_in_queue(&queued.message);
+        self.messages.push_back(queued);
+        true
     }
 
     fn pop(&mut self) -> Option<Queued> {
@@ -114,13 +116,13 @@ impl Queue {
 }
 
 fn size_in_queue(message: &Message) -> usize {
-    size_of::<Queued>()
-        + match message {
-            Message::Signed(bytes) => bytes.len(),
-            Message::Call(call) => call.body.len(),
-            Message::Mail(_) => approximate_len(message) * MAIL_DISCOUNT as usize,
-            _ => approximate_len(message),
-        }
+    let content = match message {
+        Message::Signed(bytes) => bytes.len(),
+        Message::Call(call) => call.body.len(),
+        Message::Mail(_) => approximate_len(message) * MAIL_DISCOUNT as usize,
+        _ => approximate_len(message),
+    };
+    size_of::<Queued>() + content
 }
 
 /// What waits for the tokens of one link.
@@ -140,11 +142,21 @@ impl Backlog {
 
     /// The queue from which the next message comes.
     fn next(&self) -> Option<Class> {
-        let order = match self.is_turn_of_bulk {
-            true => [Class::Control, Class::Bulk, Class::Frames],
-            false => [Class::Control, Class::Frames, Class::Bulk],
+        let order = if self.is_turn_of_bulk {
+            [Class::Control, Class::Bulk, Class::Frames]
+        } else {
+            [Class::Control, Class::Frames, Class::Bulk]
         };
         order.into_iter().find(|class| self.has(*class))
+    }
+
+    /// Whether a new message of `class` may be sent before the queued ones.
+    fn may_overtake(&self, class: Option<Class>) -> bool {
+        match class {
+            None => self.digest_lead < DIGEST_LEAD,
+            Some(Class::Control) => !self.has(Class::Control),
+            Some(Class::Frames | Class::Bulk) => false,
+        }
     }
 }
 
@@ -158,14 +170,17 @@ impl Buckets {
     }
 
     fn of(&mut self, peer: PeerIx, now: Time) -> &mut TokenBucket {
-        let at = self.position(peer).unwrap_or_else(|_| {
-            if self.0.len() == self.0.capacity() {
-                self.0.retain(|(_, bucket)| !bucket.is_full(now));
-            }
-            let at = self.0.partition_point(|(other, _)| *other < peer);
-            self.0.insert(at, (peer, TokenBucket::new(now)));
-            at
-        });
+        if let Ok(at) = self.position(peer) {
+            return &mut self.0[at].1;
+        }
+
+        // A full bucket is the same as a new one, so drop those before the vector grows.
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|(_, bucket)| !bucket.is_full(now));
+        }
+
+        let at = self.0.partition_point(|(other, _)| *other < peer);
+        self.0.insert(at, (peer, TokenBucket::new(now)));
         &mut self.0[at].1
     }
 }
@@ -203,15 +218,20 @@ impl Pacer {
     pub(super) fn set_limit(&mut self, peer: PeerIx, limit: RateLimit, now: Time) {
         if let Some(known) = self.limits.get_mut(&peer) {
             *known = limit;
-        } else if limit != self.usual {
-            self.limits.insert(peer, limit);
-            // Only once for a link, or a peer could block it by announcing new limits.
-            if limit.per_second < self.usual.per_second {
-                let token = tokens_for(0, limit.per_second);
-                let bucket = self.buckets.of(peer, now);
-                bucket.charge(now, EARLY_MESSAGES * token);
-                bucket.limit_debt(now, BURST + token);
-            }
+            return;
+        }
+        if limit == self.usual {
+            return;
+        }
+        self.limits.insert(peer, limit);
+
+        // The messages so far were charged at the usual limit, but cost more at this peer.
+        // Only once for a link, or a peer could block it by announcing new limits.
+        if limit.per_second < self.usual.per_second {
+            let token = tokens_for(0, limit.per_second);
+            let bucket = self.buckets.of(peer, now);
+            bucket.charge(now, EARLY_MESSAGES * token);
+            bucket.limit_debt(now, BURST + token);
         }
     }
 
@@ -235,16 +255,21 @@ impl Pacer {
             }
             _ => tokens_for(approximate_len(message), per_second),
         };
+
         cost + cost / CLOCK_MARGIN
     }
 
     /// Like [`Node::work_of`](super::Node::work_of), for a message that is not decoded.
     fn work_of(&self, signed: &[u8]) -> usize {
         // Below 4 KiB, all messages cost the same.
-        let header = signed.get(1..).filter(|_| signed.len() > 4_096);
-        let header = header.and_then(|bytes| SignedHeader::read(&mut Reader::new(bytes)).ok());
-        let is_topics = header.is_some_and(|it| self.topic_scopes.contains(&it.fields.scope));
-        if is_topics { signed.len() / 4 } else { signed.len() }
+        if signed.len() > 4_096
+            && let Ok(header) = SignedHeader::read(&mut Reader::new(&signed[1..]))
+            && self.topic_scopes.contains(&header.fields.scope)
+        {
+            return signed.len() / 4;
+        }
+
+        signed.len()
     }
 
     /// Charges a message of `peer` that the peer charges to this node.
@@ -258,34 +283,38 @@ impl Pacer {
 
     /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
     pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
-        if self.limits.get(&peer).is_some_and(|limit| limit.is_retired) && !is_for_retired(message)
-        {
+        let is_retired = self.limits.get(&peer).is_some_and(|limit| limit.is_retired);
+        if is_retired && !is_for_retired(message) {
             return false;
         }
+
         let cost = self.cost(peer, message);
         let class = Class::of(lane, message);
-        let overtakes = |backlog: &Backlog| match class {
-            None => backlog.digest_lead >= DIGEST_LEAD,
-            Some(Class::Control) => backlog.has(Class::Control),
-            Some(_) => true,
+        let backlog = self.backlogs.get_mut(&peer);
+        let burst = match class {
+            Some(class) => class.burst(),
+            // Digests alone must not use up the tokens, or each frame would have to wait for them.
+            None if matches!(message, Message::Digest(_)) && backlog.is_none() => IDLE_DIGEST_BURST,
+            None => DIGEST_BURST,
         };
+
         let bucket = self.buckets.of(peer, now);
-        // Digests alone must not use up the tokens, or each frame would have to wait for them.
-        let is_early_digest =
-            matches!(message, Message::Digest(_)) && !self.backlogs.contains_key(&peer);
-        let digest_burst = if is_early_digest { IDLE_DIGEST_BURST } else { DIGEST_BURST };
-        let has_tokens = bucket.has_tokens(now, class.map_or(digest_burst, Class::burst));
-        if has_tokens && !self.backlogs.get(&peer).is_some_and(overtakes) {
+        let is_next = backlog.as_ref().is_none_or(|backlog| backlog.may_overtake(class));
+        if bucket.has_tokens(now, burst) && is_next {
             bucket.charge(now, cost);
-            if let Some(backlog) = self.backlogs.get_mut(&peer).filter(|_| class.is_none()) {
+            if class.is_none()
+                && let Some(backlog) = backlog
+            {
                 backlog.digest_lead += cost;
             }
             return true;
         }
+
         if let Some(class) = class {
             let queue = &mut self.backlogs.entry(peer).or_default().queues[class as usize];
-            let is_queued = queue.push(Queued { lane, message: message.clone(), cost });
-            self.dropped += u32::from(!is_queued);
+            if !queue.push(Queued { lane, message: message.clone(), cost }) {
+                self.dropped += 1;
+            }
         }
         false
     }
@@ -297,17 +326,21 @@ impl Pacer {
             self.buckets.0.retain(|(_, bucket)| !bucket.is_full(now));
             self.buckets.0.shrink_to_fit();
         }
+
         self.backlogs.retain(|peer, backlog| {
             let bucket = self.buckets.of(*peer, now);
             while let Some(class) = backlog.next()
                 && bucket.has_tokens(now, class.burst())
                 && let Some(queued) = backlog.queues[class as usize].pop()
             {
-                backlog.is_turn_of_bulk ^= class != Class::Control;
+                if class != Class::Control {
+                    backlog.is_turn_of_bulk = !backlog.is_turn_of_bulk;
+                }
                 bucket.charge(now, queued.cost);
                 backlog.digest_lead = backlog.digest_lead.saturating_sub(queued.cost);
                 sink.send(&[*peer], queued.lane, &queued.message);
             }
+
             backlog.next().is_some()
         });
     }
@@ -319,32 +352,48 @@ impl Pacer {
                 sink.send(&[*peer], queued.lane, &queued.message);
             }
         }
+
         self.backlogs.retain(|_, backlog| backlog.next().is_some());
     }
 
     /// When to call [`Pacer::release`] next.
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        let due = |(peer, backlog): (&PeerIx, &Backlog)| {
-            let full_at = self.buckets.position(*peer).map(|at| self.buckets.0[at].1.full_at());
-            let ready = full_at.unwrap_or(Time::ZERO) - backlog.next()?.burst();
-            Some(ready + Duration::from_nanos(1))
+        self.backlogs.iter().filter_map(|(peer, backlog)| self.release_time(*peer, backlog)).min()
+    }
+
+    /// When the link with `peer` has tokens for the next message of its backlog.
+    fn release_time(&self, peer: PeerIx, backlog: &Backlog) -> Option<Time> {
+        let class = backlog.next()?;
+        let full_at = match self.buckets.position(peer) {
+            Ok(at) => self.buckets.0[at].1.full_at(),
+            // Only full buckets are dropped.
+            Err(_) => Time::ZERO,
         };
-        self.backlogs.iter().filter_map(due).min()
+        Some(full_at - class.burst() + Duration::from_nanos(1))
     }
 
     /// The time that the queued frames of the slowest link take; `None` if no frames wait.
     pub(super) fn frame_delay(&self) -> Option<Duration> {
-        let is_too_slow =
-            |limit: &RateLimit| limit.per_second < self.usual.per_second / MAX_SLOWDOWN;
-        let waiting = self.backlogs.iter().filter(|(peer, backlog)| {
-            backlog.has(Class::Frames) && !self.limits.get(peer).is_some_and(is_too_slow)
-        });
-        waiting.map(|(_, backlog)| backlog.queues[Class::Frames as usize].cost).max()
+        let min_rate = self.usual.per_second / MAX_SLOWDOWN;
+        let mut longest: Option<Duration> = None;
+        for (peer, backlog) in &self.backlogs {
+            if !backlog.has(Class::Frames) {
+                continue;
+            }
+            // One member with a very low limit must not slow down all others.
+            if self.limits.get(peer).is_some_and(|limit| limit.per_second < min_rate) {
+                continue;
+            }
+
+            longest = longest.max(Some(backlog.queues[Class::Frames as usize].cost));
+        }
+        longest
     }
 
     pub(super) fn is_congested(&self, peer: PeerIx) -> bool {
-        let cost = |backlog: &Backlog| backlog.queues.iter().map(|it| it.cost).sum::<Duration>();
-        self.backlogs.get(&peer).is_some_and(|backlog| cost(backlog) > CONGESTED_AFTER)
+        let Some(backlog) = self.backlogs.get(&peer) else { return false };
+        let cost: Duration = backlog.queues.iter().map(|queue| queue.cost).sum();
+        cost > CONGESTED_AFTER
     }
 
     pub(super) fn take_dropped(&mut self) -> u32 {

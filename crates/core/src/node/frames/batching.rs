@@ -32,10 +32,12 @@ impl Node {
         }
     }
 
+    /// When the batch of `scope` is due; `None` if it is empty or need not wait.
     fn batch_due(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) -> Option<Time> {
         if !self.has_unsent(scope) {
             return None;
         }
+
         let is_limited = sink.is_rate_limited();
         let (gossip, context) = self.gossip_context(scope, now, sink);
         let mut interval = gossip.batch_interval(&context);
@@ -43,8 +45,12 @@ impl Node {
             // This is decided again whenever the pacer has sent something.
             interval = interval.max(MAX_BATCH_INTERVAL);
         }
+
         let due = self.outgoing.batches[scope as usize].last_sent + interval;
-        (now.mono < due && self.fits_into_batch(scope)).then_some(due)
+        if now.mono >= due || !self.fits_into_batch(scope) {
+            return None;
+        }
+        Some(due)
     }
 
     /// Whether `scope` has writes or messages that are not sent yet.
@@ -58,10 +64,19 @@ impl Node {
     fn fits_into_batch(&self, scope: Scope) -> bool {
         let replica = &self.replicas[scope as usize];
         let next = &replica.writer.next.records;
-        let records = || self.deferred_in(scope).chain(next);
-        next.iter().all(|record| is_for_values(record.slot))
-            && records().count() < self.settings.batch_size
-            && records().map(|record| record.bytes.len()).sum::<usize>() < FRAME_BYTES
+        if !next.iter().all(|record| is_for_values(record.slot)) {
+            return false;
+        }
+
+        let mut count = 0;
+        let mut bytes = 0;
+        for record in self.deferred_in(scope).chain(next) {
+            count += 1;
+            bytes += record.bytes.len();
+        }
+
+        count < self.settings.batch_size
+            && bytes < FRAME_BYTES
             && replica.publisher.has_room(self.settings.batch_size)
     }
 

@@ -9,7 +9,7 @@ use core::time::Duration;
 
 use super::{Node, Now, Scope, Unsigned};
 use crate::crdt::{ValueKind, key_of};
-use crate::frame::{Record, SlotId};
+use crate::frame::Record;
 use crate::identity::{Incarnation, Seq};
 use crate::messages::Sink;
 
@@ -40,8 +40,12 @@ impl Sending {
     /// Returns true once for each repeated record of this key.
     pub(in crate::node) fn take_repeated(&mut self, kind: ValueKind, key: &[u8]) -> bool {
         let Sending::Now { repeated } = self else { return false };
-        let at = repeated.iter().position(|value| value.0 == kind && value.1 == key);
-        at.map(|at| repeated.swap_remove(at)).is_some()
+        let Some(at) = repeated.iter().position(|value| value.0 == kind && value.1 == key) else {
+            return false;
+        };
+
+        repeated.swap_remove(at);
+        true
     }
 }
 
@@ -52,6 +56,7 @@ impl Node {
         if debt.is_zero() || debt > MAX_DEBT || sink.has_more() || !self.writer.is_disk_idle() {
             return;
         }
+
         for scope in Scope::ALL {
             let next = &self.replicas[scope as usize].writer.next;
             let fits = self.deferred_bytes(scope) + next.size <= MAX_BYTES
@@ -70,17 +75,25 @@ impl Node {
         if next.records.is_empty() {
             return;
         }
-        let deferred = (next.chain.next.0..).zip(&next.records).map(|(seq, it)| Deferred {
-            scope,
-            position: (next.chain.incarnation, Seq(seq)),
-            record: Unsigned { bytes: it.bytes.clone(), write: None, ..*it },
-        });
-        self.outgoing.deferred.extend(deferred);
+
+        for (seq, record) in (next.chain.next.0..).zip(&next.records) {
+            self.outgoing.deferred.push(Deferred {
+                scope,
+                position: (next.chain.incarnation, Seq(seq)),
+                // The write is acknowledged only once, when the original is stored.
+                record: Unsigned { bytes: record.bytes.clone(), write: None, ..*record },
+            });
+        }
+
         self.sign_records(now, scope, Sending::Deferred, sink);
     }
 
     pub(super) fn deferred_in(&self, scope: Scope) -> impl Iterator<Item = &Unsigned> {
-        self.outgoing.deferred.iter().filter(move |it| it.scope == scope).map(|it| &it.record)
+        self.outgoing
+            .deferred
+            .iter()
+            .filter(move |deferred| deferred.scope == scope)
+            .map(|deferred| &deferred.record)
     }
 
     pub(super) fn deferred_bytes(&self, scope: Scope) -> usize {
@@ -91,12 +104,14 @@ impl Node {
     /// a busy mesh. Call it before a request, an answer or a direct message, whose receiver may
     /// read them next.
     pub fn send_deferred(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.outgoing.deferred.iter().any(|it| !self.batch_waits(it.scope)) {
-            self.paced(now, sink, |node, sink| {
-                node.schedule_batches(now, sink);
-                node.sign_frames(now, sink);
-            });
+        if self.outgoing.deferred.iter().all(|deferred| self.batch_waits(deferred.scope)) {
+            return;
         }
+
+        self.paced(now, sink, |node, sink| {
+            node.schedule_batches(now, sink);
+            node.sign_frames(now, sink);
+        });
     }
 
     /// Puts the deferred records of `scope` at the start of its next frame, except replaced ones.
@@ -104,22 +119,30 @@ impl Node {
         let me = self.id();
         let replica = &mut self.replicas[scope as usize];
         replica.gossip.note_sent();
-        let (store, next) = (&replica.store, &mut replica.writer.next);
-        let is_newest = |slot: SlotId, position: (Incarnation, Seq)| {
-            let stored = store.record_in(&me, slot).map(|live| (live.incarnation, live.seq));
-            stored == Some(position)
-                && position.0 == next.chain.incarnation
-                && next.records.iter().all(|record| record.slot != slot)
-        };
-        let deferred = self.outgoing.deferred.extract_if(.., |it| it.scope == scope);
-        let newest = deferred.filter(|it| is_newest(it.record.slot, it.position));
-        let records: Vec<Unsigned> = newest.map(|it| it.record).collect();
-        let values = records.iter().filter_map(|it| {
-            let record = Record::stored(&it.bytes)?;
-            key_of(record.head.kind, record.payload).map(|(kind, key)| (kind, key.to_vec()))
-        });
-        let repeated = values.collect();
-        next.size += records.iter().map(|record| record.bytes.len()).sum::<usize>();
+
+        let next = &mut replica.writer.next;
+        let mut records = Vec::new();
+        for deferred in self.outgoing.deferred.extract_if(.., |deferred| deferred.scope == scope) {
+            let slot = deferred.record.slot;
+            let Some(stored) = replica.store.record_in(&me, slot) else { continue };
+            let is_newest = (stored.incarnation, stored.seq) == deferred.position
+                && stored.incarnation == next.chain.incarnation
+                && next.records.iter().all(|record| record.slot != slot);
+            if is_newest {
+                records.push(deferred.record);
+            }
+        }
+
+        let mut repeated = Vec::new();
+        for unsigned in &records {
+            next.size += unsigned.bytes.len();
+            if let Some(record) = Record::stored(&unsigned.bytes)
+                && let Some((kind, key)) = key_of(record.head.kind, record.payload)
+            {
+                repeated.push((kind, key.to_vec()));
+            }
+        }
+
         next.records.splice(..0, records);
         repeated
     }

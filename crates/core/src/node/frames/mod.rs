@@ -112,9 +112,8 @@ pub(super) struct Unsigned {
 
 impl Outgoing {
     pub(super) const fn new() -> Self {
-        let waiting = VecDeque::new();
         Outgoing {
-            waiting,
+            waiting: VecDeque::new(),
             deferred: Vec::new(),
             batches: [Batch::NEW; 2],
             last_signed: None,
@@ -159,22 +158,27 @@ impl NextFrame {
         signer: &dyn Signer,
     ) -> (Verified, Vec<(WriteId, Receipt)>) {
         let mut size = 0;
-        let fits = |record: &&Unsigned| {
+        let mut count = 0;
+        for record in self.records.iter().take(settings.batch_size) {
             size += record.bytes.len();
-            size <= MAX_BODY
-        };
-        let count = self.records.iter().take(settings.batch_size).take_while(fits).count();
+            if size > MAX_BODY {
+                break;
+            }
+            count += 1;
+        }
+
         let incarnation = self.chain.incarnation;
         let mut bytes = Vec::with_capacity(count);
         let mut writes = Vec::new();
         for (seq, record) in (self.chain.next.0..).zip(self.records.drain(..count)) {
             if let Some((id, key)) = record.write {
-                let (seq, hlc) = (Some(Seq(seq)), record.hlc);
-                writes.push((id, Receipt { key, incarnation, seq, hlc }));
+                let receipt = Receipt { key, incarnation, seq: Some(Seq(seq)), hlc: record.hlc };
+                writes.push((id, receipt));
             }
             self.size -= record.bytes.len();
             bytes.push(record.bytes);
         }
+
         (sign_frame(&mut self.chain, &bytes, &settings.mesh, signer), writes)
     }
 }
@@ -196,59 +200,84 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         self.notice_clock_step(now, sink);
-        let (waiting, limit) = self.waiting_writes();
-        let busy = (waiting >= limit).then_some(WriteError::Busy { waiting });
-        let bad_name = (!by.2.is_empty() && !is_name(&by.2)).then_some(WriteError::AgentName);
-        let excluded = self.own_exclusion();
-        if let Some(why) = self.shown_phase().refuses_writes().or(excluded).or(busy).or(bad_name) {
-            sink.done(by.0, Err(why));
+
+        let (id, _, agent) = &by;
+        if let Err(why) = self.check_write_request(agent, &request) {
+            sink.done(*id, Err(why));
             return;
         }
-        let allowed = match &request {
-            _ if self.own_rights().is_all() => Ok(()),
-            Request::Write(edit, _) => {
-                self.own_rights().require_key(&self.id(), edit.key().as_bytes())
-            }
-            Request::Publish(topic, _) => {
-                self.own_rights().require_bytes(Verb::Pub, topic.as_bytes())
-            }
-        };
-        if let Err(missing) = allowed {
-            return sink.done(by.0, Err(missing.into()));
-        }
+
         self.outgoing.waiting.push_back((by, request));
         self.fill_frames(now, sink);
+    }
+
+    /// Checks that the node accepts a write or a topic message now, and has the right to it.
+    fn check_write_request(&self, agent: &str, request: &Request) -> Result<(), WriteError> {
+        if let Some(why) = self.shown_phase().refuses_writes() {
+            return Err(why);
+        }
+        if let Some(why) = self.own_exclusion() {
+            return Err(why);
+        }
+
+        let (waiting, limit) = self.waiting_writes();
+        if waiting >= limit {
+            return Err(WriteError::Busy { waiting });
+        }
+        if !agent.is_empty() && !is_name(agent) {
+            return Err(WriteError::AgentName);
+        }
+
+        let rights = self.own_rights();
+        if rights.is_all() {
+            return Ok(());
+        }
+        match request {
+            Request::Write(edit, _) => rights.require_key(&self.id(), edit.key().as_bytes())?,
+            Request::Publish(topic, _) => rights.require_bytes(Verb::Pub, topic.as_bytes())?,
+        }
+        Ok(())
     }
 
     /// Moves waiting requests into the next frames, and signs the frames when they are due.
     pub(super) fn fill_frames(&mut self, now: Now, sink: &mut dyn Sink) {
         while self.phase == Phase::Ready {
             while let Some((by, request)) = self.next_with_room() {
-                let id = by.0;
-                if !self.settings.has_disk || matches!(request, Request::Publish(..)) {
-                    self.outgoing.is_urgent |= self.outgoing.quiet_at <= now.mono;
-                    self.outgoing.quiet_at = now.mono + QUIET;
-                }
-                let placed = match request {
-                    Request::Write(edit, is_limited) => {
-                        self.write(now, by, &edit, is_limited, sink)
-                    }
-                    Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
-                };
-                if let Err(why) = placed {
-                    sink.done(id, Err(why));
-                }
+                self.add_to_next_frame(now, by, request, sink);
             }
+
             self.schedule_batches(now, sink);
             // A write may have been refused, or have changed nothing.
-            self.outgoing.is_urgent &= self.has_unsigned();
             if !self.has_unsigned() {
+                self.outgoing.is_urgent = false;
                 return;
             }
+
             if !self.may_sign(now, sink) {
-                return self.defer_writes(now, sink);
+                self.defer_writes(now, sink);
+                return;
             }
             self.sign_frames(now, sink);
+        }
+    }
+
+    /// Adds the record of a request to its frame, or refuses the request.
+    fn add_to_next_frame(&mut self, now: Now, by: Origin, request: Request, sink: &mut dyn Sink) {
+        // These records wait for no commit, so only the time since the last one shows the load.
+        if !self.settings.has_disk || matches!(request, Request::Publish(..)) {
+            if self.outgoing.quiet_at <= now.mono {
+                self.outgoing.is_urgent = true;
+            }
+            self.outgoing.quiet_at = now.mono + QUIET;
+        }
+
+        let id = by.0;
+        let placed = match request {
+            Request::Write(edit, is_limited) => self.write(now, by, &edit, is_limited, sink),
+            Request::Publish(topic, text) => self.publish(now, by, topic, &text, sink),
+        };
+        if let Err(why) = placed {
+            sink.done(id, Err(why));
         }
     }
 
@@ -268,9 +297,13 @@ impl Node {
     }
 
     fn is_urgent(&self) -> bool {
+        if self.outgoing.is_urgent {
+            return true;
+        }
+
+        // Writes that arrive during a commit share the next frame and the next commit.
         let mut records = self.replicas.iter().flat_map(|replica| &replica.writer.next.records);
-        self.outgoing.is_urgent
-            || (self.writer.is_disk_idle() && records.any(|record| record.write.is_some()))
+        self.writer.is_disk_idle() && records.any(|record| record.write.is_some())
     }
 
     /// The next request, if its frame has room.
@@ -278,6 +311,7 @@ impl Node {
         if self.writer.twin.holds_writes() {
             return None;
         }
+
         let ((_, scope, _), request) = self.outgoing.waiting.front()?;
         let replica = &self.replicas[*scope as usize];
         let frame = match request {
@@ -285,7 +319,11 @@ impl Node {
             Request::Write(..) => &replica.writer.next,
             Request::Publish(..) => &replica.publisher,
         };
-        frame.has_room(self.settings.batch_size).then(|| self.outgoing.waiting.pop_front())?
+        if !frame.has_room(self.settings.batch_size) {
+            return None;
+        }
+
+        self.outgoing.waiting.pop_front()
     }
 
     fn next_frames(&self) -> impl Iterator<Item = &NextFrame> {
@@ -295,9 +333,12 @@ impl Node {
     /// Whether records wait for a signature. Deferred ones wait for their second one, once their
     /// batch is due.
     fn has_unsigned(&self) -> bool {
-        Scope::ALL.into_iter().any(|scope| match self.batch_waits(scope) {
-            true => !self.replicas[scope as usize].writer.next.records.is_empty(),
-            false => self.has_unsent(scope),
+        Scope::ALL.into_iter().any(|scope| {
+            if self.batch_waits(scope) {
+                !self.replicas[scope as usize].writer.next.records.is_empty()
+            } else {
+                self.has_unsent(scope)
+            }
         })
     }
 
@@ -305,6 +346,7 @@ impl Node {
     fn may_sign(&mut self, now: Now, sink: &dyn Sink) -> bool {
         let now = now.mono;
         let Some(last) = self.outgoing.last_signed else { return true };
+
         if self.next_frames().all(|frame| frame.has_room(self.settings.batch_size)) {
             // In virtual time a commit is instantaneous; the nanosecond lets simultaneous writes
             // still share a frame.
@@ -315,20 +357,30 @@ impl Node {
                 return false;
             }
         }
+
         // Peers refuse what exceeds their rate limit.
         let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
-        let unsent_bytes = |scope: Scope| {
-            let replica = &self.replicas[scope as usize];
-            self.deferred_bytes(scope) + replica.writer.next.size + replica.publisher.size
-        };
-        let due = Scope::ALL.into_iter().filter(|scope| !self.batch_waits(*scope));
-        let size: usize = due.map(unsent_bytes).sum();
-        let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * size as u32);
+        // The wait is bounded, so that a slow peer cannot stop the writers.
+        let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * self.unsent_bytes_due() as u32);
         if now < last + max_wait && (is_too_fast || sink.is_busy()) {
             self.outgoing.check_at = now + BUSY_POLL_INTERVAL;
             return false;
         }
+
         true
+    }
+
+    /// The bytes of the unsent records in the scopes whose batch is due.
+    fn unsent_bytes_due(&self) -> usize {
+        let mut bytes = 0;
+        for scope in Scope::ALL {
+            if self.batch_waits(scope) {
+                continue;
+            }
+            let replica = &self.replicas[scope as usize];
+            bytes += self.deferred_bytes(scope) + replica.writer.next.size + replica.publisher.size;
+        }
+        bytes
     }
 
     /// Counts a frame of this node as its peers will, and a tenth more for its other messages.
@@ -342,6 +394,7 @@ impl Node {
         self.outgoing.batches[scope as usize].last_sent = now.mono;
         let (gossip, context) = self.gossip_context(scope, now, sink);
         gossip.count_frame(&context, frame);
+
         let len = self.work_of(frame.header(), frame.bytes());
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
         self.outgoing.rate.charge(now.mono, price + price / 10);
@@ -354,9 +407,10 @@ impl Node {
         if self.phase != Phase::Ready {
             return Time::NEVER;
         }
+
         let batches = self.outgoing.batches.iter().filter_map(|batch| batch.due);
-        let signing = self.has_unsigned().then_some(self.outgoing.check_at);
-        batches.chain(signing).min().unwrap_or(Time::NEVER)
+        let next_batch = batches.min().unwrap_or(Time::NEVER);
+        if self.has_unsigned() { next_batch.min(self.outgoing.check_at) } else { next_batch }
     }
 
     /// Signs and sends all records in the next frames. Call it before the node stops, because some
@@ -368,7 +422,9 @@ impl Node {
 
     /// Signs and sends everything, also batches that are not due.
     pub(in crate::node) fn sign_pending(&mut self, now: Now, sink: &mut dyn Sink) {
-        self.outgoing.batches.iter_mut().for_each(|batch| batch.due = None);
+        for batch in &mut self.outgoing.batches {
+            batch.due = None;
+        }
         self.sign_frames(now, sink);
     }
 
@@ -377,19 +433,23 @@ impl Node {
         if self.phase != Phase::Ready {
             return;
         }
+
         self.outgoing.last_signed = Some(now.mono);
         self.outgoing.is_urgent = false;
         self.outgoing.signings += 1;
+
         for scope in Scope::ALL {
             if self.batch_waits(scope) {
                 self.defer_next_frame(now, scope, sink);
                 continue;
             }
+
             let mut repeated = self.repeat_deferred(scope);
             while !self.replicas[scope as usize].writer.next.records.is_empty() {
                 let repeated = core::mem::take(&mut repeated);
                 self.sign_records(now, scope, Sending::Now { repeated }, sink);
             }
+
             while !self.replicas[scope as usize].publisher.records.is_empty() {
                 self.sign_messages(now, scope, sink);
             }
@@ -406,38 +466,54 @@ impl Node {
     /// after one of the next timeouts.
     #[must_use]
     pub fn shows(&self, mark: Mark) -> bool {
-        let mut frames = self.replicas.iter().map(|replica| &replica.writer.next);
-        self.settings.has_disk
-            || self.outgoing.signings >= mark.0
+        // With a disk, a write is signed before it is acknowledged.
+        if self.settings.has_disk {
+            return true;
+        }
+
+        self.outgoing.signings >= mark.0
             || self.phase != Phase::Ready
-            || frames.all(|frame| frame.records.is_empty())
+            || self.replicas.iter().all(|replica| replica.writer.next.records.is_empty())
     }
 
     /// Whether the state shows every write to `key` that this node has accepted, and the node would
     /// accept another one at once.
     #[must_use]
     pub fn has_settled(&self, scope: Scope, key: &Key) -> bool {
-        let waits = |((_, at, _), request): &(Origin, Request)| match request {
-            Request::Write(edit, _) => *at == scope && edit.key() == key,
-            Request::Publish(..) => false,
-        };
-        !matches!(self.phase, Phase::Starting | Phase::Recovering)
-            && !self.outgoing.waiting.iter().any(waits)
-            && !self.replicas[scope as usize].writer.has_unsigned(key)
+        if matches!(self.phase, Phase::Starting | Phase::Recovering) {
+            return false;
+        }
+
+        for ((_, request_scope, _), request) in &self.outgoing.waiting {
+            if let Request::Write(edit, _) = request
+                && *request_scope == scope
+                && edit.key() == key
+            {
+                return false;
+            }
+        }
+
+        !self.replicas[scope as usize].writer.has_unsigned(key)
     }
 
     /// Refuses everything that waits for a frame.
     pub(super) fn refuse_waiting(&mut self, why: &WriteError, sink: &mut dyn Sink) {
         self.outgoing.deferred.clear();
         self.outgoing.batches = [Batch::NEW; 2];
-        let mut refused: Vec<WriteId> = Vec::new();
+
         for replica in &mut self.replicas {
-            let frames = [&mut replica.writer.next, &mut replica.publisher];
-            let records = frames.into_iter().flat_map(NextFrame::take);
-            refused.extend(records.filter_map(|record| Some(record.write?.0)));
+            for frame in [&mut replica.writer.next, &mut replica.publisher] {
+                for record in frame.take() {
+                    if let Some((id, _)) = record.write {
+                        sink.done(id, Err(why.clone()));
+                    }
+                }
+            }
         }
-        refused.extend(self.outgoing.waiting.drain(..).map(|((id, ..), _)| id));
-        refused.into_iter().for_each(|id| sink.done(id, Err(why.clone())));
+
+        for ((id, ..), _) in self.outgoing.waiting.drain(..) {
+            sink.done(id, Err(why.clone()));
+        }
     }
 }
 
