@@ -188,6 +188,11 @@ impl Contact {
         now.since(self.heard) < silence + self.slack
     }
 
+    /// Whether the peer's heartbeat is late, but its silence is still shorter than `until`.
+    fn is_late(&self, now: Time, pace: &Pace, until: Duration) -> bool {
+        !self.is_heard(now, pace.late()) && self.is_heard(now, until)
+    }
+
     fn hear(&mut self, now: Time) {
         self.heard = now;
         self.slack = if self.is_distant { SLACK } else { Duration::ZERO };
@@ -251,19 +256,21 @@ impl Detector {
 
     /// The contact with `peer`; if it is new, it counts as heard at `heard`.
     fn contact_or_new(&mut self, peer: PeerIx, heard: Time) -> &mut Contact {
-        let at = self.position(peer).unwrap_or_else(|at| {
-            let new = Contact {
-                peer,
-                is_witness: false,
-                is_linked: false,
-                hears_this_node: true,
-                heard,
-                is_distant: false,
-                slack: Duration::ZERO,
-            };
-            self.contacts.insert(at, new);
-            at
-        });
+        let at = match self.position(peer) {
+            Ok(at) => return &mut self.contacts[at],
+            Err(at) => at,
+        };
+
+        let new = Contact {
+            peer,
+            is_witness: false,
+            is_linked: false,
+            hears_this_node: true,
+            heard,
+            is_distant: false,
+            slack: Duration::ZERO,
+        };
+        self.contacts.insert(at, new);
         &mut self.contacts[at]
     }
 
@@ -321,28 +328,32 @@ impl Detector {
 
     /// The witnesses, by index.
     pub fn witnesses(&self) -> impl Iterator<Item = PeerIx> + '_ {
-        self.contacts.iter().filter(|contact| contact.is_witness).map(|contact| contact.peer)
+        self.witness_contacts().map(|contact| contact.peer)
+    }
+
+    fn witness_contacts(&self) -> impl Iterator<Item = &Contact> {
+        self.contacts.iter().filter(|contact| contact.is_witness)
     }
 
     /// The witnesses without a link.
     pub fn unlinked(&self) -> impl Iterator<Item = PeerIx> + '_ {
-        let unlinked = |contact: &&Contact| contact.is_witness && !contact.is_linked;
-        self.contacts.iter().filter(unlinked).map(|contact| contact.peer)
+        self.witness_contacts().filter(|contact| !contact.is_linked).map(|contact| contact.peer)
     }
 
     /// The witnesses that are not heard over a link.
     pub fn missing(&self, now: Time) -> impl Iterator<Item = PeerIx> + '_ {
-        let is_missing = move |contact: &&Contact| {
-            contact.is_witness && !(contact.is_linked && contact.is_heard(now, self.pace.silence))
-        };
-        self.contacts.iter().filter(is_missing).map(|contact| contact.peer)
+        self.witness_contacts()
+            .filter(move |contact| !contact.is_linked || !contact.is_heard(now, self.pace.silence))
+            .map(|contact| contact.peer)
     }
 
     /// The shortest silence among the silent witnesses.
     #[must_use]
     pub fn latest_silence(&self, now: Time) -> Option<Duration> {
-        let is_silent = |c: &&Contact| c.is_witness && !c.is_heard(now, self.pace.silence);
-        self.contacts.iter().filter(is_silent).map(|contact| now.since(contact.heard)).min()
+        self.witness_contacts()
+            .filter(|contact| !contact.is_heard(now, self.pace.silence))
+            .map(|contact| now.since(contact.heard))
+            .min()
     }
 
     /// For how long `peer` has not been heard; `None` if it is not a witness.
@@ -354,9 +365,8 @@ impl Detector {
     /// Whether a witness has a link and is not heard over it.
     #[must_use]
     pub fn has_silent_link(&self, now: Time) -> bool {
-        let silent =
-            |c: &Contact| c.is_witness && c.is_linked && !c.is_heard(now, self.pace.silence);
-        self.contacts.iter().any(silent)
+        self.witness_contacts()
+            .any(|contact| contact.is_linked && !contact.is_heard(now, self.pace.silence))
     }
 
     /// Whether `peer` is reachable; `None` if it is not a witness.
@@ -375,8 +385,8 @@ impl Detector {
     /// Whether `peer` has a link that works in both directions.
     #[must_use]
     pub fn reaches(&self, peer: PeerIx, now: Time) -> bool {
-        let reachable = |c: &Contact| c.is_linked && c.is_reachable(now, self.pace.silence);
-        self.contact(peer).is_some_and(reachable)
+        let Some(contact) = self.contact(peer) else { return false };
+        contact.is_linked && contact.is_reachable(now, self.pace.silence)
     }
 
     /// Whether `peer` was heard within the timeout.
@@ -419,8 +429,16 @@ impl Detector {
             return Vec::new();
         }
         self.next_heartbeat = now + self.pace.interval.saturating_sub(jitter);
-        let gets_one = |c: &&Contact| !c.is_distant || !c.is_reachable(now, self.pace.silence);
-        self.links().filter(gets_one).map(|c| self.heartbeat(c, now, c.is_distant)).collect()
+
+        let mut heartbeats = Vec::new();
+        for contact in self.links() {
+            if contact.is_distant && contact.is_reachable(now, self.pace.silence) {
+                continue;
+            }
+            // A distant witness sends a heartbeat only if it is asked for one.
+            heartbeats.push(self.heartbeat(contact, now, contact.is_distant));
+        }
+        heartbeats
     }
 
     /// The heartbeats that ask late peers for an answer, at each check. Peers that have just timed
@@ -428,20 +446,27 @@ impl Detector {
     #[must_use]
     pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
         let until = self.pace.silence + 2 * self.pace.check;
-        let is_late = |c: &&Contact| !c.is_heard(now, self.pace.late()) && c.is_heard(now, until);
-        self.links().filter(is_late).map(|contact| self.heartbeat(contact, now, true)).collect()
+        self.links()
+            .filter(|contact| contact.is_late(now, &self.pace, until))
+            .map(|contact| self.heartbeat(contact, now, true))
+            .collect()
     }
 
     /// Starts a roll call if a neighbour is late. Returns the peers to tell.
     pub fn start_roll_call(&mut self, now: Time) -> Vec<PeerIx> {
-        // Long enough that a neighbour still counts as late when the next roll call is allowed.
-        let until = self.pace.silence + self.pace.interval;
-        let is_late = |c: &Contact| !c.is_heard(now, self.pace.late()) && c.is_heard(now, until);
-        let is_needed = self.contacts.iter().any(|contact| contact.is_distant)
-            && self.contacts.iter().any(|c| c.is_witness && !c.is_distant && is_late(c));
-        if !is_needed || now < self.next_roll_call {
+        if now < self.next_roll_call || !self.contacts.iter().any(|contact| contact.is_distant) {
             return Vec::new();
         }
+
+        // Long enough that a neighbour still counts as late when the next roll call is allowed.
+        let until = self.pace.silence + self.pace.interval;
+        let has_late_neighbour = self
+            .witness_contacts()
+            .any(|contact| !contact.is_distant && contact.is_late(now, &self.pace, until));
+        if !has_late_neighbour {
+            return Vec::new();
+        }
+
         self.next_roll_call = now + self.pace.interval;
         self.expect_heartbeats(now);
         self.links().filter(|contact| contact.is_witness).map(|contact| contact.peer).collect()
@@ -449,7 +474,9 @@ impl Detector {
 
     /// Handles a roll call: distant witnesses lose their slack, so that silent ones are asked.
     pub fn expect_heartbeats(&mut self, now: Time) {
-        self.contacts.iter_mut().for_each(|contact| contact.expect_heartbeat(now, &self.pace));
+        for contact in &mut self.contacts {
+            contact.expect_heartbeat(now, &self.pace);
+        }
     }
 
     /// The interval of heartbeats.
@@ -461,8 +488,10 @@ impl Detector {
     /// Links that were silent for so long that only a new one can help.
     #[must_use]
     pub fn dead_links(&self, now: Time) -> Vec<PeerIx> {
-        let is_dead = |contact: &&Contact| !contact.is_heard(now, self.pace.link_timeout());
-        self.links().filter(is_dead).map(|contact| contact.peer).collect()
+        self.links()
+            .filter(|contact| !contact.is_heard(now, self.pace.link_timeout()))
+            .map(|contact| contact.peer)
+            .collect()
     }
 
     /// The time of the check that comes about `pause` after the last one.
@@ -473,7 +502,8 @@ impl Detector {
 
     /// Sets what the samples have shown. A change is checked at once.
     pub(crate) fn set_verdict(&mut self, verdict: Option<Verdict>, now: Time) {
-        if core::mem::replace(&mut self.verdict, verdict) != verdict {
+        if self.verdict != verdict {
+            self.verdict = verdict;
             self.next_check = self.next_check.min(now);
         }
     }
@@ -487,22 +517,26 @@ impl Detector {
     /// Counts the reachable witnesses and updates the status. `converged` says whether the links
     /// agree with this node.
     pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
-        let late = now.since(self.next_check);
-        self.paused = (late > PAUSE_THRESHOLD).then_some(late);
-        if self.paused.is_some() {
-            // The process was paused, so that time does not count as silence.
-            self.contacts.iter_mut().for_each(|contact| contact.heard = contact.heard + late);
-        }
+        self.discount_pause(now);
         self.next_check = now + self.pace.check;
-        for contact in self.contacts.iter_mut().filter(|c| !c.is_distant || !c.is_linked) {
-            contact.expect_heartbeat(now, &self.pace);
+        for contact in &mut self.contacts {
+            if !contact.is_distant || !contact.is_linked {
+                contact.expect_heartbeat(now, &self.pace);
+            }
         }
-        let witnesses = || self.contacts.iter().filter(|contact| contact.is_witness);
-        let reachable = |contact: &&Contact| contact.is_reachable(now, self.pace.silence);
-        let reachable = 1 + witnesses().filter(reachable).count();
+
+        // Both counts include this node.
+        let mut watched = 1;
+        let mut reachable = 1;
+        for contact in self.witness_contacts() {
+            watched += 1;
+            if contact.is_reachable(now, self.pace.silence) {
+                reachable += 1;
+            }
+        }
         let exact = self.pace.watches_all;
-        let counts = [1 + witnesses().count(), reachable];
-        let [enter, leave] = self.own_vote.thresholds(census, counts, exact, self.mode);
+        let needed = self.own_vote.thresholds(census, watched, reachable, exact, self.mode);
+
         if 4 * census.members > 5 * self.members {
             // The directory has just arrived. Its members need time to be linked.
             self.formed = false;
@@ -510,15 +544,22 @@ impl Detector {
         }
         self.members = census.members;
         self.reachable = reachable as u32;
-        self.required = enter as u32;
-        self.formed |= reachable >= leave || now.since(self.started) >= GRACE;
-        self.failed_checks = if reachable >= enter || !self.formed {
+        self.required = needed.to_stay_healthy as u32;
+
+        let mut enough = reachable >= needed.to_recover;
+        if enough || now.since(self.started) >= GRACE {
+            self.formed = true;
+        }
+        self.failed_checks = if reachable >= needed.to_stay_healthy || !self.formed {
             0
         } else {
             (self.failed_checks + 1).min(FAILED_CHECKS)
         };
-        let mut enough = reachable >= leave;
-        if let Some(verdict) = self.verdict.filter(|_| self.own_vote != OwnVote::Awaited) {
+
+        // A node whose vote is awaited has no quorum, whatever a sample shows.
+        if self.own_vote != OwnVote::Awaited
+            && let Some(verdict) = self.verdict
+        {
             if let Some((reachable, required)) = verdict.counts {
                 self.reachable = reachable;
                 self.required = required;
@@ -526,16 +567,29 @@ impl Detector {
             self.failed_checks = if verdict.is_cut_off { FAILED_CHECKS } else { 0 };
             enough = !verdict.is_cut_off;
         }
+
         self.update_status(now, enough, converged)
+    }
+
+    /// If the process was paused before this check, that time does not count as silence.
+    fn discount_pause(&mut self, now: Time) {
+        let late = now.since(self.next_check);
+        if late <= PAUSE_THRESHOLD {
+            self.paused = None;
+            return;
+        }
+
+        self.paused = Some(late);
+        for contact in &mut self.contacts {
+            contact.heard = contact.heard + late;
+        }
     }
 
     fn update_status(&mut self, now: Time, enough: bool, converged: bool) -> Option<Change> {
         match self.state {
             State::Healthy | State::Recovering { .. } if self.failed_checks >= FAILED_CHECKS => {
                 self.state = State::Partitioned;
-                let reachable = self.reachable;
-                let required = self.required;
-                Some(Change::Partitioned { reachable, required })
+                Some(Change::Partitioned { reachable: self.reachable, required: self.required })
             }
             State::Partitioned if enough => {
                 self.state = State::Recovering { since: now };
@@ -543,10 +597,12 @@ impl Detector {
             }
             State::Recovering { since } => {
                 let span = now.since(since);
-                let longest = self.verdict.map_or(MAX_RECOVERY, |_| MAX_SAMPLED_RECOVERY);
+                let longest =
+                    if self.verdict.is_some() { MAX_SAMPLED_RECOVERY } else { MAX_RECOVERY };
                 if span < MIN_RECOVERY || (!converged && span < longest) {
                     return None;
                 }
+
                 self.state = State::Healthy;
                 self.last_recovery = Some(span);
                 Some(Change::Healed(span))

@@ -53,6 +53,7 @@ impl Pace {
             Detect::Auto => is_small && settings.mode == Mode::ReadOnly,
             Detect::Off | Detect::Thrifty => false,
         };
+
         let links = settings.wanted_links();
         let limit = if grows {
             links
@@ -67,8 +68,10 @@ impl Pace {
         };
         let witnesses = limit.min(others);
         let watches_all = is_small && witnesses == others;
-        let [interval, silence, check] =
-            if is_fast { [500, 750, 50] } else { [5_000, 7_500, 500] }.map(Duration::from_millis);
+
+        let interval = Duration::from_millis(if is_fast { 500 } else { 5_000 });
+        let silence = Duration::from_millis(if is_fast { 750 } else { 7_500 });
+        let check = Duration::from_millis(if is_fast { 50 } else { 500 });
         Pace { witnesses, watches_all, interval, silence, check }
     }
 

@@ -17,23 +17,38 @@ pub(crate) enum OwnVote {
     Never,
 }
 
+/// How many members or witnesses, this node included, have to be reachable.
+pub(super) struct Thresholds {
+    pub(super) to_stay_healthy: usize,
+    pub(super) to_recover: usize,
+}
+
 impl OwnVote {
-    /// How many members or witnesses, this node included, have to be reachable to stay healthy, and
-    /// to become healthy again.
+    /// The thresholds of a node with this vote. `watched` and `reachable` include the node.
     pub(super) fn thresholds(
         self,
         census: Census,
-        [watched, reachable]: [usize; 2],
+        watched: usize,
+        reachable: usize,
         exact: bool,
         mode: Mode,
-    ) -> [usize; 2] {
+    ) -> Thresholds {
         match self {
             OwnVote::Never if exact => {
                 let others = Census { members: census.members.saturating_sub(1), ..census };
-                thresholds(others, watched, exact, mode).map(|needed| needed + 1)
+                let needed = thresholds(others, watched, exact, mode);
+                // This node is counted as reachable, although it has no vote.
+                Thresholds {
+                    to_stay_healthy: needed.to_stay_healthy + 1,
+                    to_recover: needed.to_recover + 1,
+                }
             }
             OwnVote::Awaited => {
-                thresholds(census, watched, exact, mode).map(|needed| needed.max(reachable + 1))
+                let needed = thresholds(census, watched, exact, mode);
+                Thresholds {
+                    to_stay_healthy: needed.to_stay_healthy.max(reachable + 1),
+                    to_recover: needed.to_recover.max(reachable + 1),
+                }
             }
             OwnVote::Counts | OwnVote::Never => thresholds(census, watched, exact, mode),
         }
@@ -42,17 +57,20 @@ impl OwnVote {
 
 /// How many members or witnesses have to be reachable to stay healthy, and to become healthy again.
 /// If not `exact`, the witnesses are a sample of the listed members, and are scaled up to all.
-pub(super) fn thresholds(census: Census, watched: usize, exact: bool, mode: Mode) -> [usize; 2] {
+fn thresholds(census: Census, watched: usize, exact: bool, mode: Mode) -> Thresholds {
     let Census { members, listed } = census;
+    // In a mesh of two, the other member is usually asleep and not cut off.
     if members == 2 && mode == Mode::Available {
-        return [1; 2];
+        return Thresholds { to_stay_healthy: 1, to_recover: 1 };
     }
     if exact {
-        return [quorum(members); 2];
+        let needed = quorum(members);
+        return Thresholds { to_stay_healthy: needed, to_recover: needed };
     }
+
     let listed = listed.max(1);
-    let enter = (watched * members).div_ceil(2 * listed);
+    let half = (watched * members).div_ceil(2 * listed);
     // Six in ten may be more than there are witnesses.
-    let leave = (6 * watched * members).div_ceil(10 * listed).min(watched).max(enter);
-    [enter, leave]
+    let six_in_ten = (6 * watched * members).div_ceil(10 * listed).min(watched);
+    Thresholds { to_stay_healthy: half, to_recover: six_in_ten.max(half) }
 }

@@ -80,6 +80,7 @@ impl Sample {
         let Population { listed, failed, has_self } = population;
         let undrawn: Vec<_> =
             listed.into_iter().map(Some).chain(core::iter::repeat_n(None, failed)).collect();
+
         Sample {
             started: now,
             is_recovery,
@@ -105,6 +106,7 @@ impl Sample {
         let Some(probe) = self.pending.iter_mut().find(|probe| probe.peer == peer) else {
             return false;
         };
+
         probe.tries = 1;
         probe.next_try = now + self.retry_interval;
         true
@@ -112,7 +114,9 @@ impl Sample {
 
     /// This process was paused for `pause`, which does not count as silence.
     pub(super) fn postpone(&mut self, pause: Duration) {
-        self.pending.iter_mut().for_each(|probe| probe.deadline = probe.deadline + pause);
+        for probe in &mut self.pending {
+            probe.deadline = probe.deadline + pause;
+        }
     }
 
     fn drawn(&self) -> usize {
@@ -131,16 +135,21 @@ impl Sample {
         if let Some(is_cut_off) = self.is_cut_off() {
             return Some(self.verdict(is_cut_off));
         }
+
         // If the pending members decide by their silence, more of them would only cost handshakes.
         let may_be_decided = self.unreachable + self.pending.len() >= self.answered + MARGIN;
         if now >= self.next_wave && !may_be_decided {
             self.next_wave = now + WAVE_INTERVAL;
             self.draw_wave(now, rng);
         }
-        let is_due = |probe: &&mut Probe| probe.tries < TRIES && probe.next_try <= now;
-        for probe in self.pending.iter_mut().filter(is_due) {
+
+        for probe in &mut self.pending {
+            if probe.tries >= TRIES || now < probe.next_try {
+                continue;
+            }
             probe.tries += 1;
             probe.next_try = now + self.retry_interval;
+
             let is_linked = is_linked(probe.peer);
             if is_linked {
                 contacts.pings.push(probe.peer);
@@ -150,6 +159,7 @@ impl Sample {
                 contacts.dials.push(probe.peer);
             }
         }
+
         None
     }
 
@@ -162,6 +172,7 @@ impl Sample {
             if !self.can_draw() {
                 return;
             }
+
             let at = rng.below(self.undrawn.len() as u32) as usize;
             match self.undrawn.swap_remove(at) {
                 Some(peer) => {
@@ -179,6 +190,7 @@ impl Sample {
         let pending = self.pending.len();
         let margin = if self.is_recovery { MARGIN_TO_RECOVER } else { MARGIN };
         let is_majority = 2 * (answered + usize::from(self.has_self)) > members;
+
         if is_majority || answered >= unreachable + pending + margin {
             Some(false)
         } else if 2 * unreachable >= members || unreachable >= answered + pending + MARGIN {

@@ -99,6 +99,7 @@ impl Sampler {
     /// Replaces the neighbours, which have to be a uniform sample of the members.
     pub(crate) fn set_neighbours(&mut self, peers: &[PeerIx], now: Time) {
         self.neighbours.retain(|neighbour| peers.contains(&neighbour.peer));
+
         for &peer in peers {
             if self.neighbours.iter().all(|neighbour| neighbour.peer != peer) {
                 let answered = now + self.link_time();
@@ -111,7 +112,7 @@ impl Sampler {
 
     /// A heartbeat of `peer` says that it hears this node.
     pub(crate) fn on_answer(&mut self, peer: PeerIx, now: Time) {
-        if let Some(neighbour) = self.neighbours.iter_mut().find(|it| it.peer == peer) {
+        if let Some(neighbour) = self.neighbours.iter_mut().find(|known| known.peer == peer) {
             neighbour.answered = now;
             neighbour.has_answered = true;
         }
@@ -122,8 +123,13 @@ impl Sampler {
 
     /// A link with `peer` came up. Returns whether it has to be asked for an answer.
     pub(crate) fn on_link_up(&mut self, peer: PeerIx, now: Time) -> bool {
-        self.sample.as_mut().is_some_and(|sample| sample.on_link_up(peer, now))
-            || self.neighbours.iter().any(|neighbour| neighbour.peer == peer)
+        if let Some(sample) = &mut self.sample
+            && sample.on_link_up(peer, now)
+        {
+            return true;
+        }
+
+        self.neighbours.iter().any(|neighbour| neighbour.peer == peer)
     }
 
     /// The time for a handshake and a first answer.
@@ -139,9 +145,13 @@ impl Sampler {
     /// Takes the time that two thirds of the neighbours need at least. A malicious third of the
     /// region that answers late can raise it at one node in 250.
     fn update_round_trip(&mut self, region: &Region<'_>) {
-        let measured = self.neighbours.iter().filter_map(|it| (region.round_trip_to)(it.peer));
-        let mut measured = Vec::from_iter(measured);
+        let mut measured: Vec<Duration> = self
+            .neighbours
+            .iter()
+            .filter_map(|neighbour| (region.round_trip_to)(neighbour.peer))
+            .collect();
         measured.sort_unstable();
+
         if let Some(typical) = measured.get(measured.len() / 3) {
             self.round_trip = (*typical).clamp(MIN_ROUND_TRIP, MAX_ROUND_TRIP);
         }
@@ -167,47 +177,91 @@ impl Sampler {
         if now >= self.next_round {
             self.update_round_trip(region);
         }
+
         if self.needs_sample(now, region) {
-            self.sampled_census = [region.members, region.failed];
-            let population = (region.population)();
-            let is_recovery = self.verdict.is_cut_off;
-            self.sample = Some(Sample::new(population, is_recovery, self.round_trip, now));
-            self.answered_before = self.answering(now);
-            // Their answers show that the verdict does not cover them.
-            self.next_round = now;
+            self.start_sample(now, region);
         }
         self.ask_neighbours(now, region, rng, &mut contacts);
+
         if let Some(sample) = &mut self.sample
             && let Some(verdict) = sample.advance(now, region.is_linked, rng, &mut contacts)
         {
             self.covered = sample.started;
-            self.sample = None;
-            self.holds_writes = false;
-            let is_repeated = verdict.is_cut_off && self.verdict.is_cut_off;
-            self.retry_delay =
-                if is_repeated { MAX_RETRY.min(2 * self.retry_delay) } else { FIRST_RETRY };
-            self.retry_at = now + self.retry_delay;
-            self.verdict = verdict;
+            self.end_sample(now, verdict);
         }
-        let heard = self.neighbours.iter().filter(|it| now.since(it.answered) < self.silence());
-        let late_at = heard.map(|it| it.answered + LATE).chain(self.sample.as_ref().map(|_| now));
-        self.next_tick = late_at.min().unwrap_or(Time::NEVER).max(now + TICK).min(self.next_round);
+
+        self.schedule_tick(now);
         contacts
+    }
+
+    fn start_sample(&mut self, now: Time, region: &Region<'_>) {
+        self.sampled_census = [region.members, region.failed];
+        let population = (region.population)();
+        let is_recovery = self.verdict.is_cut_off;
+        self.sample = Some(Sample::new(population, is_recovery, self.round_trip, now));
+        self.answered_before = self.answering(now);
+
+        // Ask the neighbours at once: their answers show that the verdict does not cover them.
+        self.next_round = now;
+    }
+
+    fn end_sample(&mut self, now: Time, verdict: Verdict) {
+        self.sample = None;
+        self.holds_writes = false;
+
+        let is_repeated = verdict.is_cut_off && self.verdict.is_cut_off;
+        self.retry_delay =
+            if is_repeated { MAX_RETRY.min(2 * self.retry_delay) } else { FIRST_RETRY };
+        self.retry_at = now + self.retry_delay;
+        self.verdict = verdict;
+    }
+
+    /// Between rounds, ticks are needed only while a sample runs or a neighbour is late.
+    fn schedule_tick(&mut self, now: Time) {
+        let mut needed_at = if self.sample.is_some() { now } else { Time::NEVER };
+        for neighbour in &self.neighbours {
+            if now.since(neighbour.answered) < self.silence() {
+                needed_at = needed_at.min(neighbour.answered + LATE);
+            }
+        }
+
+        self.next_tick = needed_at.max(now + TICK).min(self.next_round);
     }
 
     fn discount_pause(&mut self, now: Time) {
         let pause = now.since(self.next_tick);
-        if pause > PAUSE_THRESHOLD {
-            let covered = self.covered;
-            let uncovered = self.neighbours.iter_mut().filter(|it| it.answered >= covered);
-            uncovered.for_each(|it| it.answered = it.answered.max(now.min(it.answered + pause)));
-            self.sample.iter_mut().for_each(|sample| sample.postpone(pause));
+        if pause <= PAUSE_THRESHOLD {
+            return;
+        }
+
+        // The process was paused, so that time does not count as silence.
+        for neighbour in &mut self.neighbours {
+            if neighbour.answered >= self.covered && neighbour.answered < now {
+                neighbour.answered = now.min(neighbour.answered + pause);
+            }
+        }
+        if let Some(sample) = &mut self.sample {
+            sample.postpone(pause);
         }
     }
 
     fn answering(&self, now: Time) -> usize {
-        let answers = |it: &&Neighbour| it.has_answered && now.since(it.answered) < self.silence();
-        self.neighbours.iter().filter(answers).count()
+        let silence = self.silence();
+        self.neighbours
+            .iter()
+            .filter(|neighbour| neighbour.has_answered && now.since(neighbour.answered) < silence)
+            .count()
+    }
+
+    /// The neighbours that the verdict does not cover: new ones, and those that have answered
+    /// since its sample began.
+    fn watched(&self) -> impl Iterator<Item = &Neighbour> {
+        self.neighbours.iter().filter(|neighbour| neighbour.answered >= self.covered)
+    }
+
+    /// The number of watched neighbours that have not answered for `silence`.
+    fn silent_for(&self, silence: Duration, now: Time) -> usize {
+        self.watched().filter(|neighbour| now.since(neighbour.answered) >= silence).count()
     }
 
     /// Whether to start a sample now. It replaces a running one, whose answers may be outdated.
@@ -216,22 +270,28 @@ impl Sampler {
         if self.verdict.is_cut_off {
             let returned = self.answering(now).saturating_sub(self.answered_before);
             // The neighbours return one by one, which must not restart a sample again and again.
-            let is_stale =
-                self.sample.as_ref().is_none_or(|it| now.since(it.started) > self.silence());
+            let is_stale = self
+                .sample
+                .as_ref()
+                .is_none_or(|sample| now.since(sample.started) > self.silence());
             return is_retry || (returned >= MIN_RETURNED && is_stale);
         }
-        let watched = || self.neighbours.iter().filter(|it| it.answered >= self.covered);
-        let silent_for = |time| watched().filter(|it| now.since(it.answered) >= time).count();
-        let count = watched().count();
-        if !self.holds_writes && silent_for(self.silence()) >= MIN_SILENT.max(count.div_ceil(4)) {
+
+        let watched = self.watched().count();
+        let quarter = MIN_SILENT.max(watched.div_ceil(4));
+        if !self.holds_writes && self.silent_for(self.silence(), now) >= quarter {
             self.holds_writes = true;
             return true;
         }
+
         // With many failed members, the majority can be lost while all neighbours answer.
         let is_narrow = 3 * region.failed > region.members
             && self.sampled_census != [region.members, region.failed];
-        (is_retry && (count < MIN_SILENT || is_narrow))
-            || (self.sample.is_none() && silent_for(LONG_SILENCE_TRIPS * self.round_trip) > 0)
+        if is_retry && (watched < MIN_SILENT || is_narrow) {
+            return true;
+        }
+
+        self.sample.is_none() && self.silent_for(LONG_SILENCE_TRIPS * self.round_trip, now) > 0
     }
 
     fn ask_neighbours(
@@ -243,21 +303,32 @@ impl Sampler {
     ) {
         let is_round = now >= self.next_round;
         let silence = self.silence();
-        // A new neighbour that has a link needs no more time than the others.
-        let linked = self.neighbours.iter_mut().filter(|it| (region.is_linked)(it.peer));
-        linked.for_each(|it| it.answered = it.answered.min(now));
-        let is_asked = |it: &&Neighbour| {
-            (is_round || (LATE..silence).contains(&now.since(it.answered)))
-                && (region.is_linked)(it.peer)
-        };
-        contacts.pings.extend(self.neighbours.iter().filter(is_asked).map(|it| it.peer));
+        for neighbour in &mut self.neighbours {
+            if !(region.is_linked)(neighbour.peer) {
+                continue;
+            }
+
+            // A new neighbour that has a link needs no more time than the others.
+            neighbour.answered = neighbour.answered.min(now);
+            let is_late = (LATE..silence).contains(&now.since(neighbour.answered));
+            if is_round || is_late {
+                contacts.pings.push(neighbour.peer);
+            }
+        }
+
         if !is_round {
             return;
         }
         self.next_round = now + INTERVAL - rng.part_of(INTERVAL / 10);
+
+        // The links of silent neighbours may be backing off, so some of them are dialled again.
         if self.verdict.is_cut_off {
-            let silent = self.neighbours.iter().filter(|it| now.since(it.answered) >= silence);
-            let silent: Vec<PeerIx> = silent.map(|it| it.peer).collect();
+            let silent: Vec<PeerIx> = self
+                .neighbours
+                .iter()
+                .filter(|neighbour| now.since(neighbour.answered) >= silence)
+                .map(|neighbour| neighbour.peer)
+                .collect();
             rng.sample(&silent, REDIALS, &mut contacts.dials);
         }
     }

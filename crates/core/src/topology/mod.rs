@@ -81,6 +81,7 @@ impl Topology {
         if self.groups.contains_key(&peer) {
             return None;
         }
+
         self.place(peer, distance(registry, peer)?);
         self.record(peer, None, Cause::Measured, registry, now)
     }
@@ -108,28 +109,44 @@ impl Topology {
             return Vec::new();
         }
         self.rebalances = rounds / REBALANCE_EVERY;
+
         let before = core::mem::take(&mut self.groups);
         let mut staying: BTreeMap<Duration, Members> = BTreeMap::new();
         let mut leaving = Vec::new();
         for (&peer, &group) in &before {
-            match distance(registry, peer) {
-                Some(rtt) if ratio(rtt, group) > LEAVE => leaving.push((rtt, peer)),
-                Some(rtt) => staying.entry(group).or_default().push((rtt, peer)),
-                None => {}
+            let Some(rtt) = distance(registry, peer) else { continue };
+            if ratio(rtt, group) > LEAVE {
+                leaving.push((rtt, peer));
+            } else {
+                staying.entry(group).or_default().push((rtt, peer));
             }
         }
+
         let mut groups: Vec<Members> = staying.into_values().collect();
-        let mut causes: BTreeMap<PeerIx, Cause> =
-            merge(&mut groups).into_iter().map(|peer| (peer, Cause::Merged)).collect();
-        for members in &groups {
-            self.groups.extend(members.iter().map(|&(_, peer)| (peer, median(members))));
+        let mut causes = BTreeMap::new();
+        for peer in merge(&mut groups) {
+            causes.insert(peer, Cause::Merged);
         }
+        for members in &groups {
+            let group = median(members);
+            for &(_, peer) in members {
+                self.groups.insert(peer, group);
+            }
+        }
+
         for (rtt, peer) in leaving {
             self.place(peer, rtt);
-            causes.insert(peer, if rtt > before[&peer] { Cause::Slower } else { Cause::Faster });
+            let cause = if rtt > before[&peer] { Cause::Slower } else { Cause::Faster };
+            causes.insert(peer, cause);
         }
-        let record = |(peer, cause)| self.record(peer, Some(before[&peer]), cause, registry, now);
-        causes.into_iter().filter_map(record).collect()
+
+        let mut changes = Vec::new();
+        for (peer, cause) in causes {
+            if let Some(change) = self.record(peer, Some(before[&peer]), cause, registry, now) {
+                changes.push(change);
+            }
+        }
+        changes
     }
 
     /// Whether all peers are equally near for `strategy`. A quick test that may miss some such
@@ -161,6 +178,7 @@ impl Topology {
         let node = registry.get(peer)?.id;
         let rtt = distance(registry, peer)?;
         let change = Regrouping { node, from, to: self.group_of(peer)?, rtt, cause };
+
         if self.history.len() == HISTORY {
             // Evict a routine entry first: links are replaced all the time, and would soon push out
             // the rare changes.
@@ -175,18 +193,26 @@ impl Topology {
 /// Sorts the groups, and merges those with similar medians, the smaller into the larger. Returns
 /// the peers that moved.
 fn merge(groups: &mut Vec<Members>) -> Vec<PeerIx> {
-    let mut moved = Vec::new();
-    groups.iter_mut().for_each(|members| members.sort_unstable());
+    for members in groups.iter_mut() {
+        members.sort_unstable();
+    }
     groups.sort_by_key(median);
-    let are_similar = |pair: &[Members]| ratio(median(&pair[0]), median(&pair[1])) <= JOIN;
-    while let Some(at) = groups.windows(2).position(are_similar) {
+
+    let mut moved = Vec::new();
+    while let Some(at) = groups.windows(2).position(|pair| are_similar(&pair[0], &pair[1])) {
         let smaller = if groups[at].len() < groups[at + 1].len() { at } else { at + 1 };
         let members = groups.remove(smaller);
         moved.extend(members.iter().map(|(_, peer)| *peer));
+
+        // Whichever of the two was removed, the other one is now at `at`.
         groups[at].extend(members);
         groups[at].sort_unstable();
     }
     moved
+}
+
+fn are_similar(a: &Members, b: &Members) -> bool {
+    ratio(median(a), median(b)) <= JOIN
 }
 
 fn median(members: &Members) -> Duration {

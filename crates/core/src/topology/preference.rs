@@ -31,19 +31,41 @@ impl Topology {
     ) -> Preference {
         // Without any draws among all peers, rounds would not carry updates between groups.
         let uniform_every = if strategy == Strategy::Hybrid { 5 } else { 16 };
+
         let enough = config.fanout.max(MIN_NEAR);
         let far = if self.is_flat(strategy) {
             Vec::new()
         } else if strategy == Strategy::Geographic {
-            far_among(peers, enough, |peer| {
-                let view = registry.get(peer).filter(|view| view.is_member())?;
-                let is_abroad = view.region != config.region;
-                Some((is_abroad, is_abroad || view.zone != config.zone))
-            })
+            far_among(peers, enough, |peer| locality(peer, registry, config))
         } else {
             far_among(peers, enough, |peer| self.group_of(peer))
         };
+
         Preference { far, uniform_every }
+    }
+}
+
+/// Where a peer is, relative to this node; the nearest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Locality {
+    SameZone,
+    SameRegion,
+    Elsewhere,
+}
+
+/// Where `peer` is; `None` if it is not known as a member.
+fn locality(peer: PeerIx, registry: &PeerRegistry, config: &Config) -> Option<Locality> {
+    let view = registry.get(peer)?;
+    if !view.is_member() {
+        return None;
+    }
+
+    if view.region != config.region {
+        Some(Locality::Elsewhere)
+    } else if view.zone != config.zone {
+        Some(Locality::SameRegion)
+    } else {
+        Some(Locality::SameZone)
     }
 }
 
@@ -56,6 +78,7 @@ fn far_among<R: Ord + Copy>(
     let mut ranked: Vec<(R, PeerIx)> = peers.filter_map(|peer| Some((rank(peer)?, peer))).collect();
     ranked.sort_unstable();
     let Some(&(limit, _)) = ranked.get(enough - 1) else { return Vec::new() };
+
     let beyond = ranked.into_iter().filter(|(rank, _)| *rank > limit);
     let mut far: Vec<PeerIx> = beyond.map(|(_, peer)| peer).collect();
     far.sort_unstable();
@@ -75,10 +98,18 @@ impl Preference {
         if self.far.is_empty() {
             return rng.sample(from, k, into);
         }
+
+        let mut among_near = 0;
+        for _ in 0..k {
+            if rng.below(self.uniform_every) != 0 {
+                among_near += 1;
+            }
+        }
+
         let start = into.len();
         let near: Vec<PeerIx> = from.iter().copied().filter(|&peer| !self.is_far(peer)).collect();
-        let among_near = (0..k).filter(|_| rng.below(self.uniform_every) != 0).count();
         rng.sample(&near, among_near, into);
+
         let drawn = &into[start..];
         let rest: Vec<PeerIx> = from.iter().copied().filter(|peer| !drawn.contains(peer)).collect();
         rng.sample(&rest, k - drawn.len(), into);
