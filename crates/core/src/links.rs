@@ -116,8 +116,12 @@ impl Link {
     /// Sets what the link is for. Returns true if that removes it from the tree.
     pub fn set_role(&mut self, role: Role) -> bool {
         self.role = role;
-        let in_mesh = self.in_scope_mut(Scope::Mesh).filter(|_| !role.may_be_eager());
-        in_mesh.is_some_and(|in_mesh| core::mem::take(&mut in_mesh.eager))
+        if role.may_be_eager() {
+            return false;
+        }
+
+        let Some(in_mesh) = self.in_scope_mut(Scope::Mesh) else { return false };
+        core::mem::take(&mut in_mesh.eager)
     }
 
     /// Whether this node dialled the link or decided to keep it.

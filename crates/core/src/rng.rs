@@ -105,7 +105,12 @@ mod tests {
     #[test]
     fn chance_returns_true_with_the_given_probability() {
         let mut rng = Rng::new(2);
-        let hits = (0..10_000).filter(|_| rng.chance(0.3)).count();
+        let mut hits = 0;
+        for _ in 0..10_000 {
+            if rng.chance(0.3) {
+                hits += 1;
+            }
+        }
         assert!((2_700..3_300).contains(&hits), "{hits}");
         assert!(!(0..100).any(|_| rng.chance(0.0)));
         assert!((0..100).all(|_| rng.chance(1.0)));

@@ -82,9 +82,10 @@ mod tests {
     fn a_burst_passes_at_once_and_then_the_rate_holds() {
         let mut bucket = TokenBucket::new(Time::ZERO);
         let mut passes = |ms| bucket.try_charge(Time::from_ms(ms), COST, CAPACITY);
-        assert_eq!((0..50).filter(|_| passes(0)).count(), 10);
+        assert_eq!([0; 50].into_iter().filter(|ms| passes(*ms)).count(), 10);
         assert_eq!((1..=1_000).filter(|ms| passes(*ms)).count(), 100, "refusals cost nothing");
-        assert_eq!((0..50).filter(|_| passes(60_000)).count(), 10, "no more than the capacity");
+        let after_pause = [60_000; 50].into_iter().filter(|ms| passes(*ms)).count();
+        assert_eq!(after_pause, 10, "no more than the capacity");
     }
 
     #[test]

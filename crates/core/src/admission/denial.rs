@@ -264,7 +264,7 @@ impl Denial {
     /// The pass of the admin that signed it, if one did.
     #[must_use]
     pub fn admin(&self) -> Option<&Pass> {
-        self.pass.as_deref().filter(|_| !self.is_of_itself())
+        if self.is_of_itself() { None } else { self.pass.as_deref() }
     }
 
     /// The admin that signed it, and those that appointed that one.

@@ -84,7 +84,7 @@ impl ScopeLoad {
         }
         self.frames = self.frames.saturating_add(frames);
         let is_recorded = self.frames > UNRECORDED_FRAMES || self.authors.is_some();
-        if let Some(author) = author.filter(|_| is_recorded) {
+        if is_recorded && let Some(author) = author {
             let current = &mut self.authors.get_or_insert_default().current;
             if current.len() < MAX_AUTHORS {
                 current.insert(author.prefix());
@@ -95,7 +95,9 @@ impl ScopeLoad {
     fn begin_window(&mut self, forwarding: Forwarding, now: Time) {
         let length = WINDOW.max(2 * self.batch_interval(forwarding, now));
         self.previous_rate = self.rate(now);
-        self.authors.take_if(|_| self.previous_rate <= UNRECORDED_FRAMES);
+        if self.previous_rate <= UNRECORDED_FRAMES {
+            self.authors = None;
+        }
         if let Some(authors) = &mut self.authors {
             authors.previous = core::mem::take(&mut authors.current);
         }

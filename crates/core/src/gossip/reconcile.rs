@@ -382,8 +382,11 @@ fn answer_range<S: Sink + ?Sized>(
         RangeContent::Branches(theirs) => {
             let mine = context.store.children(range.prefix);
             for (nibble, (mine, theirs)) in mine.iter().zip(theirs.iter()).enumerate() {
-                let child = range.prefix.child(nibble as u8);
-                let Some(child) = child.filter(|_| mine != theirs) else { continue };
+                if mine == theirs {
+                    continue;
+                }
+
+                let Some(child) = range.prefix.child(nibble as u8) else { continue };
                 if theirs.count == 0 {
                     send_missing(context, child, &[], reply);
                 } else if mine.count <= limit {
@@ -422,7 +425,7 @@ fn send_missing<S: Sink + ?Sized>(
     reply: &mut Reply,
 ) -> bool {
     // The list may have been cut at its maximum length.
-    let end = theirs.last().filter(|_| theirs.len() == Ranges::MAX_ITEMS);
+    let end = if theirs.len() == Ranges::MAX_ITEMS { theirs.last() } else { None };
     let mut held = 0;
     for item in context.store.items(prefix) {
         if reply.budget_left == 0 || end.is_some_and(|end| item.listed > *end) {

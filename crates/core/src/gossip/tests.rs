@@ -249,7 +249,7 @@ proptest! {
         for _ in 0..10 {
             a.start();
             exchange(&mut a, &mut b, |_, message| {
-                Some(message).filter(|_| !lost.next().unwrap_or_default())
+                if lost.next().unwrap_or_default() { None } else { Some(message) }
             });
             a.later(MAX_AGE);
             b.later(MAX_AGE);
@@ -275,7 +275,7 @@ proptest! {
                 _ => None,
             });
             // Half of the steps belong to the running session.
-            if let Some(last) = last.filter(|_| fit) {
+            if fit && let Some(last) = last {
                 (ranges.session, ranges.step) = (last.session, last.step + 1);
             }
             // Messages that the decoder refuses do not arrive.

@@ -496,8 +496,13 @@ impl Inbox {
 
     /// The places of the unread messages for `agent` in a range.
     pub(crate) fn places_in(&self, agent: &str, range: &RangeInclusive<MailId>) -> Vec<MailId> {
-        let all = self.places.get(agent).filter(|_| !range.is_empty());
-        all.into_iter().flat_map(|all| all.range(range.clone())).copied().collect()
+        // `BTreeSet::range` panics if the start is above the end.
+        if range.is_empty() {
+            return Vec::new();
+        }
+
+        let Some(places) = self.places.get(agent) else { return Vec::new() };
+        places.range(range.clone()).copied().collect()
     }
 
     pub(crate) fn delete(&mut self, places: Vec<MailId>) -> Vec<OnDisk> {

@@ -336,8 +336,9 @@ impl Dials {
         if let Some(dial) = self.0.iter_mut().find(is_pending) {
             dial.state = State::Answered;
             dial.deadline = now + REDIAL_PAUSE;
-            let oldest = self.0.iter().position(|dial| dial.state == State::Answered);
-            if let Some(oldest) = oldest.filter(|_| answered >= MAX_ANSWERED) {
+            if answered >= MAX_ANSWERED
+                && let Some(oldest) = self.0.iter().position(|dial| dial.state == State::Answered)
+            {
                 self.0.remove(oldest);
             }
         }

@@ -260,7 +260,11 @@ impl Membership {
             // reach a quorum.
             let is_old = suspect.since <= long_ago && !self.probes.has_met(&suspect.node);
             let confirmed = suspect.count >= suspect.quorum && (!may_be_cut_off || is_old);
-            suspect.confirmed = suspect.confirmed.or(Some(context.now)).filter(|_| confirmed);
+            if !confirmed {
+                suspect.confirmed = None;
+            } else if suspect.confirmed.is_none() {
+                suspect.confirmed = Some(context.now);
+            }
         }
         self.confirm_failures(context, long_ago);
         if !may_be_cut_off {
@@ -305,7 +309,9 @@ impl Membership {
             let by_me = of_one.iter().find(|(_, by)| *by == me).map(|(one, _)| *one);
             match self.judge(context, of_one, &candidates) {
                 Some(suspect) => {
-                    own.extend(by_me.filter(|_| suspect.is_observed));
+                    if suspect.is_observed {
+                        own.extend(by_me);
+                    }
                     suspects.push(suspect);
                 }
                 // It does not count here any more, but new nodes still have to hear of its failure.
@@ -335,7 +341,11 @@ impl Membership {
         let is_member = node == me.id || context.registry.is_known(&node);
         let counts = |peer| context.registry.is_counted(peer);
         let is_member = is_member && context.registry.by_id(&node).is_none_or(counts);
-        let (version, member) = context.member_record(&node).filter(|_| is_member)?;
+        if !is_member {
+            return None;
+        }
+
+        let (version, member) = context.member_record(&node)?;
         let observers = Observers::of(&node, version, &member.region, candidates);
         let current = suspicions.iter().filter(|(one, _)| one.version == version);
         let counted = current.clone().filter(|(_, by)| observers.contain(by));

@@ -146,12 +146,15 @@ impl Announced {
         };
         let conduct = Conduct::of_byte(r.u8().unwrap_or(0));
         let reliance = Reliance::read(r).ok();
-        let rate_limit = r.u32().ok().filter(|_| protocol >= 4 && reliance.is_some());
+        let rate_limit = match r.u32() {
+            Ok(limit) if protocol >= 4 && reliance.is_some() => limit.clamp(1, 1_000_000),
+            _ => DEFAULT_RATE_LIMIT,
+        };
         Ok(Announced {
             founded,
             conduct,
             reliance: reliance.unwrap_or_default(),
-            rate_limit: rate_limit.map_or(DEFAULT_RATE_LIMIT, |limit| limit.clamp(1, 1_000_000)),
+            rate_limit,
             ..Self::of(release, protocol, mesh)
         })
     }

@@ -81,7 +81,10 @@ impl Membership {
             detector.heartbeat_from(peer, hears_this_node);
         }
         // A question does not show that the link works in both directions now.
-        if let Some(sampler) = self.sampler_mut().filter(|_| hears_this_node && !answer) {
+        if hears_this_node
+            && !answer
+            && let Some(sampler) = self.sampler_mut()
+        {
             sampler.on_answer(peer, context.now);
         }
         if answer {
@@ -123,7 +126,9 @@ impl Membership {
         let has_reconnected =
             may_be_cut_off && detector.unlinked().any(|unlinked| unlinked == peer);
         detector.link_up(peer, context.now);
-        if let Some(link) = context.links.get_mut(peer).filter(|_| detector.is_witness(peer)) {
+        if let Some(link) = context.links.get_mut(peer)
+            && detector.is_witness(peer)
+        {
             link.set_chosen(true);
         }
         if let Some(view) = context.registry.get(peer) {
@@ -237,7 +242,9 @@ impl Membership {
         // The sampler needs its neighbours also while the region grows.
         let grows =
             self.grows(context.now) && !(is_large && context.settings.detect == Detect::Auto);
-        self.sampling.take_if(|_| !is_large || grows);
+        if !is_large || grows {
+            self.sampling = None;
+        }
         let Some(detector) = &mut self.detector else { return };
         self.clocks.update_offset(detector.wanted(), context.now, |peer| detector.is_witness(peer));
         detector.set_members(

@@ -23,11 +23,14 @@ impl Node {
             proof_in(author, &member.record).map_or(Access::Unproven, |proof| self.access_by(proof))
         } else if *author == self.id() {
             Access::ALL
-        } else {
+        } else if let Some(rights) = self.admitted.rights_of(author)
+            && mesh.may_have_forgotten()
+        {
             // An author that left long ago may have lost its goodbye, and still have records in the
             // region.
-            let admitted = self.admitted.rights_of(author).filter(|_| mesh.may_have_forgotten());
-            return [Access::Unproven, admitted.cloned().map_or(Access::Unproven, Access::Rights)];
+            return [Access::Unproven, Access::Rights(rights.clone())];
+        } else {
+            Access::Unproven
         };
         [access.clone(), access]
     }

@@ -169,8 +169,10 @@ impl Node {
             self.member_changed(now, &node, sink);
         }
         self.merge_all_archived(now, &erased, sink);
-        for node in [denial.node].iter().chain(&revoked).filter(|_| !denial.is_of_itself()) {
-            self.denial_changed(now, node, sink);
+        if !denial.is_of_itself() {
+            for node in [denial.node].iter().chain(&revoked) {
+                self.denial_changed(now, node, sink);
+            }
         }
         for (node, was_frozen) in were_frozen {
             if was_frozen != self.is_frozen(&node) {

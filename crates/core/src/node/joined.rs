@@ -53,7 +53,11 @@ impl Node {
         let store = self.store(Scope::Mesh);
         let record = store.record(&me, Slot::MEMBER);
         let is_signed = record.is_some_and(|live| live.incarnation == self.writer_incarnation());
-        let Some(own) = store.entry_at(&me, Slot::MEMBER).filter(|_| is_signed) else { return };
+        if !is_signed {
+            return;
+        }
+
+        let Some(own) = store.entry_at(&me, Slot::MEMBER) else { return };
         self.was_confirmed |= self.replicas[0].gossip.is_confirmed(own, &self.links);
         self.has_joined = self.was_confirmed
             && !matches!(self.partition(), PartitionStatus::Partitioned { .. })

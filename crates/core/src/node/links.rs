@@ -220,8 +220,9 @@ impl Node {
         if self.links.get_mut(peer).is_some_and(|link| link.set_in_region(here)) {
             let (gossip, mut context) = self.gossip_context(Scope::Region, now, sink);
             // In an active scope the new link would duplicate every frame until it is pruned.
-            let in_region = context.links.in_scope_mut(peer, Scope::Region);
-            if let Some(in_region) = in_region.filter(|_| gossip.is_active(now.mono)) {
+            if let Some(in_region) = context.links.in_scope_mut(peer, Scope::Region)
+                && gossip.is_active(now.mono)
+            {
                 in_region.eager = false;
             }
             // This node ignored what the peer has said about the region so far.

@@ -484,8 +484,11 @@ impl Node {
     /// The time at which to call [`Node::handle`] with [`Input::Timeout`].
     #[must_use]
     pub fn next_timeout(&self) -> Time {
-        let ready = self.replicas.iter().filter(|_| self.phase == Phase::Ready);
-        let slots = ready.filter_map(|replica| replica.writer.tidy.next_timeout());
+        let slots = if self.phase == Phase::Ready {
+            self.replicas.iter().filter_map(|replica| replica.writer.tidy.next_timeout()).min()
+        } else {
+            None
+        };
         let delayed = self.delayed.iter().map(|delayed| delayed.due);
         let recovery = self.recovery.as_deref().and_then(Recovery::next_timeout);
         let start = self.writer.next_timeout(self.phase).into_iter();
@@ -495,7 +498,7 @@ impl Node {
             .replicas
             .iter()
             .map(|replica| replica.gossip.next_timeout().min(replica.topics.next_timeout()));
-        let some = slots.chain(delayed).chain(recovery).chain(start).chain(self.restore_at);
+        let some = delayed.chain(slots).chain(recovery).chain(start).chain(self.restore_at);
         let all =
             some.chain(others).chain([self.next_signing(), self.mail.next_timeout(self.phase)]);
         all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)

@@ -72,7 +72,7 @@ struct Asked {
 
 impl Recovery {
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        let fewer = self.first_link.filter(|_| !self.done.is_empty());
+        let fewer = if self.done.is_empty() { None } else { self.first_link };
         let again = self.asked.iter().map(|asked| asked.at + ANSWER_TIMEOUT);
         again.chain(fewer.map(|first| first + self.timeout())).min()
     }
@@ -237,7 +237,9 @@ impl Node {
         {
             asked.answer = Some(*answer);
             self.continue_recovery(now, sink);
-        } else if let Some(page) = answer.next.filter(|_| self.suspects_twin(now)) {
+        } else if let Some(page) = answer.next
+            && self.suspects_twin(now)
+        {
             sink.send(&[from], Lane::Control, &Message::Recover(page));
         }
     }
@@ -296,7 +298,9 @@ impl Node {
     }
 
     pub(super) fn count_recovered(&mut self, via: PeerIx, lane: Lane) {
-        if let Some(recovery) = self.recovery.as_mut().filter(|_| lane == Lane::Bulk) {
+        if lane == Lane::Bulk
+            && let Some(recovery) = &mut self.recovery
+        {
             recovery.received(via);
         }
     }

@@ -138,10 +138,10 @@ impl Node {
     /// The same, each with its author.
     pub fn announced_groups_by_author(&self) -> impl Iterator<Item = (&NodeId, &[u8])> {
         let store = self.store(Scope::Mesh);
-        store.authors().flat_map(move |author| {
+        let announced = store.authors().flat_map(move |author| {
             let records = Slot::GROUPS.into_iter().filter_map(|slot| store.record(author, slot));
-            let records = records.filter(move |_| self.may_lead(author));
             records.map(move |live| (author, live.record.payload))
-        })
+        });
+        announced.filter(move |(author, _)| self.may_lead(author))
     }
 }

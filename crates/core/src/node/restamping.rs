@@ -71,9 +71,10 @@ impl Lowering {
             }
         }
         // The record that overwrites this one names the old stamp, which will not count any more.
-        let emptied = own.without_value().filter(|_| is_overwritten(own, &records));
-        let (mut head, payload) =
-            emptied.unwrap_or_else(|| (own.record.head, own.record.payload.to_vec()));
+        let (mut head, payload) = match own.without_value() {
+            Some(emptied) if is_overwritten(own, &records) => emptied,
+            _ => (own.record.head, own.record.payload.to_vec()),
+        };
         head.hlc = clock.stamp(written_at, above);
         if head.ttl_ds > 0 && old <= self.keep_expiry_up_to {
             let lowered_ds = old.ahead_of(head.hlc.wall()).as_millis().div_ceil(100);

@@ -224,8 +224,11 @@ impl Node {
     }
 
     fn list_of(&self, author: &NodeId) -> Option<List> {
-        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED);
-        let live = live.filter(|_| !self.is_frozen(author))?;
+        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED)?;
+        if self.is_frozen(author) {
+            return None;
+        }
+
         let (nodes, signature) = decode(live.record.payload).ok()?;
         let key = self.settings.genesis.admission_key.as_ref()?;
         let is_signed = signature.is_some_and(|signature| {

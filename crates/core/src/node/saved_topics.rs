@@ -56,9 +56,12 @@ impl Node {
     ) {
         let mut saved = saved.into_iter();
         let Some(Ok((stopped, ends))) = saved.next().map(|first| read_ends(&first)) else { return };
-        for (replica, end) in self.replicas.iter_mut().zip(ends).filter(|_| last == Some(stopped)) {
-            replica.publisher.chain.floor = end;
+        if last == Some(stopped) {
+            for (replica, end) in self.replicas.iter_mut().zip(ends) {
+                replica.publisher.chain.floor = end;
+            }
         }
+
         for message in saved.filter_map(|bytes| Unverified::read(&bytes).ok()) {
             let header = Arc::clone(message.header());
             let fields = &header.fields;

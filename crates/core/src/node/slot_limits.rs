@@ -96,7 +96,7 @@ impl Node {
 
     /// Updates the limits of `author` from its member record.
     pub(super) fn note_limits(&mut self, author: &NodeId) {
-        let said = self.announced_by(author).filter(|_| *author != self.id());
+        let said = if *author == self.id() { None } else { self.announced_by(author) };
         let is_limited = [
             said.as_ref().is_some_and(|said| said.protocol < 2),
             said.as_ref().is_some_and(|said| said.conduct.small_room),

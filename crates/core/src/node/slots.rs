@@ -194,8 +194,12 @@ impl Slots {
 
     /// The slots whose records end after `from`, and no later than `to`.
     pub(super) fn ended_between(&self, from: WallMs, to: WallMs) -> Vec<SlotId> {
-        let pools = Pool::ALL.into_iter().filter(|_| from < to);
-        let ended = pools.flat_map(|pool| self.ending(pool, WallMs(from.0 + 1), to));
+        if from >= to {
+            return Vec::new();
+        }
+
+        let first = WallMs(from.0 + 1);
+        let ended = Pool::ALL.into_iter().flat_map(|pool| self.ending(pool, first, to));
         ended.map(|(_, slot)| slot).collect()
     }
 

@@ -259,12 +259,11 @@ impl Node {
         let times = &mut self.timekeeping;
         times.confirmed = time;
         times.gone_back().votes.clear();
-        let step = times
-            .gone_back()
-            .step_back
-            .take()
-            .filter(|_| time.0.abs_diff(now.wall.0) <= TOLERANCE_MS);
-        let step = step.map(|step| (step, times.steady_since.1));
+        let is_near_own_clock = time.0.abs_diff(now.wall.0) <= TOLERANCE_MS;
+        let step = match times.gone_back().step_back.take() {
+            Some(step) if is_near_own_clock => Some((step, times.steady_since.1)),
+            _ => None,
+        };
         let (clock, is_blocked) =
             self.lower_stamps(now, Lowering { time, step, keep_expiry_up_to }, sink);
         self.timekeeping.gone_back().blocked_at = is_blocked.then_some(self.counters.merged);

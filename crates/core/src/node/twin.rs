@@ -103,7 +103,11 @@ impl Node {
 
     /// Gives a new peer the newest records of this process, and asks for those of a twin.
     pub(super) fn exchange_own_records(&self, now: Now, peer: PeerIx, sink: &mut dyn Sink) {
-        let Some(link) = self.links.get(peer).filter(|_| self.suspects_twin(now)) else { return };
+        let Some(link) = self.links.get(peer) else { return };
+        if !self.suspects_twin(now) {
+            return;
+        }
+
         sink.send(&[peer], Lane::Control, &Message::Recover((Scope::Mesh, Slot(0))));
         for scope in Scope::ALL.into_iter().filter(|scope| link.in_scope(*scope).is_some()) {
             let store = self.store(scope);

@@ -247,8 +247,11 @@ impl Node {
         }
         let is_member =
             self.registry.is_known(author) || self.presences.stopped.contains_key(author);
-        let other = self.announced_by(author).filter(|_| is_member);
-        let Some(other) = other else { return };
+        if !is_member {
+            return;
+        }
+
+        let Some(other) = self.announced_by(author) else { return };
         self.adopt_founding(other.founded.as_ref());
         self.version.assumed = self.version.assumed.min(other.protocol);
         if other.protocol < self.version.reached {

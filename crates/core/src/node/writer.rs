@@ -302,11 +302,12 @@ impl Node {
             PartitionStatus::Recovering => true,
             PartitionStatus::Partitioned { .. } => false,
         };
-        let counted = self.membership.detector().map(Detector::counted);
-        let Some((reachable, required)) = counted.filter(|_| self.settings.mode == Mode::ReadOnly)
-        else {
+        if self.settings.mode != Mode::ReadOnly {
             return Ok(());
-        };
+        }
+
+        let counted = self.membership.detector().map(Detector::counted);
+        let Some((reachable, required)) = counted else { return Ok(()) };
         let retry_after_ms = if recovering { RETRY_RECOVERING_MS } else { RETRY_PARTITIONED_MS };
         Err(WriteError::Partitioned { recovering, reachable, required, retry_after_ms })
     }

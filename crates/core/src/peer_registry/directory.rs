@@ -152,7 +152,11 @@ impl Directory {
 
     /// How many listed members of a region, or of all regions, do not count.
     pub(super) fn uncounted(&self, region: Option<&str>) -> usize {
-        match region.filter(|_| self.uncounted > 0) {
+        if self.uncounted == 0 {
+            return 0;
+        }
+
+        match region {
             Some(name) => self.region(name).map_or(0, |region| region.uncounted),
             None => self.uncounted,
         }
@@ -172,7 +176,10 @@ impl Directory {
 
     pub(super) fn row(&self, ix: PeerIx) -> Option<&Row> {
         let slot = self.slots.get(ix.index())?;
-        slot.row.as_ref().filter(|_| slot.generation == ix.generation())
+        if slot.generation != ix.generation() {
+            return None;
+        }
+        slot.row.as_ref()
     }
 
     /// The member with this index now, whatever its generation.
@@ -183,7 +190,10 @@ impl Directory {
 
     fn row_mut(&mut self, ix: PeerIx) -> Option<&mut Row> {
         let slot = self.slots.get_mut(ix.index())?;
-        slot.row.as_mut().filter(|_| slot.generation == ix.generation())
+        if slot.generation != ix.generation() {
+            return None;
+        }
+        slot.row.as_mut()
     }
 
     pub(super) fn find(&self, id: &NodeId) -> Option<PeerIx> {

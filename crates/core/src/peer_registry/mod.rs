@@ -438,7 +438,10 @@ impl PeerRegistry {
     }
 
     fn row(&self, ix: PeerIx) -> Option<&directory::Row> {
-        self.directory.row(ix).filter(|_| Some(ix) != self.own_ix)
+        if Some(ix) == self.own_ix {
+            return None;
+        }
+        self.directory.row(ix)
     }
 
     fn observation(&self, ix: PeerIx) -> Option<&Observation> {

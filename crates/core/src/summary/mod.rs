@@ -177,7 +177,9 @@ impl Report {
 
     /// The report without the keys that `rights` do not allow.
     pub(crate) fn within(mut self, rights: &Rights) -> Self {
-        if let Some(summary) = self.summary.as_mut().filter(|_| !rights.is_all()) {
+        if !rights.is_all()
+            && let Some(summary) = &mut self.summary
+        {
             Arc::make_mut(summary).0.retain(|key, _| rights.allows(Verb::Report, key));
         }
         self

@@ -185,7 +185,9 @@ impl Topics {
         let (key, out) = ((fields.author, fields.incarnation), &mut Vec::new());
         self.add(now, message, out);
         self.stop_waiting(key, now, out);
-        if let Some(log) = self.logs.get_mut(&key).filter(|_| message.tag() == Tag::Frame) {
+        if message.tag() == Tag::Frame
+            && let Some(log) = self.logs.get_mut(&key)
+        {
             log.skip_to(fields.seq_lo, now, out);
         }
     }
