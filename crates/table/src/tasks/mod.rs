@@ -32,7 +32,7 @@ pub(crate) mod throttle;
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Add, Bound, Sub};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ use settings::ChangeTimes;
 use shares::Share;
 use task_map::{Place, TaskMap};
 use throttle::Bucket;
-use timers::Timer;
+use timers::{Timer, pop_due};
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
 use crate::protocol::inspection::Search;
@@ -128,6 +128,27 @@ struct Totals {
 }
 
 impl Totals {
+    /// Whether the table follows the rules of protocol version 3 or later.
+    const fn has_version_3(&self) -> bool {
+        self.origin_ms.is_some()
+    }
+
+    /// Whether the table follows the rules of protocol version 4 or later.
+    const fn has_version_4(&self) -> bool {
+        self.events.is_on()
+    }
+
+    /// Whether the table follows the rules of protocol version 5.
+    const fn has_version_5(&self) -> bool {
+        self.is_version_5
+    }
+
+    /// Raises the table to protocol version 3. Its clock counts from 1970 until the wall clock is
+    /// set.
+    fn enable_version_3(&mut self) {
+        self.origin_ms.get_or_insert(0);
+    }
+
     fn unix_ms(&self, clock: Duration) -> Option<u64> {
         Some(self.origin_ms?.saturating_add(millis(clock)))
     }
@@ -141,17 +162,24 @@ impl Totals {
         } else if counts.is_empty() {
             self.in_use.remove(region);
         }
-        let start = hash_prefix(&content);
-        self.in_use_digest = match (before, after) {
-            (0, _) => self.in_use_digest.wrapping_add(start),
-            (_, 0) => self.in_use_digest.wrapping_sub(start),
-            _ => self.in_use_digest,
-        };
+
+        // The digest covers each content once, however many references it has.
+        let prefix = hash_prefix(&content);
+        if before == 0 {
+            self.in_use_digest = self.in_use_digest.wrapping_add(prefix);
+        } else if after == 0 {
+            self.in_use_digest = self.in_use_digest.wrapping_sub(prefix);
+        }
     }
 }
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Adds `amount` to the `sum` of an index if a task enters it, and subtracts it if the task leaves.
+fn adjust<T: Copy + Add<Output = T> + Sub<Output = T>>(sum: &mut T, amount: T, is_in: bool) {
+    *sum = if is_in { *sum + amount } else { *sum - amount };
 }
 
 impl Tasks {
@@ -167,6 +195,7 @@ impl Tasks {
             None => self.queues.entry(name.clone()).or_insert_with(|| Queue::new(&self.totals)),
         };
         let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
+
         if queue.tasks.slots.is_empty() {
             self.totals.removals.add(queue.removals);
             self.queues.remove(name);
@@ -183,13 +212,17 @@ impl Tasks {
     ) -> Outcome {
         let TaskRequest { name, holder, op } = request;
         if op.version() >= 3 {
-            self.totals.origin_ms.get_or_insert(0);
+            self.totals.enable_version_3();
         }
         if op.adds_tasks() && !self.admits_to_queue(&name, holder.node) {
             return Outcome::Full;
         }
-        self.exclusions.is_stale |= matches!(op, TaskOp::Merge(_));
-        let if_applied = self.journal_note_for(&name, &op);
+        if matches!(op, TaskOp::Merge(_)) {
+            self.exclusions.is_stale = true;
+        }
+
+        // The note depends on the state of the task before the operation.
+        let note_if_applied = self.journal_note_for(&name, &op);
         let outcome = self.at(&name, clock, |edit| match op {
             TaskOp::Add(specs) => {
                 let tasks =
@@ -197,12 +230,10 @@ impl Tasks {
                 edit.add(&holder, tasks.collect(), 2)
             }
             TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
-            TaskOp::Take { ttl } => edit.take(
-                holder.clone(),
-                &TakeRequest { ttl, ..TakeRequest::default() },
-                Detail::Version2,
-                fence,
-            ),
+            TaskOp::Take { ttl } => {
+                let take = TakeRequest { ttl, ..TakeRequest::default() };
+                edit.take(holder.clone(), &take, Detail::Version2, fence)
+            }
             TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
             TaskOp::Log { id, fence, logs } => edit.keep_logs(id, &holder, fence, logs),
             TaskOp::Merge(tasks) => edit.merge_backup(tasks),
@@ -227,16 +258,20 @@ impl Tasks {
             TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
             TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) => Outcome::Applied,
         });
+
         let note = match outcome {
-            Outcome::Applied => if_applied,
-            Outcome::Task(TaskOutcome::Removed { count: count @ 1.. }) => {
+            Outcome::Applied => note_if_applied,
+            Outcome::Task(TaskOutcome::Removed { count }) if count > 0 => {
                 Some(Note::Cleared { count })
             }
             _ => None,
         };
-        if let Some((note, at_ms)) = note.zip(self.unix_ms(clock)) {
+        if let Some(note) = note
+            && let Some(at_ms) = self.unix_ms(clock)
+        {
             self.journal.note(at_ms, &name, &holder, note, None);
         }
+
         self.evict(clock);
         outcome
     }
@@ -246,11 +281,13 @@ impl Tasks {
         if let TaskOp::Merge(tasks) = op {
             return Some(Note::Merged { count: tasks.len() as u64 });
         }
-        let TaskOp::Act { id, action: action @ (TaskAction::Cancel | TaskAction::Retry) } = op
-        else {
+        let TaskOp::Act { id, action } = op else { return None };
+        if !matches!(action, TaskAction::Cancel | TaskAction::Retry) {
             return None;
-        };
-        match (action, self.queues.get(name)?.find(id)?.state()) {
+        }
+
+        let task = self.queues.get(name)?.find(id)?;
+        match (action, task.state()) {
             (TaskAction::Cancel, TaskState::Waiting | TaskState::Held) => {
                 Some(Note::Cancelled { id: id.clone() })
             }
@@ -261,8 +298,19 @@ impl Tasks {
         }
     }
 
-    pub(crate) const fn is_version_3(&self) -> bool {
-        self.totals.origin_ms.is_some()
+    /// Whether the table follows the rules of protocol version 3 or later.
+    pub(crate) const fn has_version_3(&self) -> bool {
+        self.totals.has_version_3()
+    }
+
+    /// Whether the table follows the rules of protocol version 4 or later.
+    pub(crate) const fn has_version_4(&self) -> bool {
+        self.totals.has_version_4()
+    }
+
+    /// Whether the table follows the rules of protocol version 5.
+    pub(crate) const fn has_version_5(&self) -> bool {
+        self.totals.has_version_5()
     }
 
     pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
@@ -275,16 +323,24 @@ impl Tasks {
 
     /// When the newest task was added, in milliseconds since 1970. This reads all tasks.
     pub fn last_added_ms(&self) -> u64 {
-        let all = self.queues.values().flat_map(|queue| queue.tasks.values());
-        all.map(|task| task.details.added_ms).max().unwrap_or(0)
+        let tasks = self.queues.values().flat_map(|queue| queue.tasks.values());
+        tasks.map(|task| task.details.added_ms).max().unwrap_or(0)
     }
 
+    /// What protocol version 3 adds to a snapshot; `None` before that version.
     pub(crate) fn version_3(&self) -> Option<Version3> {
-        let forgetful = self.queues.iter().filter(|(_, queue)| queue.forgotten > 0);
-        let forgotten = forgetful.map(|(name, queue)| (name.clone(), queue.forgotten));
+        let origin_ms = self.totals.origin_ms?;
+
+        let mut forgotten = Vec::new();
+        for (name, queue) in &self.queues {
+            if queue.forgotten > 0 {
+                forgotten.push((name.clone(), queue.forgotten));
+            }
+        }
+
         Some(Version3 {
-            origin_ms: self.totals.origin_ms?,
-            forgotten: forgotten.collect(),
+            origin_ms,
+            forgotten,
             exclusions: self.exclusions.clone(),
             journal: self.journal.clone(),
         })
@@ -294,8 +350,11 @@ impl Tasks {
         self.totals.origin_ms = Some(saved.origin_ms);
         self.exclusions = saved.exclusions;
         self.journal = saved.journal;
+
         for (name, count) in saved.forgotten {
-            self.queues.entry(name).and_modify(|queue| queue.forgotten = count);
+            if let Some(queue) = self.queues.get_mut(&name) {
+                queue.forgotten = count;
+            }
         }
     }
 
@@ -308,16 +367,14 @@ impl Tasks {
     pub(crate) fn advance(&mut self, clock: Duration) {
         self.totals.clock = clock;
         self.sweep(clock);
-        let is_due =
-            |timers: &BTreeSet<Timer>| timers.first().is_some_and(|timer| timer.due <= clock);
-        while is_due(&self.totals.timers)
-            && let Some(Timer { queue, number, .. }) = self.totals.timers.pop_first()
-        {
-            self.at(&queue, clock, |edit| edit.on_timer(number));
+
+        while let Some(timer) = pop_due(&mut self.totals.timers, clock) {
+            self.at(&timer.queue, clock, |edit| edit.on_timer(timer.number));
         }
+
         for _ in 0..FORGOTTEN_AT_ONCE {
-            let due = self.totals.finished.iter_mut().find(|timers| is_due(timers));
-            let Some(oldest) = due.and_then(BTreeSet::pop_first) else { break };
+            let expired = self.totals.finished.iter_mut().find_map(|timers| pop_due(timers, clock));
+            let Some(oldest) = expired else { break };
             self.forget(&oldest.queue, oldest.number, clock);
         }
     }
@@ -334,16 +391,24 @@ impl Tasks {
         request: &TaskRequest,
         elapsed: Duration,
     ) -> Option<Counts> {
-        let take = match &request.op {
+        let TaskRequest { name, holder, op } = request;
+        let take = match op {
             TaskOp::Take { .. } => &TakeRequest::default(),
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take,
             _ => return None,
         };
-        let Some(queue) = self.queues.get(&request.name) else { return Some(Counts::default()) };
-        let (TaskRequest { name, holder, .. }, totals) = (request, &self.totals);
-        let clock = totals.clock.saturating_add(elapsed);
-        (!queue.is_holder(holder) && totals.select(name, queue, holder, take, clock).is_none())
-            .then(|| totals.throttled(name, queue, queue.counts_for(take), clock))
+        let Some(queue) = self.queues.get(name) else { return Some(Counts::default()) };
+
+        // A repeated request gets the task that its holder has already.
+        if queue.is_holder(holder) {
+            return None;
+        }
+
+        let clock = self.totals.clock.saturating_add(elapsed);
+        if self.totals.select(name, queue, holder, take, clock).is_some() {
+            return None;
+        }
+        Some(self.totals.throttled(name, queue, queue.counts_for(take), clock))
     }
 
     /// How many tasks of the queue `name` are in each state.
@@ -352,14 +417,16 @@ impl Tasks {
     }
 
     fn counts_at(&self, name: &Name, clock: Duration) -> Counts {
-        let counts = |queue: &Queue| self.totals.throttled(name, queue, queue.counts(), clock);
-        self.queues.get(name).map(counts).unwrap_or_default()
+        let Some(queue) = self.queues.get(name) else { return Counts::default() };
+        self.totals.throttled(name, queue, queue.counts(), clock)
     }
 
     /// The name and the counts of each queue.
     pub(crate) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
-        let all = self.queues.keys().map(|name| (&name.text[..], self.counts(name)));
-        all.filter(|(_, counts)| counts.total() > 0)
+        self.queues
+            .keys()
+            .map(|name| (&name.text[..], self.counts(name)))
+            .filter(|(_, counts)| counts.total() > 0)
     }
 
     pub(crate) fn task_query(
@@ -369,9 +436,7 @@ impl Tasks {
         clock: Duration,
     ) -> TaskReply {
         let queue = self.queues.get(name);
-        let page =
-            |state, after, detail| queue.map(|queue| queue.page(state, after, detail, clock));
-        let one = |id, detail: Detail| Some(vec![detail.of(&*queue?.find_shown(id)?, clock)]);
+
         let tasks = match task_query {
             TaskQuery::Wait { until_empty: true } if self.counts(name).needs_input => {
                 return TaskReply::NeedsInput(self.counts(name));
@@ -385,16 +450,12 @@ impl Tasks {
             TaskQuery::Questions { after } => queue.map(|queue| queue.questions(*after, clock)),
             TaskQuery::InOrder(ids) => queue.map(|queue| queue.in_order(ids, clock)),
             TaskQuery::Settings { after } => {
-                return TaskReply::Settings(self.settings_page(
-                    &name.region,
-                    after.as_deref(),
-                    clock,
-                ));
+                let page = self.settings_page(&name.region, after.as_deref(), clock);
+                return TaskReply::Settings(page);
             }
             TaskQuery::Export { after } => {
-                return TaskReply::Tasks(
-                    queue.map(|it| it.export(*after, clock)).unwrap_or_default(),
-                );
+                let page = queue.map(|queue| queue.export(*after, clock));
+                return TaskReply::Tasks(page.unwrap_or_default());
             }
             TaskQuery::Queues => return TaskReply::Queues(self.queues_after(name)),
             TaskQuery::AllCounts => {
@@ -427,15 +488,21 @@ impl Tasks {
                 let hour = queue.unwrap_or(&Queue::default()).last_hour(now_ms);
                 return TaskReply::LastHour(Box::new(hour));
             }
-            TaskQuery::Tasks { state, after } => page(*state, *after, Detail::Version2),
-            TaskQuery::TasksInFull { state, after, with_history } => {
-                page(*state, *after, if *with_history { Detail::All } else { Detail::NoHistory })
+            TaskQuery::Tasks { state, after } => {
+                queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))
             }
-            TaskQuery::Task { id } | TaskQuery::Attempt { id, .. } => one(id, Detail::Version2),
-            TaskQuery::TaskInFull { id } => one(id, Detail::All),
+            TaskQuery::TasksInFull { state, after, with_history } => {
+                let detail = if *with_history { Detail::All } else { Detail::NoHistory };
+                queue.map(|queue| queue.page(*state, *after, detail, clock))
+            }
+            TaskQuery::Task { id } | TaskQuery::Attempt { id, .. } => {
+                queue.map(|queue| queue.lookup(id, Detail::Version2, clock))
+            }
+            TaskQuery::TaskInFull { id } => queue.map(|queue| queue.lookup(id, Detail::All, clock)),
             TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
+
         let mut tasks = tasks.unwrap_or_default();
         if task_query.version() >= 3 {
             self.mark_throttled(name, &mut tasks, clock);
@@ -451,24 +518,30 @@ impl Tasks {
     }
 
     fn content_use(&self, region: &str, contents: &[Fingerprint]) -> TaskReply {
-        let are_used = contents.iter().map(|it| self.uses(region, *it)).collect();
+        let are_used = contents.iter().map(|content| self.uses(region, *content)).collect();
         TaskReply::InUse(ContentUse { are_used, digest: self.totals.in_use_digest })
     }
 
     fn novelties(&self, name: &Name, tasks: &[(String, Fingerprint)]) -> Vec<Novelty> {
-        let queue = self.queues.get(name);
-        let novelty = |(id, body): &(String, Fingerprint)| {
-            queue.map_or(Novelty::New, |queue| queue.novelty(id, *body, self.is_version_5()))
-        };
-        tasks.iter().map(novelty).collect()
+        let Some(queue) = self.queues.get(name) else { return vec![Novelty::New; tasks.len()] };
+
+        let replaces_lost = self.has_version_5();
+        tasks.iter().map(|(id, body)| queue.novelty(id, *body, replaces_lost)).collect()
     }
 
     /// A page of the queues that follow `name` in its region, with their counts.
     fn queues_after(&self, name: &Name) -> Vec<(String, Counts)> {
-        let later = self.queues.range((Bound::Excluded(name), Bound::Unbounded));
-        let later = later.take_while(|(other, _)| other.region == name.region);
-        let page = later.filter(|(_, queue)| queue.counts().total() > 0).take(PAGE);
-        page.map(|(name, _)| (name.text.clone(), self.counts(name))).collect()
+        let mut page = Vec::new();
+        for (later, queue) in self.queues.range((Bound::Excluded(name), Bound::Unbounded)) {
+            if later.region != name.region || page.len() == PAGE {
+                break;
+            }
+            // A queue that has only hidden tasks is not listed.
+            if queue.counts().total() > 0 {
+                page.push((later.text.clone(), self.counts(later)));
+            }
+        }
+        page
     }
 
     /// Whether a task of `region` refers to this stored content.
@@ -478,23 +551,35 @@ impl Tasks {
 
     /// Changes with the set of stored contents that tasks refer to; `None` if it is empty.
     pub fn contents_digest(&self) -> Option<u64> {
-        (!self.totals.in_use.is_empty()).then_some(self.totals.in_use_digest)
+        if self.totals.in_use.is_empty() {
+            return None;
+        }
+        Some(self.totals.in_use_digest)
     }
 
     /// Adds tasks whose times count from `clock`, except those that are here already.
     pub(crate) fn import(&mut self, Part { queue, tasks }: Part, clock: Duration) {
         if tasks.iter().any(|task| task.details.needs_version_3()) {
-            self.totals.origin_ms.get_or_insert(0);
+            self.totals.enable_version_3();
         }
-        self.exclusions.is_stale |= tasks.iter().any(|task| task.details.marks.is_some());
-        self.at(&queue, clock, |edit| tasks.into_iter().for_each(|task| edit.import(task)));
+        if tasks.iter().any(|task| task.details.marks.is_some()) {
+            self.exclusions.is_stale = true;
+        }
+
+        self.at(&queue, clock, |edit| {
+            for task in tasks {
+                edit.import(task);
+            }
+        });
     }
 
     /// Adds a task of a snapshot of this table, which is at `place`.
     pub(crate) fn restore_task(&mut self, queue: &Name, task: &Task, place: Place, events: Events) {
         self.at(queue, Duration::ZERO, |edit| {
             edit.insert_at(task, place);
-            edit.queue.tasks.events_mut(task.number).into_iter().for_each(|it| *it = events);
+            if let Some(stored) = edit.queue.tasks.events_mut(task.number) {
+                *stored = events;
+            }
         });
     }
 
@@ -507,13 +592,19 @@ impl Tasks {
     /// The tasks that refer to stored contents, with the regions of their queues. The iterator
     /// reads them, and does not borrow the table.
     pub fn with_contents(&self) -> impl Iterator<Item = (Arc<str>, Arc<Task>)> + Send + use<> {
-        let wanted = self.queues.iter().filter(|(_, queue)| !queue.with_contents.is_empty());
-        let shared = wanted.map(|(name, queue)| {
-            (Arc::from(&name.region[..]), queue.tasks.clone(), queue.with_contents.clone())
-        });
-        Vec::from_iter(shared).into_iter().flat_map(|(region, tasks, numbers)| {
-            let numbers = numbers.into_entries();
-            numbers.filter_map(move |(number, ())| Some((Arc::clone(&region), tasks.get(number)?)))
+        let mut queues = Vec::new();
+        for (name, queue) in &self.queues {
+            if !queue.with_contents.is_empty() {
+                let region: Arc<str> = Arc::from(&name.region[..]);
+                queues.push((region, queue.tasks.clone(), queue.with_contents.clone()));
+            }
+        }
+
+        queues.into_iter().flat_map(|(region, tasks, numbers)| {
+            numbers.into_entries().filter_map(move |(number, ())| {
+                let task = tasks.get(number)?;
+                Some((Arc::clone(&region), task))
+            })
         })
     }
 
@@ -530,7 +621,11 @@ impl Tasks {
                     bytes += task.weight();
                     part.tasks.push(task.seen_at(clock));
                 }
-                (bytes > 0).then_some(part)
+
+                if bytes == 0 {
+                    return None;
+                }
+                Some(part)
             })
         }))
     }
@@ -563,7 +658,9 @@ impl Tasks {
         self.journal.forget_region(region);
         self.totals.change_times.throttles.retain(|name, _| name.region != region);
         self.totals.buckets.retain(|name, _| name.region != region);
-        for name in self.names_in(region).cloned().collect::<Vec<_>>() {
+
+        let names: Vec<Name> = self.names_in(region).cloned().collect();
+        for name in names {
             self.at(&name, Duration::ZERO, |edit| {
                 while let Some(number) = edit.queue.tasks.last_number() {
                     edit.remove(number);

@@ -69,14 +69,16 @@ impl Detail {
 
     pub(super) fn of(self, task: &Task, clock: Duration) -> Task {
         let mut seen = task.seen_at(clock);
-        if !matches!(self, Detail::Stored)
-            && seen.details.marks.take().is_some()
-            && seen.state() != TaskState::Done
-        {
-            // Its worker is excluded.
-            seen.result = None;
-            seen.details.result_signature = None;
+
+        if !matches!(self, Detail::Stored) {
+            let marks = seen.details.marks.take();
+            if marks.is_some() && seen.state() != TaskState::Done {
+                // Its worker is excluded.
+                seen.result = None;
+                seen.details.result_signature = None;
+            }
         }
+
         match self {
             Detail::Version2 => {
                 seen.details = task.details.for_version_2();
@@ -157,14 +159,21 @@ impl Queue {
     }
 
     /// The tasks that are done, failed or cancelled: all, or those of one author.
-    pub fn finished(&self, of: Option<NodeKey>) -> impl Iterator<Item = u64> {
-        let timers = self.shares.get(&of).filter(|_| of.is_some()).map(|share| &share.timers);
-        let own = timers.into_iter().flatten().flat_map(SortedMap::iter);
-        let mut own = Vec::from_iter(own.map(|(due, _)| due.number));
-        own.sort_unstable();
+    pub fn finished(&self, author: Option<NodeKey>) -> impl Iterator<Item = u64> {
+        // The timers of a share name its finished tasks, so no task has to be read.
+        let mut own: Vec<u64> = Vec::new();
+        if author.is_some()
+            && let Some(share) = self.shares.get(&author)
+        {
+            for timers in &share.timers {
+                own.extend(timers.iter().map(|(due, _)| due.number));
+            }
+            own.sort_unstable();
+        }
+
         let states = [TaskState::Done, TaskState::Failed, TaskState::Cancelled];
-        let all = states.into_iter().flat_map(|state| self.by_state[state as usize].keys());
-        all.filter(move |number| of.is_none() || own.binary_search(number).is_ok())
+        let numbers = states.into_iter().flat_map(|state| self.by_state[state as usize].keys());
+        numbers.filter(move |number| author.is_none() || own.binary_search(number).is_ok())
     }
 
     pub(super) fn novelty(&self, id: &str, body: Fingerprint, replaces_lost: bool) -> Novelty {
@@ -176,28 +185,28 @@ impl Queue {
         }
     }
 
-    /// The dependencies that `of` names by id, as far as they are still kept. A later task that
+    /// The dependencies that `task` names by id, as far as they are still kept. A later task that
     /// reuses the id of a forgotten one is not a dependency.
-    pub(super) fn named_dependencies(&self, of: &Task) -> impl Iterator<Item = Arc<Task>> {
-        of.spec
-            .after
-            .iter()
-            .filter_map(|id| self.find(id))
-            .filter(|dependency| dependency.number < of.number)
+    pub(super) fn named_dependencies(&self, task: &Task) -> impl Iterator<Item = Arc<Task>> {
+        let named = task.spec.after.iter().filter_map(|id| self.find(id));
+        named.filter(|dependency| dependency.number < task.number)
     }
 
-    /// The same, and of each batch the tasks that decide whether `of` waits or fails.
-    pub(super) fn dependencies(&self, of: &Task) -> impl Iterator<Item = Arc<Task>> {
-        let batches = of.details.after_batches.iter().filter_map(|name| self.batches.get(name));
-        let numbers = batches.flat_map(|batch| batch.blockers_of(of.number));
-        self.named_dependencies(of).chain(self.numbered(numbers))
+    /// The same, and of each batch the tasks that decide whether `task` waits or fails.
+    pub(super) fn dependencies(&self, task: &Task) -> impl Iterator<Item = Arc<Task>> {
+        let batches = task.details.after_batches.iter().filter_map(|name| self.batches.get(name));
+        let numbers = batches.flat_map(|batch| batch.blockers_of(task.number));
+        self.named_dependencies(task).chain(self.numbered(numbers))
     }
 
     /// The id of a dependency that failed or was cancelled.
-    pub(super) fn obstacle(&self, of: &Task) -> Option<String> {
-        let has_failed =
-            |it: &Arc<Task>| matches!(it.state(), TaskState::Failed | TaskState::Cancelled);
-        self.dependencies(of).find(has_failed).map(|dependency| dependency.spec.id.clone())
+    pub(super) fn obstacle(&self, task: &Task) -> Option<String> {
+        for dependency in self.dependencies(task) {
+            if matches!(dependency.state(), TaskState::Failed | TaskState::Cancelled) {
+                return Some(dependency.spec.id.clone());
+            }
+        }
+        None
     }
 
     pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
@@ -209,14 +218,14 @@ impl Queue {
 
     /// The tasks that the present state of this one may affect.
     pub(super) fn dependents_of(&self, number: u64) -> Vec<u64> {
-        let mut all = self.named_dependents_of(number);
+        let mut dependents = self.named_dependents_of(number);
         if !self.batches.is_empty()
             && let Some(task) = self.tasks.get(number)
             && let Some(batch) = self.batch_of(&task)
         {
-            all.extend(batch.affected_by(&task));
+            dependents.extend(batch.affected_by(&task));
         }
-        all
+        dependents
     }
 
     /// The tasks that a worker holds.
@@ -253,11 +262,15 @@ impl Queue {
 
     /// Whether a task waits because the lease of its last attempt has expired.
     pub fn has_expired_lease(&self) -> bool {
-        let mut retried = self.numbered(self.retried.keys().take(MAX_SEARCHED));
-        retried.any(|task| {
-            let last = task.details.history.last();
-            last.is_some_and(|it| it.end == Some(AttemptEnd::Lost) && it.error != PROCESS_ENDED)
-        })
+        for task in self.numbered(self.retried.keys().take(MAX_SEARCHED)) {
+            if let Some(last) = task.details.history.last()
+                && last.end == Some(AttemptEnd::Lost)
+                && last.error != PROCESS_ENDED
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a worker at a node of version 3 could get a task that it cannot read.
@@ -303,6 +316,14 @@ impl Queue {
         detail.page(self.following(state, after).filter(|task| !task.is_hidden()), clock)
     }
 
+    /// A page with only the task `id`. It is empty if that task is unknown or hidden.
+    pub(super) fn lookup(&self, id: &str, detail: Detail, clock: Duration) -> Vec<Task> {
+        match self.find_shown(id) {
+            Some(task) => vec![detail.of(&task, clock)],
+            None => Vec::new(),
+        }
+    }
+
     pub(super) fn export(&self, after: u64, clock: Duration) -> Vec<Task> {
         Detail::Stored.page(self.following(None, after), clock)
     }
@@ -322,20 +343,25 @@ impl Queue {
     }
 
     pub(super) fn sample(&self, detail: Detail, clock: Duration) -> Vec<Task> {
-        let last =
-            |(state, max): (TaskState, usize)| self.by_state[state as usize].keys().rev().take(max);
-        let tasks = self.numbered(SAMPLED.into_iter().flat_map(last));
-        let sampled = |task: Arc<Task>| {
-            let mut seen = detail.of(&task, clock);
-            seen.spec.after.clear();
-            seen.details.after_batches.clear();
-            seen.details.change_progress(|it| (it.checkpoint, it.replies) = (None, Vec::new()));
-            // A signature can be verified only with the whole texts.
-            if matches!(detail, Detail::Version2) {
-                seen.shorten();
+        let mut sample = Vec::new();
+        for (state, limit) in SAMPLED {
+            let newest = self.by_state[state as usize].keys().rev().take(limit);
+            for task in self.numbered(newest) {
+                let mut seen = detail.of(&task, clock);
+                seen.spec.after.clear();
+                seen.details.after_batches.clear();
+                seen.details.change_progress(|progress| {
+                    progress.checkpoint = None;
+                    progress.replies = Vec::new();
+                });
+
+                // Later versions have signatures, which can be verified only with the whole texts.
+                if matches!(detail, Detail::Version2) {
+                    seen.shorten();
+                }
+                sample.push(seen);
             }
-            seen
-        };
-        tasks.map(sampled).collect()
+        }
+        sample
     }
 }

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ids::{IdKey, batch_name, hash_of};
+use super::ids::{IdKey, NameHash, batch_name, hash_of};
 use super::queue::{Queue, ready_key};
 use super::task_map::Place;
 use super::timers::set_timer;
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals};
+use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals, adjust};
 use crate::protocol::attempts::{Author, Details, Novelty, Submission};
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::TaskState::{Failed, Held, Waiting};
@@ -50,8 +50,55 @@ pub(super) fn size_of_task(task: &Task) -> Size {
     size_of_spec(&task.spec) + Size { bytes, tasks: task.details.after_batches.len() as u64 }
 }
 
-pub(super) fn set<T: Ord>(all: &mut BTreeSet<T>, member: T, is_in: bool) {
-    let _ = if is_in { all.insert(member) } else { all.remove(&member) };
+pub(super) fn set<T: Ord>(members: &mut BTreeSet<T>, member: T, is_in: bool) {
+    if is_in {
+        members.insert(member);
+    } else {
+        members.remove(&member);
+    }
+}
+
+impl Queue {
+    /// Adds a task to the counters that apply to it, or takes it out.
+    fn update_counters(&mut self, task: &Task, is_in: bool) {
+        if matches!(task.status, Status::Waiting { not_before: Some(_) }) {
+            adjust(&mut self.delayed, 1, is_in);
+        }
+        if task.is_lost() {
+            adjust(&mut self.lost, 1, is_in);
+        }
+
+        // An older worker can do without a checkpoint, but not without a reply.
+        let progress = task.details.progress.as_ref();
+        let has_replies = progress.is_some_and(|progress| !progress.replies.is_empty());
+        if !task.state().is_finished() && (task.spec.needs_version_4() || has_replies) {
+            adjust(&mut self.of_version_4, 1, is_in);
+        }
+    }
+
+    /// Counts an unfinished member of a batch, or takes it out.
+    fn count_open_member(&mut self, batch: NameHash, is_in: bool) {
+        let mut open = self.open_batches.remove(&batch).unwrap_or(0);
+        adjust(&mut open, 1, is_in);
+        if open > 0 {
+            self.open_batches.insert(batch, open);
+        }
+    }
+
+    /// Enters a held task into the indexes of holders, workers and prefetches, or takes it out.
+    fn index_held(&mut self, task: &Task, is_in: bool) {
+        let Some(holder) = &task.holder else { return };
+        if is_in {
+            self.holders.insert(holder.clone(), task.number);
+        } else {
+            self.holders.remove(holder);
+        }
+
+        if let Some(attempt) = task.details.history.last() {
+            set(&mut self.by_worker, (attempt.worker, task.number), is_in);
+            set(&mut self.prefetched, (task.fence, task.number), is_in && attempt.is_prefetched);
+        }
+    }
 }
 
 impl QueueMut<'_> {
@@ -69,78 +116,79 @@ impl QueueMut<'_> {
         if task.details.question().is_some() {
             queue.asking.set(task.number, is_in);
         }
-        let count = |sum: &mut u64, counts: bool| {
-            *sum = if is_in { *sum + u64::from(counts) } else { *sum - u64::from(counts) };
-        };
-        count(&mut queue.delayed, matches!(task.status, Status::Waiting { not_before: Some(_) }));
-        count(&mut queue.lost, task.is_lost());
-        // An older worker can do without a checkpoint, but not without a reply.
-        let has_replies = task.details.progress.as_ref().is_some_and(|it| !it.replies.is_empty());
-        let needs_version_4 = task.spec.needs_version_4() || has_replies;
-        count(&mut queue.of_version_4, !task.state().is_finished() && needs_version_4);
+        queue.update_counters(task, is_in);
         queue.by_state[task.state() as usize].set(task.number, is_in && !task.is_hidden());
-        if let Some(due) = task.status.timer().filter(|_| !task.counts_as_finished()) {
-            let timer = (*name, task.number, due);
-            set_timer(&mut queue.timers, timer, is_in.then_some(()), |first, is_in| {
+
+        // The timer of a finished task is in its author's share instead.
+        if !task.counts_as_finished()
+            && let Some(due) = task.status.timer()
+        {
+            let value = if is_in { Some(()) } else { None };
+            set_timer(&mut queue.timers, name, task.number, due, value, |first, is_in| {
                 set(&mut totals.timers, first, is_in);
             });
         }
-        if let Some(batch) = batch.filter(|_| !task.state().is_finished()) {
-            let before = queue.open_batches.remove(&batch).unwrap_or(0);
-            if let open @ 1.. = if is_in { before + 1 } else { before - 1 } {
-                queue.open_batches.insert(batch, open);
+
+        if !task.state().is_finished() {
+            if let Some(batch) = batch {
+                queue.count_open_member(batch, is_in);
+            }
+            if task.state() == Held {
+                queue.index_held(task, is_in);
+            }
+            if task.details.failed_at().next().is_some() {
+                queue.retried.set(task.number, is_in);
             }
         }
-        if let Some(holder) = task.holder.as_ref().filter(|_| task.state() == Held) {
-            let _ = match is_in {
-                true => queue.holders.insert(holder.clone(), task.number),
-                false => queue.holders.remove(holder),
-            };
-            if let Some(attempt) = task.details.history.last() {
-                set(&mut queue.by_worker, (attempt.worker, task.number), is_in);
-                let is_prefetched = is_in && attempt.is_prefetched;
-                set(&mut queue.prefetched, (task.fence, task.number), is_prefetched);
-            }
-        }
-        if !task.state().is_finished() && task.details.failed_at().next().is_some() {
-            queue.retried.set(task.number, is_in);
-        }
+
         for stored in task.stored() {
             queue.with_contents.set(task.number, is_in);
             totals.count_reference(&name.region, fingerprint(&stored.hash), is_in);
         }
     }
 
+    /// Changes a task, and keeps the indexes up to date.
     pub(super) fn change(&mut self, number: u64, change: impl FnOnce(&mut Task)) {
         let Some(mut task) = self.queue.tasks.get(number) else { return };
         self.index(&task, false);
+
         let changed = Arc::make_mut(&mut task);
         change(changed);
+        // Only a waiting task can get a reply.
         if changed.state() != Waiting && changed.details.question().is_some() {
             changed.details.change_progress(|progress| progress.question = None);
         }
+
         self.index(&task, true);
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
     pub(super) fn insert(&mut self, mut task: Task) {
+        // `obstacle` needs the indexes of the batches that the task waits for.
         self.queue.add_to_batches(&task);
+
         // The pages of a backup are read one after the other, so they may disagree.
-        if let Some(obstacle) = self.queue.obstacle(&task).filter(|_| task.state() == Waiting) {
+        if let Some(obstacle) = self.queue.obstacle(&task)
+            && task.state() == Waiting
+        {
             block(&mut task, obstacle, self.clock);
         }
+
         let task = Arc::new(task);
         self.insert_at(&task, Place::Memory(Arc::clone(&task)));
     }
 
     pub(super) fn insert_at(&mut self, task: &Task, place: Place) {
         self.queue.add_to_batches(task);
-        for dependency in Vec::from_iter(self.queue.named_dependencies(task).map(|it| it.number)) {
+        let dependencies: Vec<u64> =
+            self.queue.named_dependencies(task).map(|dependency| dependency.number).collect();
+        for dependency in dependencies {
             self.queue.dependents.set((dependency, task.number), true);
         }
         if task.has_dependencies() {
             self.queue.with_dependencies.set(task.number, true);
         }
+
         self.index(task, true);
         self.queue.by_id.set(IdKey::new(&task.spec.id, task.number), true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
@@ -161,11 +209,16 @@ impl QueueMut<'_> {
         self.queue.by_id.set(IdKey::new(&task.spec.id, number), false);
         self.queue.with_dependencies.set(number, false);
         self.queue.remove_from_batches(&task);
-        let earlier = self.queue.named_dependencies(&task).map(|it| (it.number, number));
-        let later = self.queue.named_dependents_of(number).into_iter().map(|it| (number, it));
-        for pair in earlier.chain(later).collect::<Vec<_>>() {
-            self.queue.dependents.set(pair, false);
+
+        let dependencies: Vec<u64> =
+            self.queue.named_dependencies(&task).map(|dependency| dependency.number).collect();
+        for dependency in dependencies {
+            self.queue.dependents.set((dependency, number), false);
         }
+        for dependent in self.queue.named_dependents_of(number) {
+            self.queue.dependents.set((number, dependent), false);
+        }
+
         Some(task)
     }
 
@@ -181,27 +234,35 @@ impl QueueMut<'_> {
         if novelties.contains(&Novelty::OtherBody) {
             return outcome;
         }
+
+        // `retain` visits the tasks in order, so each meets its own novelty.
         let mut novelties = novelties.into_iter();
         tasks.retain(|_| novelties.next() == Some(Novelty::New));
         if let Some(unknown) = self.unknown_dependency(&tasks, version) {
             return Outcome::Task(TaskOutcome::Unknown { id: unknown });
         }
+
         let size = tasks.iter().fold(Size::default(), |sum, task| sum + size_of_spec(&task.spec));
         if !tasks.is_empty() && !self.has_room(Some(by.node), size) {
             return Outcome::Full;
         }
+
         for submission in tasks {
             if let Some(old) = self.queue.find(&submission.spec.id) {
+                // A task takes the number of its placeholder, unless that would put it before one
+                // of its dependencies.
                 let mut dependencies =
                     submission.spec.after.iter().filter_map(|id| self.queue.find(id));
-                if old.is_lost() && dependencies.all(|it| it.number < old.number) {
+                if old.is_lost() && dependencies.all(|dependency| dependency.number < old.number) {
                     self.replace_lost(self.new_task(old.number, submission, by));
                     self.note_event(old.number, |events, id| events.created = id);
                     continue;
                 }
+
                 // Neither an excluded node nor a placeholder keeps an id from the others.
                 self.remove(old.number);
             }
+
             let last = self.queue.tasks.last_number().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
             let task = self.new_task(number, submission, by);
@@ -213,57 +274,81 @@ impl QueueMut<'_> {
 
     /// Compares each task with the queue and with those before it. Version 2 ignores the bodies.
     fn compare(&self, tasks: &[Submission], version: u8) -> Vec<Novelty> {
-        let mut earlier = BTreeMap::new();
-        let novelties =
-            tasks.iter().map(|Submission { spec: TaskSpec { id, body, .. }, .. }| {
-                let mut known = self.queue.find_shown(id);
-                known.take_if(|task| self.totals.is_version_5 && task.is_lost());
-                match known
-                    .as_ref()
-                    .map(|task| &task.spec.body)
-                    .or_else(|| earlier.get(id).copied())
-                {
-                    None => earlier.insert(id, body).map_or(Novelty::New, |_| Novelty::SameBody),
-                    Some(known) if version < 3 || is_same_body(known, body) => Novelty::SameBody,
-                    Some(_) => Novelty::OtherBody,
+        let mut earlier: BTreeMap<&String, &Payload> = BTreeMap::new();
+        let mut novelties = Vec::with_capacity(tasks.len());
+
+        for Submission { spec, .. } in tasks {
+            let known = match self.queue.find_shown(&spec.id) {
+                // A lost task may be added again, which replaces its placeholder.
+                Some(task) if self.totals.has_version_5() && task.is_lost() => None,
+                known => known,
+            };
+            let known_body = match &known {
+                Some(task) => Some(&task.spec.body),
+                None => earlier.get(&spec.id).copied(),
+            };
+
+            let novelty = match known_body {
+                None => {
+                    earlier.insert(&spec.id, &spec.body);
+                    Novelty::New
                 }
-            });
-        novelties.collect()
+                Some(body) if version < 3 || is_same_body(body, &spec.body) => Novelty::SameBody,
+                Some(_) => Novelty::OtherBody,
+            };
+            novelties.push(novelty);
+        }
+        novelties
     }
 
+    /// The first dependency that names no task or batch, in the queue or earlier in `tasks`.
     fn unknown_dependency(&self, tasks: &[Submission], version: u8) -> Option<String> {
         let mut ids = BTreeSet::new();
         let mut batches = BTreeSet::new();
+
         for Submission { spec, .. } in tasks {
             for id in &spec.after {
                 if ids.contains(id) || self.queue.find(id).is_some() {
                     continue;
                 }
-                let is_batch =
-                    || batches.contains(&id[..]) || self.queue.members(id).next().is_some();
-                if version < 3 || !is_batch() {
+
+                // A request of version 2 cannot depend on a batch.
+                let is_batch = version >= 3
+                    && (batches.contains(&id[..]) || self.queue.members(id).next().is_some());
+                if !is_batch {
                     return Some(id.clone());
                 }
                 batches.insert(&id[..]);
             }
+
             ids.insert(&spec.id);
-            batches.extend(batch_name(&spec.id));
+            if let Some(batch) = batch_name(&spec.id) {
+                batches.insert(batch);
+            }
         }
         None
     }
 
     fn new_task(&self, number: u64, submission: Submission, by: &Holder) -> Task {
         let Submission { mut spec, schedule, signature } = submission;
-        let start = (!schedule.delay.is_zero()).then(|| self.clock.saturating_add(schedule.delay));
+        let start = if schedule.delay.is_zero() {
+            None
+        } else {
+            Some(self.clock.saturating_add(schedule.delay))
+        };
+
+        // The wall clock and these details exist from protocol version 3 on.
         let mut details = Details::default();
         if let Some(added_ms) = self.totals.unix_ms(self.clock) {
-            let is_batch = |id: &mut String| self.queue.find(id).is_none();
-            details.after_batches = spec.after.extract_if(.., is_batch).collect();
+            // `add` has refused unknown dependencies, so one that names no task names a batch.
+            details.after_batches =
+                spec.after.extract_if(.., |id| self.queue.find(id).is_none()).collect();
             details.author = Some(Author::of(by));
             details.added_ms = added_ms;
             details.priority = schedule.priority;
             details.signature = signature;
         }
+
         Task {
             number,
             spec,
@@ -279,10 +364,13 @@ impl QueueMut<'_> {
     }
 
     /// Forgets the finished tasks: all, or those of one author.
-    pub(super) fn clear(&mut self, of: Option<NodeKey>) -> Outcome {
-        let finished: Vec<_> = self.queue.finished(of).take(FORGOTTEN_AT_ONCE).collect();
-        finished.iter().for_each(|number| drop(self.remove(*number)));
-        if of.is_none() {
+    pub(super) fn clear(&mut self, author: Option<NodeKey>) -> Outcome {
+        let finished: Vec<_> = self.queue.finished(author).take(FORGOTTEN_AT_ONCE).collect();
+        for &number in &finished {
+            self.remove(number);
+        }
+
+        if author.is_none() {
             self.queue.forgotten = 0;
         }
         Outcome::Task(TaskOutcome::Removed { count: finished.len() as u64 })
@@ -296,13 +384,17 @@ impl QueueMut<'_> {
             task.status = Status::new(state, Some(clock.saturating_add(RETENTION)));
         });
         self.note_event(number, |_, _| ());
-        let mut left = self.queue.dependents_of(number);
-        while let Some(number) = left.pop() {
-            let waiting = self.queue.tasks.get(number).filter(|task| task.state() == Waiting);
-            let Some(task) = waiting else { continue };
+
+        let mut pending = self.queue.dependents_of(number);
+        while let Some(number) = pending.pop() {
+            let Some(task) = self.queue.tasks.get(number) else { continue };
+            if task.state() != Waiting {
+                continue;
+            }
+
             if let Some(obstacle) = self.queue.obstacle(&task) {
                 self.change(number, |task| block(task, obstacle, clock));
-                left.extend(self.queue.dependents_of(number));
+                pending.extend(self.queue.dependents_of(number));
             } else if self.queue.is_ready(&task) {
                 self.queue.mark_ready(&task);
             }
@@ -312,10 +404,14 @@ impl QueueMut<'_> {
     /// The id of the dependency that prevents a retry of this task.
     pub(super) fn blocker(&self, number: u64) -> Option<String> {
         let task = self.queue.tasks.get(number)?;
-        let obstacle = self.queue.obstacle(&task);
-        let is_kept =
-            |id: &String| self.queue.find(id).is_some_and(|dependency| dependency.number < number);
-        obstacle.or_else(|| task.details.blocked_by.clone().filter(|id| !is_kept(id)))
+        if let Some(obstacle) = self.queue.obstacle(&task) {
+            return Some(obstacle);
+        }
+
+        // A failed dependency that has been forgotten can never be done, so it still blocks.
+        let id = task.details.blocked_by.as_ref()?;
+        let is_kept = self.queue.find(id).is_some_and(|dependency| dependency.number < number);
+        if is_kept { None } else { Some(id.clone()) }
     }
 
     /// Fails a task whose dependency has failed or was cancelled. One that was held can have such
@@ -326,7 +422,10 @@ impl QueueMut<'_> {
             Waiting => self.queue.obstacle(&task),
             _ => self.blocker(number),
         };
-        if let Some(blocker) = blocker.filter(|_| self.totals.origin_ms.is_some()) {
+
+        if self.totals.has_version_3()
+            && let Some(blocker) = blocker
+        {
             let clock = self.clock;
             self.finish(number, Failed, |task| block(task, blocker, clock));
         }
@@ -337,14 +436,16 @@ impl QueueMut<'_> {
         if let Some(blocker) = self.blocker(number) {
             return Outcome::Task(TaskOutcome::Blocked { dependency: blocker });
         }
-        let mut left = BTreeSet::from([number]);
-        while let Some(number) = left.pop_first() {
+
+        // Dependencies have lower numbers, so this order retries them before their dependents.
+        let clock = self.clock;
+        let mut pending = BTreeSet::from([number]);
+        while let Some(number) = pending.pop_first() {
             if let Some(blocker) = self.blocker(number) {
-                let clock = self.clock;
                 self.change(number, |task| block(task, blocker, clock));
                 continue;
             }
-            let clock = self.clock;
+
             self.change(number, |task| {
                 let not_before = task.delay_end().filter(|end| *end > clock);
                 task.status = Status::Waiting { not_before };
@@ -354,11 +455,15 @@ impl QueueMut<'_> {
                     task.error.clear();
                 }
             });
-            let is_blocked = |number: &u64| {
-                let task = self.queue.tasks.get(*number);
-                task.is_some_and(|task| task.details.blocked_by.is_some() && !task.is_hidden())
-            };
-            left.extend(self.queue.dependents_of(number).into_iter().filter(is_blocked));
+
+            for dependent in self.queue.dependents_of(number) {
+                if let Some(task) = self.queue.tasks.get(dependent)
+                    && task.details.blocked_by.is_some()
+                    && !task.is_hidden()
+                {
+                    pending.insert(dependent);
+                }
+            }
         }
         Outcome::Applied
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::ids::{NameHash, tag_of};
 use super::queue_mut::{QueueMut, set, size_of_task};
 use super::timers::{Due, Timer, set_timer};
-use super::{MAX_QUEUES, Tasks, Totals};
+use super::{MAX_QUEUES, Tasks, Totals, adjust};
 use crate::protocol::quotas::{GroupQuotas, Size, Use};
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey};
@@ -20,6 +20,11 @@ pub(super) const FINISHED_BYTES_3: u64 = 128 << 20;
 const OPEN_BYTES: u64 = 128 << 20;
 /// These versions do not limit the number of tasks.
 const UNLIMITED: u64 = u64::MAX / 4;
+
+/// The index of the tasks that are done, in the arrays about finished tasks.
+pub(super) const DONE: usize = 0;
+/// The index of the tasks that failed or were cancelled, in the same arrays.
+pub(super) const FAILED: usize = 1;
 
 /// What a budget limits.
 #[derive(Clone, Copy)]
@@ -67,23 +72,26 @@ impl Totals {
 
     /// What the unfinished tasks of all nodes may take, from version 3 on.
     pub(super) fn open_capacity(&self) -> Size {
-        match self.events.is_on() {
-            true => self.budget().map(|all| all / 3 * 2),
-            false => Size { bytes: 2 * OPEN_BYTES, tasks: UNLIMITED },
+        if self.has_version_4() {
+            return self.budget().map(|budget| budget / 3 * 2);
         }
+        Size { bytes: 2 * OPEN_BYTES, tasks: UNLIMITED }
     }
 
     /// In version 4, finished tasks get what the others leave of the budget, and at least a third.
     pub(super) fn finished_capacity(&self) -> Size {
-        if self.events.is_on() {
-            return self.budget().zip(self.open, |all, open| all.saturating_sub(open).max(all / 3));
+        if self.has_version_4() {
+            return self
+                .budget()
+                .zip(self.open, |budget, open| budget.saturating_sub(open).max(budget / 3));
         }
-        let bytes = if self.origin_ms.is_some() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
+
+        let bytes = if self.has_version_3() { FINISHED_BYTES_3 } else { FINISHED_BYTES };
         Size { bytes, tasks: UNLIMITED }
     }
 
     pub(super) fn all_finished(&self) -> Size {
-        self.finished_size[0] + self.finished_size[1]
+        self.finished_size[DONE] + self.finished_size[FAILED]
     }
 
     /// Whether the unfinished tasks of all nodes may grow by `size`.
@@ -95,43 +103,44 @@ impl Totals {
 impl QueueMut<'_> {
     /// Counts a task for the table and for its author, or takes it out.
     pub(super) fn index_share(&mut self, task: &Task, batch: Option<NameHash>, is_in: bool) {
-        let count = |sum: &mut usize, part| *sum = if is_in { *sum + part } else { *sum - part };
         let size = size_of_task(task);
-        let add = |sum: &mut Size| *sum = if is_in { *sum + size } else { *sum - size };
         let author = task.author();
         let totals = &mut *self.totals;
         let share = totals.shares.entry(author).or_default();
-        let here = self.queue.shares.entry(author).or_default();
-        count(&mut here.tasks, 1);
-        count(&mut share.queues, usize::from(here.tasks == usize::from(is_in)));
+        let queue_share = self.queue.shares.entry(author).or_default();
+
+        adjust(&mut queue_share.tasks, 1, is_in);
+        if is_in && queue_share.tasks == 1 {
+            share.queues += 1;
+        } else if !is_in && queue_share.tasks == 0 {
+            share.queues -= 1;
+        }
+
         if task.counts_as_finished() {
-            let kind = usize::from(task.state() != TaskState::Done);
-            for sums in
-                [&mut totals.finished_size, &mut share.finished_size, &mut here.finished_size]
-            {
-                add(&mut sums[kind]);
-            }
+            let kind = if task.state() == TaskState::Done { DONE } else { FAILED };
+            adjust(&mut totals.finished_size[kind], size, is_in);
+            adjust(&mut share.finished_size[kind], size, is_in);
+            adjust(&mut queue_share.finished_size[kind], size, is_in);
+
             if let Some(due) = task.status.timer() {
-                let tag = is_in.then(|| batch.map_or(0, tag_of));
-                set_timer(
-                    &mut here.timers[kind],
-                    (self.name, task.number, due),
-                    tag,
-                    |first, is_in| {
-                        set(&mut share.finished[kind], first.clone(), is_in);
-                        set(&mut totals.finished[kind], first, is_in);
-                    },
-                );
+                let timers = &mut queue_share.timers[kind];
+                let tag = if is_in { Some(batch.map_or(0, tag_of)) } else { None };
+                set_timer(timers, self.name, task.number, due, tag, |first, is_in| {
+                    set(&mut share.finished[kind], first.clone(), is_in);
+                    set(&mut totals.finished[kind], first, is_in);
+                });
             }
         } else {
-            for sum in [&mut totals.open, &mut self.queue.open, &mut share.open, &mut here.open] {
-                add(sum);
-            }
+            adjust(&mut totals.open, size, is_in);
+            adjust(&mut self.queue.open, size, is_in);
+            adjust(&mut share.open, size, is_in);
+            adjust(&mut queue_share.open, size, is_in);
         }
+
         if share.queues == 0 {
             totals.shares.remove(&author);
         }
-        if here.tasks == 0 {
+        if queue_share.tasks == 0 {
             self.queue.shares.remove(&author);
         }
     }
@@ -139,33 +148,44 @@ impl QueueMut<'_> {
     /// Whether `author` may have `size` more of unfinished tasks in this queue, which gets half of
     /// what its other queues leave.
     pub(super) fn has_room(&self, author: Option<NodeKey>, size: Size) -> bool {
-        let all = self.totals.open;
-        if self.totals.origin_ms.is_none() {
-            return all.bytes + self.queue.open.bytes + 2 * size.bytes <= OPEN_BYTES;
+        let total = self.totals.open;
+        if !self.totals.has_version_3() {
+            return total.bytes + self.queue.open.bytes + 2 * size.bytes <= OPEN_BYTES;
         }
+
         let own = self.totals.shares.get(&author).map(|share| share.open).unwrap_or_default();
-        let here = self.queue.shares.get(&author).map(|share| share.open).unwrap_or_default();
-        let limit =
-            self.totals.open_capacity().zip(all - own, |all, it| all.saturating_sub(it) / 2);
-        (own + here + size + size).fits(limit)
+        let in_queue = self.queue.shares.get(&author).map(|share| share.open).unwrap_or_default();
+        let capacity = self.totals.open_capacity();
+        let node_limit =
+            capacity.zip(total - own, |limit, others| limit.saturating_sub(others) / 2);
+
+        // Rearranged from `in_queue + size <= (node_limit - (own - in_queue)) / 2`.
+        (own + in_queue + size + size).fits(node_limit)
     }
 
     /// Whether there is room to retry a task, and the dependents that failed because of it.
     pub(super) fn has_room_to_retry(&self, task: &Task) -> bool {
-        if self.totals.origin_ms.is_none() {
+        if !self.totals.has_version_3() {
             return true;
         }
+
         let mut seen = BTreeSet::new();
-        let mut left = vec![task.number];
+        let mut pending = vec![task.number];
         let mut size = size_of_task(task);
-        while let Some(next) = left.pop() {
-            let later = self.queue.dependents_of(next).into_iter();
-            let later = self.queue.numbered(later.filter(|number| seen.insert(*number)));
-            for dependent in later.filter(|it| it.details.blocked_by.is_some()) {
-                size = size + size_of_task(&dependent);
-                left.push(dependent.number);
+        while let Some(next) = pending.pop() {
+            for number in self.queue.dependents_of(next) {
+                if !seen.insert(number) {
+                    continue;
+                }
+                if let Some(dependent) = self.queue.tasks.get(number)
+                    && dependent.details.blocked_by.is_some()
+                {
+                    size = size + size_of_task(&dependent);
+                    pending.push(dependent.number);
+                }
             }
         }
+
         self.has_room(task.author(), size)
     }
 }
@@ -181,9 +201,10 @@ impl Tasks {
     /// Whether `author` may have tasks in the queue `name`.
     pub(super) fn admits_to_queue(&self, name: &Name, author: NodeKey) -> bool {
         let queue = self.queues.get(name);
-        if !self.is_version_3() {
+        if !self.has_version_3() {
             return queue.is_some() || self.queues.len() < MAX_QUEUES;
         }
+
         let own = self.totals.shares.get(&Some(author)).map_or(0, |share| share.queues);
         match queue {
             // A task keeps a queue that another node began.
@@ -206,26 +227,33 @@ impl Tasks {
         self.totals.budget = budget.map(|budget| budget.zip(Size::MAX_BUDGET, u64::min));
     }
 
-    fn fullest(&self, node: Option<NodeKey>, unit: Unit) -> Fullest<'_> {
-        let totals = &self.totals;
-        let all = unit.of(totals.open);
-        let limit = |own: u64, here: u64| {
-            let of_group = unit.of(totals.open_capacity());
-            let of_node = match self.is_version_3() {
-                true => of_group.saturating_sub(all - own) / 2,
-                false => (of_group / 2).saturating_sub(all - own),
-            };
-            of_node.saturating_sub(own - here) / 2
+    /// The limit on an author's unfinished tasks in one queue, if they take `in_queue` there and
+    /// `own` in all queues together.
+    fn queue_limit(&self, unit: Unit, own: u64, in_queue: u64) -> u64 {
+        let capacity = unit.of(self.totals.open_capacity());
+        let others = unit.of(self.totals.open) - own;
+        let node_limit = if self.has_version_3() {
+            capacity.saturating_sub(others) / 2
+        } else {
+            (capacity / 2).saturating_sub(others)
         };
-        let mut fullest =
-            Fullest { quota: Use { used: 0, limit: limit(0, 0) }, queue: "", author: None };
+
+        node_limit.saturating_sub(own - in_queue) / 2
+    }
+
+    fn fullest(&self, node: Option<NodeKey>, unit: Unit) -> Fullest<'_> {
+        let unused = Use { used: 0, limit: self.queue_limit(unit, 0, 0) };
+        let mut fullest = Fullest { quota: unused, queue: "", author: None };
+
         for (name, queue) in &self.queues {
-            for (author, here) in
-                queue.shares.iter().filter(|(by, _)| node.is_none() || **by == node)
-            {
-                let used = unit.of(here.open);
-                let own = totals.shares.get(author).map_or(used, |it| unit.of(it.open));
-                let quota = Use { used, limit: limit(own, used) };
+            for (author, queue_share) in &queue.shares {
+                if node.is_some() && *author != node {
+                    continue;
+                }
+
+                let used = unit.of(queue_share.open);
+                let own = self.totals.shares.get(author).map_or(used, |share| unit.of(share.open));
+                let quota = Use { used, limit: self.queue_limit(unit, own, used) };
                 if quota.is_fuller_than(fullest.quota) || (fullest.quota.used == 0 && used > 0) {
                     fullest = Fullest { quota, queue: &name.text, author: *author };
                 }
@@ -237,30 +265,38 @@ impl Tasks {
     /// How full the shares of `node` are, by the rules above. For `None`, the fullest of all nodes.
     pub fn quotas(&self, node: Option<NodeKey>) -> GroupQuotas {
         let totals = &self.totals;
-        let wanted = || totals.shares.iter().filter(|(by, _)| node.is_none() || **by == node);
-        let queues = wanted().map(|(_, share)| share.queues).max().unwrap_or(0);
-        let most_queues = match self.is_version_3() {
-            true => (2 * MAX_QUEUES).saturating_sub(self.queues.len() - queues).div_ceil(2),
-            false => MAX_QUEUES,
+        let mut queues: usize = 0;
+        let mut has_finished = false;
+        for (author, share) in &totals.shares {
+            if node.is_none() || *author == node {
+                queues = queues.max(share.queues);
+                has_finished |= share.finished_size != [Size::default(); 2];
+            }
+        }
+
+        let max_queues = if self.has_version_3() {
+            (2 * MAX_QUEUES).saturating_sub(self.queues.len() - queues).div_ceil(2)
+        } else {
+            MAX_QUEUES
         };
-        let has_finished = wanted().any(|(_, share)| share.finished_size != [Size::default(); 2]);
-        let [finished, finished_count] = Unit::ALL.map(|unit| Use {
-            used: if has_finished { unit.of(totals.all_finished()) } else { 0 },
-            limit: unit.of(totals.finished_capacity()),
-        });
-        let [by_bytes, by_count] = Unit::ALL.map(|unit| self.fullest(node, unit));
-        let named =
+        let finished = if has_finished { totals.all_finished() } else { Size::default() };
+        let finished_capacity = totals.finished_capacity();
+
+        let by_bytes = self.fullest(node, Unit::Bytes);
+        let by_count = self.fullest(node, Unit::Tasks);
+        let fullest =
             if by_count.quota.is_fuller_than(by_bytes.quota) { &by_count } else { &by_bytes };
+
         GroupQuotas {
             tasks: by_bytes.quota,
             task_count: by_count.quota,
-            fullest_queue: named.queue.into(),
-            fullest_author: named.author,
-            queues: Use { used: queues as u64, limit: most_queues as u64 },
-            finished,
-            finished_count,
+            fullest_queue: fullest.queue.into(),
+            fullest_author: fullest.author,
+            queues: Use { used: queues as u64, limit: max_queues as u64 },
+            finished: Use { used: finished.bytes, limit: finished_capacity.bytes },
+            finished_count: Use { used: finished.tasks, limit: finished_capacity.tasks },
             used: self.size(),
-            budget: self.events().is_on().then(|| totals.budget()),
+            budget: if self.has_version_4() { Some(totals.budget()) } else { None },
             ..GroupQuotas::default()
         }
     }

@@ -1,6 +1,7 @@
 //! When the statuses of tasks end by themselves. A queue keeps the timers of its tasks, and the
 //! table only the first one of each such list.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::protocol::Name;
@@ -27,30 +28,51 @@ impl Due {
     pub(super) const fn after(nanos: u64) -> Self {
         Due { nanos, number: u64::MAX }
     }
+
+    fn in_queue(self, name: &Name) -> Timer {
+        Timer { due: Duration::from_nanos(self.nanos), queue: name.clone(), number: self.number }
+    }
 }
 
 pub(super) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Adds or removes a timer of the queue `name`. If that changes the first one, `first` is told to
-/// remove the former and to add the new one.
+/// Removes the first of `timers`, if it is due at `clock`.
+pub(super) fn pop_due(timers: &mut BTreeSet<Timer>, clock: Duration) -> Option<Timer> {
+    if timers.first()?.due > clock {
+        return None;
+    }
+    timers.pop_first()
+}
+
+/// Adds a timer of the queue `name`, or removes it if `value` is `None`. If that changes the first
+/// one, `set_first` is told to remove the former and to add the new one.
 pub(super) fn set_timer<V: Clone>(
     list: &mut SortedMap<Due, V>,
-    (name, number, due): (&Name, u64, Duration),
+    name: &Name,
+    number: u64,
+    due: Duration,
     value: Option<V>,
-    mut first: impl FnMut(Timer, bool),
+    mut set_first: impl FnMut(Timer, bool),
 ) {
-    let before = list.first_key().copied();
+    let old_first = list.first_key().copied();
     let key = Due { nanos: nanos(due), number };
-    match value {
-        Some(value) => list.insert(key, value),
-        None => drop(list.remove(&key)),
+    if let Some(value) = value {
+        list.insert(key, value);
+    } else {
+        list.remove(&key);
     }
-    let after = list.first_key().copied();
-    for (key, is_in) in [(before, false), (after, true)].into_iter().filter(|_| before != after) {
-        if let Some(Due { nanos, number }) = key {
-            first(Timer { due: Duration::from_nanos(nanos), queue: name.clone(), number }, is_in);
-        }
+
+    let new_first = list.first_key().copied();
+    if new_first == old_first {
+        return;
+    }
+
+    if let Some(old) = old_first {
+        set_first(old.in_queue(name), false);
+    }
+    if let Some(new) = new_first {
+        set_first(new.in_queue(name), true);
     }
 }
