@@ -32,20 +32,19 @@ impl QueueMut<'_> {
         detail: Detail,
         fence: &mut u64,
     ) -> Outcome {
-        let own = self.queue.holders.get(&holder).copied();
-        let Some(number) =
-            own.or_else(|| self.totals.select(self.name, self.queue, &holder, take, self.clock))
-        else {
-            return self.empty(take);
-        };
-        if own.is_none() {
-            *fence = fence.saturating_add(1);
-            self.take_tokens(number);
-            self.begin(number, holder, take, *fence, false);
-        } else {
+        // A repeated request gets the same task again, and only extends its lease.
+        if let Some(&number) = self.queue.holders.get(&holder) {
             let until = self.clock.saturating_add(take.ttl);
             self.change(number, |task| hold_until(task, until));
+            return self.taken(number, detail);
         }
+
+        let selected = self.totals.select(self.name, self.queue, &holder, take, self.clock);
+        let Some(number) = selected else { return self.empty(take) };
+
+        *fence = fence.saturating_add(1);
+        self.take_tokens(number);
+        self.begin(number, holder, take, *fence, false);
         self.taken(number, detail)
     }
 
@@ -57,6 +56,7 @@ impl QueueMut<'_> {
 
     pub(super) fn taken(&self, number: u64, detail: Detail) -> Outcome {
         let Some(task) = self.queue.tasks.get(number) else { return Outcome::Lost };
+
         let mut seen = detail.of(&task, self.clock);
         seen.spec.after.clear();
         seen.details.after_batches.clear();
@@ -74,17 +74,27 @@ impl QueueMut<'_> {
         let clock = self.clock;
         let unix_ms = self.totals.unix_ms(clock);
         let worker = worker_key(&holder, take.worker);
-        let beside = self.queue.numbers_held_by(worker).filter(|_| take.worker != 0);
-        let beside: Vec<_> = beside.take(2).collect();
-        // If there are more, all of them are marked already.
-        if let [only] = beside[..] {
+
+        // Without an id, several processes may look like one worker.
+        let also_held: Vec<u64> = if take.worker == 0 {
+            Vec::new()
+        } else {
+            self.queue.numbers_held_by(worker).take(2).collect()
+        };
+        // If the worker holds several tasks, they are marked as shared already.
+        if let [only] = also_held[..] {
             self.change(only, |task| {
-                running(task).into_iter().for_each(|attempt| attempt.is_shared = true);
+                if let Some(attempt) = running(task) {
+                    attempt.is_shared = true;
+                }
             });
         }
+
         self.change(number, |task| {
             keep_undone(task);
             task.attempts = task.attempts.saturating_add(1);
+
+            // The wall clock and the history exist from protocol version 3 on.
             if let Some(started_ms) = unix_ms {
                 task.details.history.reserve_exact(1);
                 task.details.history.push(AttemptRecord {
@@ -93,7 +103,7 @@ impl QueueMut<'_> {
                     node: holder.node,
                     agent: holder.agent.clone(),
                     worker,
-                    is_shared: !beside.is_empty(),
+                    is_shared: !also_held.is_empty(),
                     is_prefetched,
                     started_ms,
                     duration_ms: 0,
@@ -103,6 +113,7 @@ impl QueueMut<'_> {
                 });
                 trim_history(task);
             }
+
             task.holder = Some(holder);
             task.fence = fence;
             task.deadline = clock.saturating_add(task.spec.limit);
@@ -113,10 +124,12 @@ impl QueueMut<'_> {
     pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
         let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
         let Some(task) = self.queue.tasks.get(number) else { return Outcome::Applied };
+
         let fence = task.fence;
-        match is_prefetched(&task) {
-            true => self.undo_prefetch(number),
-            false => self.release(number),
+        if is_prefetched(&task) {
+            self.undo_prefetch(number);
+        } else {
+            self.release(number);
         }
         Outcome::Granted { fence }
     }
@@ -125,21 +138,25 @@ impl QueueMut<'_> {
         use TaskAction::{
             Cancel, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry, RetryLater,
         };
-        let is_managing = matches!(action, Cancel | Retry);
-        let Some(task) = self.queue.find(&id).filter(|it| !(is_managing && it.is_hidden())) else {
-            return Outcome::Task(TaskOutcome::Unknown { id });
+
+        let found = match action {
+            Cancel | Retry => self.queue.find_shown(&id),
+            _ => self.queue.find(&id),
         };
+        let Some(task) = found else { return Outcome::Task(TaskOutcome::Unknown { id }) };
         let number = task.number;
         let mut state = task.state();
         let clock = self.clock;
+
         if let Some((fence, _)) = action.on_attempt()
-            && (fence != task.fence
-                || task.holder.as_ref().is_none_or(|it| !self.acts_for(by, it.node, &it.agent)))
+            && !self.owns_last_attempt(by, &task, fence)
         {
             return Outcome::Lost;
         }
-        if let (Finish(_, new), Some(kept)) = (&action, &task.result)
-            && self.totals.origin_ms.is_some()
+        // A repeated `Finish` is a duplicate only if it has the same result.
+        if self.totals.has_version_3()
+            && let Finish(_, new) = &action
+            && let Some(kept) = &task.result
             && new.fingerprint() != kept.fingerprint()
         {
             return Outcome::Lost;
@@ -147,12 +164,15 @@ impl QueueMut<'_> {
         if matches!((&action, state), (Retry, Failed | Cancelled)) {
             return self.retry_for(number, by);
         }
+
+        // A worker whose lease has expired may go on while nobody else has the task (ADR 0084).
         if matches!(action, Renew(..) | Finish(..) | RetryLater(..) | GiveUp(..) | NeedsInput(..))
             && self.can_resume(&task)
         {
             self.change(number, resume);
             state = Held;
         }
+
         let last_end = task.details.history.last().and_then(|last| last.end);
         match (action, state) {
             (Renew(_, ttl), Held) => {
@@ -192,8 +212,14 @@ impl QueueMut<'_> {
     /// Whether `by` may act on an attempt of this node and agent. From version 3 on, an agent that
     /// names itself has only its own attempts.
     pub(super) fn acts_for(&self, by: &Holder, node: NodeKey, agent: &str) -> bool {
-        let is_any_agent = by.agent.is_empty() || self.totals.origin_ms.is_none();
+        let is_any_agent = by.agent.is_empty() || !self.totals.has_version_3();
         by.node == node && (is_any_agent || by.agent == agent)
+    }
+
+    /// Whether the last attempt of `task` has this `fence`, and `by` may act on it.
+    pub(super) fn owns_last_attempt(&self, by: &Holder, task: &Task, fence: u64) -> bool {
+        let Some(holder) = &task.holder else { return false };
+        task.fence == fence && self.acts_for(by, holder.node, &holder.agent)
     }
 
     fn retry_for(&mut self, number: u64, by: &Holder) -> Outcome {
@@ -203,6 +229,7 @@ impl QueueMut<'_> {
         if self.queue.tasks.get(number).is_some_and(|task| !self.has_room_to_retry(&task)) {
             return Outcome::Full;
         }
+
         self.note_managed(number, by.node);
         self.note_event(number, |events, id| events.reset = id);
         self.retry(number)
@@ -210,16 +237,16 @@ impl QueueMut<'_> {
 
     /// Whether the last attempt has only lost its lease, and nothing has happened since.
     fn can_resume(&self, task: &Task) -> bool {
-        let is_lost = |last: &AttemptRecord| {
-            last.is_prefetched
-                || last.end == Some(AttemptEnd::Lost)
-                    && task.attempts.saturating_add(last.is_shared.into()) == last.number
-        };
-        task.state() == Waiting
-            && self.clock < task.deadline
-            && task.marks().undone.is_none()
-            && task.details.history.last().is_some_and(is_lost)
-            && task.holder.as_ref().is_some_and(|holder| !self.queue.is_holder(holder))
+        if task.state() != Waiting || self.clock >= task.deadline || task.marks().undone.is_some() {
+            return false;
+        }
+        let Some(last) = task.details.history.last() else { return false };
+        let Some(holder) = &task.holder else { return false };
+
+        // `fail` does not count a lost attempt that shared its worker.
+        let attempts_begun = task.attempts.saturating_add(last.is_shared.into());
+        let is_lost = last.end == Some(AttemptEnd::Lost) && attempts_begun == last.number;
+        (last.is_prefetched || is_lost) && !self.queue.is_holder(holder)
     }
 
     /// Keeps the output of an attempt, which may have ended already.
@@ -233,11 +260,13 @@ impl QueueMut<'_> {
         let Some(task) = self.queue.find(&id) else {
             return Outcome::Task(TaskOutcome::Unknown { id });
         };
-        let is_own =
-            |it: &AttemptRecord| it.fence == fence && self.acts_for(by, it.node, &it.agent);
-        let Some(at) = task.details.history.iter().position(is_own) else { return Outcome::Lost };
+        let position = task.details.history.iter().position(|attempt| {
+            attempt.fence == fence && self.acts_for(by, attempt.node, &attempt.agent)
+        });
+        let Some(position) = position else { return Outcome::Lost };
+
         self.change(task.number, |task| {
-            task.details.history[at].logs = Some(logs);
+            task.details.history[position].logs = Some(logs);
             trim_history(task);
         });
         Outcome::Applied
@@ -247,11 +276,14 @@ impl QueueMut<'_> {
     pub(super) fn on_timer(&mut self, number: u64) {
         let Some(task) = self.queue.tasks.get(number) else { return };
         if task.is_hidden() {
-            return drop(self.remove(number));
+            self.remove(number);
+            return;
         }
         if is_prefetched(&task) {
-            return self.expire_prefetch(number);
+            self.expire_prefetch(number);
+            return;
         }
+
         match task.status {
             Status::Held { lease_ends } if lease_ends == Some(task.deadline) => {
                 self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());
@@ -271,12 +303,15 @@ impl QueueMut<'_> {
                 task.attempts = task.attempts.saturating_sub(1);
             }
             end_attempt(task, end, &error, clock);
+
             let pause = backoff(task.attempts as usize).min(MAX_BACKOFF);
             task.status = Status::Waiting { not_before: Some(clock.saturating_add(pause)) };
             task.error = error;
         });
-        if self.queue.tasks.get(number).is_some_and(|task| task.attempts >= task.spec.max_attempts)
-        {
+
+        let task = self.queue.tasks.get(number);
+        let was_last_attempt = task.is_some_and(|task| task.attempts >= task.spec.max_attempts);
+        if was_last_attempt {
             self.finish(number, Failed, |_| ());
         } else {
             self.fail_if_blocked(number);
@@ -292,22 +327,34 @@ impl QueueMut<'_> {
         let clock = self.clock;
         self.change(number, |task| {
             end_attempt(task, AttemptEnd::Released, "", clock);
-            let last = task.details.history.iter().rev();
-            let releases = last
-                .take_while(|it| it.end == Some(AttemptEnd::Released) && it.error.is_empty())
-                .count();
-            let excess = releases.saturating_sub(RELEASES_WITHOUT_BACKOFF);
-            let pause = (excess > 0).then(|| backoff(excess).min(MAX_BACKOFF_AFTER_RELEASE));
+
+            let pause = backoff_after_release(&task.details.history);
             let not_before = pause.map(|pause| clock.saturating_add(pause));
             task.status = Status::Waiting { not_before };
             task.attempts = task.attempts.saturating_sub(1);
         });
+
         self.fail_if_blocked(number);
     }
 }
 
 pub(super) fn backoff(times: usize) -> Duration {
     FIRST_BACKOFF * (1 << times.saturating_sub(1).min(16))
+}
+
+/// The backoff of a task that was released too often in a row.
+fn backoff_after_release(history: &[AttemptRecord]) -> Option<Duration> {
+    // Postponements and questions also end as `Released`, but have their reason in `error`.
+    let releases = history
+        .iter()
+        .rev()
+        .take_while(|attempt| attempt.end == Some(AttemptEnd::Released) && attempt.error.is_empty())
+        .count();
+    if releases <= RELEASES_WITHOUT_BACKOFF {
+        return None;
+    }
+
+    Some(backoff(releases - RELEASES_WITHOUT_BACKOFF).min(MAX_BACKOFF_AFTER_RELEASE))
 }
 
 /// Begins or extends the lease. It never gets shorter, and never passes the limit of the attempt.
@@ -335,7 +382,9 @@ fn running(task: &mut Task) -> Option<&mut AttemptRecord> {
 /// Notes how long the running attempt has taken at `clock`.
 pub(super) fn set_duration(task: &mut Task, clock: Duration) {
     let duration = task.spec.limit.saturating_sub(task.deadline.saturating_sub(clock));
-    running(task).into_iter().for_each(|attempt| attempt.duration_ms = millis(duration));
+    if let Some(attempt) = running(task) {
+        attempt.duration_ms = millis(duration);
+    }
 }
 
 pub(super) fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: Duration) {
@@ -350,9 +399,12 @@ pub(super) fn end_attempt(task: &mut Task, end: AttemptEnd, error: &str, clock: 
 
 /// The error of the last attempt that has failed.
 pub(super) fn last_error(history: &[AttemptRecord]) -> String {
-    let has_failed =
-        |it: &&AttemptRecord| !it.error.is_empty() && it.end != Some(AttemptEnd::Released);
-    history.iter().rfind(has_failed).map(|attempt| attempt.error.clone()).unwrap_or_default()
+    for attempt in history.iter().rev() {
+        if !attempt.error.is_empty() && attempt.end != Some(AttemptEnd::Released) {
+            return attempt.error.clone();
+        }
+    }
+    String::new()
 }
 
 /// Undoes the expiry of the lease, because the worker is alive.
@@ -361,6 +413,7 @@ fn resume(task: &mut Task) {
     last.end = None;
     last.error = String::new();
     last.is_prefetched = false;
+
     task.error = last_error(earlier);
     task.attempts = last.number;
     task.status = Status::Held { lease_ends: None };
@@ -369,9 +422,10 @@ fn resume(task: &mut Task) {
 /// Replaces the leader's timeout error by the worker's, which arrives later and has the end of the
 /// output.
 fn explain_timeout(task: &mut Task, error: String) {
-    let last =
-        task.details.history.last_mut().filter(|attempt| attempt.end == Some(AttemptEnd::Timeout));
-    if let Some(last) = last.filter(|_| error.contains("time limit")) {
+    if let Some(last) = task.details.history.last_mut()
+        && last.end == Some(AttemptEnd::Timeout)
+        && error.contains("time limit")
+    {
         last.error.clone_from(&error);
         task.error = error;
     }
@@ -380,6 +434,7 @@ fn explain_timeout(task: &mut Task, error: String) {
 fn trim_history(task: &mut Task) {
     let history = &mut task.details.history;
     let mut bytes: usize = history.iter().map(AttemptRecord::weight).sum();
+
     let old = history.len().saturating_sub(KEPT_WHOLE);
     for attempt in &mut history[..old] {
         if bytes <= MAX_HISTORY_BYTES {
@@ -390,6 +445,7 @@ fn trim_history(task: &mut Task) {
         attempt.logs = None;
         bytes += attempt.weight();
     }
+
     while bytes > MAX_HISTORY_BYTES && history.len() > KEPT_WHOLE {
         bytes -= history.remove(0).weight();
     }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::adjust;
 use super::queue::{Queue, ReadyKey, ready_key};
 use super::queue_mut::QueueMut;
 use super::task_map::Place;
@@ -24,20 +25,28 @@ pub(super) struct OpenTasks {
 }
 
 fn signer_of(task: &Task) -> Option<NodeKey> {
-    task.author().filter(|_| task.details.signature.is_some())
+    if task.details.signature.is_some() { task.author() } else { None }
 }
 
 impl Queue {
     /// Enters a task into the index of its author, or takes it out.
     pub(super) fn index_by_author(&mut self, task: &Task, is_in: bool, is_ready: bool) {
-        let Some(author) = signer_of(task).filter(|_| !task.state().is_finished()) else { return };
+        if task.state().is_finished() {
+            return;
+        }
+        let Some(author) = signer_of(task) else { return };
+
         let open = self.by_author.entry(author).or_default();
-        let count = if task.state() == Held { &mut open.held } else { &mut open.waiting };
-        *count = if is_in { *count + 1 } else { *count - 1 };
+        if task.state() == Held {
+            adjust(&mut open.held, 1, is_in);
+        } else {
+            adjust(&mut open.waiting, 1, is_in);
+        }
         open.ready.set(ready_key(task), is_ready);
         if task.details.question().is_some() {
-            open.asking = if is_in { open.asking + 1 } else { open.asking - 1 };
+            adjust(&mut open.asking, 1, is_in);
         }
+
         if open.waiting + open.held == 0 {
             self.by_author.remove(&author);
         }
@@ -46,7 +55,9 @@ impl Queue {
     /// Marks a waiting task as ready, because its dependencies are done.
     pub(super) fn mark_ready(&mut self, task: &Task) {
         self.ready.set(ready_key(task), true);
-        if let Some(open) = signer_of(task).and_then(|author| self.by_author.get_mut(&author)) {
+        if let Some(author) = signer_of(task)
+            && let Some(open) = self.by_author.get_mut(&author)
+        {
             open.ready.set(ready_key(task), true);
         }
     }
@@ -57,9 +68,15 @@ impl Queue {
 
     /// The numbers of the ready tasks that `take` allows, in the order in which they are taken.
     pub(super) fn candidates<'a>(&'a self, take: &'a TakeRequest) -> impl Iterator<Item = u64> {
-        let all = take.authors.is_empty().then_some(&self.ready);
-        let sets = all.into_iter().chain(self.open_of(&take.authors).map(|open| &open.ready));
-        let mut sets: Vec<_> = sets.map(|ready| ready.keys().peekable()).collect();
+        let mut sets = Vec::new();
+        if take.authors.is_empty() {
+            sets.push(self.ready.keys().peekable());
+        }
+        for open in self.open_of(&take.authors) {
+            sets.push(open.ready.keys().peekable());
+        }
+
+        // A k-way merge of the sorted sets.
         std::iter::from_fn(move || {
             let heads = sets.iter_mut().filter_map(|set| Some((set.peek().copied()?, set)));
             let (_, first) = heads.min_by_key(|(head, _)| *head)?;
@@ -70,21 +87,23 @@ impl Queue {
     /// The counts without the unfinished tasks that `take` does not allow, so that its worker can
     /// tell when nothing is left for it.
     pub(super) fn counts_for(&self, take: &TakeRequest) -> Counts {
+        let whole_queue = self.counts();
         if take.authors.is_empty() {
-            return self.counts();
+            return whole_queue;
         }
-        let sum =
-            |count: fn(&OpenTasks) -> u64| self.open_of(&take.authors).map(count).sum::<u64>();
-        let (waiting, held) = (sum(|open| open.waiting), sum(|open| open.held));
-        let all = self.counts();
-        let all_ask = held == 0 && waiting == sum(|open| open.asking);
-        Counts {
-            waiting,
-            needs_input: waiting > 0 && (all_ask || all.needs_input),
-            ready: sum(|open| open.ready.len() as u64),
-            held,
-            ..all
+
+        let mut counts = Counts { waiting: 0, ready: 0, held: 0, ..whole_queue };
+        let mut asking = 0;
+        for open in self.open_of(&take.authors) {
+            counts.waiting += open.waiting;
+            counts.ready += open.ready.len() as u64;
+            counts.held += open.held;
+            asking += open.asking;
         }
+
+        let all_ask = counts.held == 0 && counts.waiting == asking;
+        counts.needs_input = counts.waiting > 0 && (all_ask || whole_queue.needs_input);
+        counts
     }
 }
 
@@ -98,11 +117,18 @@ impl QueueMut<'_> {
         result: Payload,
         signature: Box<Signature>,
     ) -> Outcome {
-        let open = self.queue.find(&id).filter(|task| task.state() != Done).map(|task| task.number);
+        // A duplicate must not replace the signature of a task that is done already.
+        let not_done = match self.queue.find(&id) {
+            Some(task) if task.state() != Done => Some(task.number),
+            _ => None,
+        };
         let outcome = self.act(id, by, TaskAction::Finish(fence, result));
-        let task = open.and_then(|number| self.queue.tasks.get(number));
-        if let Some(mut task) = task.filter(|task| task.state() == Done) {
-            // No index or capacity depends on it.
+
+        if let Some(number) = not_done
+            && let Some(mut task) = self.queue.tasks.get(number)
+            && task.state() == Done
+        {
+            // This bypasses `change`, because no index or capacity depends on the signature.
             Arc::make_mut(&mut task).details.result_signature = Some(signature);
             self.queue.tasks.put(task.number, Place::Memory(task), &mut self.totals.paging);
         }

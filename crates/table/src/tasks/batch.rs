@@ -35,6 +35,8 @@ impl Batch {
     pub(super) fn affected_by(&self, member: &Task) -> impl Iterator<Item = u64> {
         let others = if member.state() == TaskState::Done { &self.not_done } else { &self.failed };
         let next = others.keys().find(|other| *other != member.number);
+
+        // Dependents after `next` wait for it, or have failed because of it, in any case.
         let later = self.dependents.keys_in((Excluded(member.number), Unbounded));
         later.take_while(move |dependent| next.is_none_or(|next| *dependent <= next))
     }
@@ -47,7 +49,8 @@ impl Queue {
 
     /// Enters the state of a member into the index of its batch, or takes it out.
     pub(super) fn index_in_batch(&mut self, member: &Task, is_in: bool) {
-        if let Some(batch) = batch_name(&member.spec.id).and_then(|name| self.batches.get_mut(name))
+        if let Some(name) = batch_name(&member.spec.id)
+            && let Some(batch) = self.batches.get_mut(name)
         {
             batch.index(member.number, member.state(), is_in);
         }
@@ -55,17 +58,27 @@ impl Queue {
 
     /// Reads only the members that are hidden, because a batch can have a million.
     fn index_of_batch(&self, name: &str) -> Batch {
-        let mut members = Vec::from_iter(self.members(name));
+        let mut members: Vec<u64> = self.members(name).collect();
         members.sort_unstable();
+
         let mut batch = Batch::default();
         for number in members {
-            let has_it = |state: &TaskState| self.by_state[*state as usize].contains(&number);
-            let state = TaskState::ALL.iter().copied().find(has_it);
-            if let Some(state) = state.or_else(|| Some(self.tasks.get(number)?.state())) {
+            if let Some(state) = self.state_of_member(number) {
                 batch.index(number, state, true);
             }
         }
         batch
+    }
+
+    fn state_of_member(&self, number: u64) -> Option<TaskState> {
+        for &state in TaskState::ALL.iter() {
+            if self.by_state[state as usize].contains(&number) {
+                return Some(state);
+            }
+        }
+
+        // `by_state` lacks the hidden tasks.
+        self.tasks.get(number).map(|task| task.state())
     }
 
     /// Registers a new task at the batches that it waits for.

@@ -22,7 +22,10 @@ pub(super) struct IdKey {
 /// The name of the batch to which the task with this id belongs.
 pub(super) fn batch_name(id: &str) -> Option<&str> {
     let (name, number) = id.rsplit_once('-')?;
-    (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(name)
+    if number.is_empty() || !number.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(name)
 }
 
 pub(super) fn hash_of(name: &str) -> NameHash {
@@ -50,8 +53,11 @@ impl Queue {
     /// The task with this id, also if it is hidden.
     pub fn find(&self, id: &str) -> Option<Arc<Task>> {
         let first = IdKey::new(id, 0);
-        let keys = self.by_id.keys_in(first..=IdKey { number: u64::MAX, ..first });
-        self.numbered(keys.map(|key| key.number)).find(|task| task.spec.id == id)
+        let last = IdKey { number: u64::MAX, ..first };
+        let numbers = self.by_id.keys_in(first..=last).map(|key| key.number);
+
+        // A tag has only 32 bits, so several members of a batch can have the same.
+        self.numbered(numbers).find(|task| task.spec.id == id)
     }
 
     /// The task with this id, unless its author is excluded.
@@ -62,7 +68,8 @@ impl Queue {
     /// The numbers of the members of a batch, in no order.
     pub(super) fn members(&self, batch: &str) -> impl Iterator<Item = u64> + use<'_> {
         let name = hash_of(batch);
+        let first = IdKey { name, member: 1, number: 0 };
         let last = IdKey { name, member: u32::MAX, number: u64::MAX };
-        self.by_id.keys_in(IdKey { name, member: 1, number: 0 }..=last).map(|key| key.number)
+        self.by_id.keys_in(first..=last).map(|key| key.number)
     }
 }

@@ -33,7 +33,9 @@ pub(super) fn is_prefetched(task: &Task) -> bool {
 }
 
 pub(super) fn set_prefetched(task: &mut Task, is_prefetched: bool) {
-    task.details.history.last_mut().into_iter().for_each(|it| it.is_prefetched = is_prefetched);
+    if let Some(last) = task.details.history.last_mut() {
+        last.is_prefetched = is_prefetched;
+    }
 }
 
 impl QueueMut<'_> {
@@ -60,20 +62,29 @@ impl QueueMut<'_> {
         take: &TakeRequest,
         last_fence: &mut u64,
     ) -> Outcome {
-        if !self.queue.is_holder(&holder) {
-            // A prefetched task begins later or never, which would distort a rate.
-            let next = self.totals.select(self.name, self.queue, &holder, take, self.clock);
-            let next = next.filter(|_| !self.totals.limits(self.name, self.queue, self.clock));
-            let next = next.and_then(|it| self.queue.tasks.get(it));
-            let is_new = |task: &Task| task.fence == 0 && task.details.marks.is_none();
-            let Some(number) = next.filter(|task| is_new(task)).map(|task| task.number) else {
-                return self.empty(take);
-            };
-            *last_fence = last_fence.saturating_add(1);
-            self.begin(number, holder, take, *last_fence, true);
-            return self.taken(number, Detail::NoHistory);
+        // A repeated request gets the same task again.
+        if self.queue.is_holder(&holder) {
+            return self.take(holder, take, Detail::NoHistory, last_fence);
         }
-        self.take(holder, take, Detail::NoHistory, last_fence)
+        let Some(number) = self.next_to_prefetch(&holder, take) else { return self.empty(take) };
+
+        *last_fence = last_fence.saturating_add(1);
+        self.begin(number, holder, take, *last_fence, true);
+        self.taken(number, Detail::NoHistory)
+    }
+
+    /// The task that `take` would get, if it may be prefetched.
+    fn next_to_prefetch(&self, holder: &Holder, take: &TakeRequest) -> Option<u64> {
+        let number = self.totals.select(self.name, self.queue, holder, take, self.clock)?;
+
+        // A prefetched task begins later or never, which would distort a rate.
+        if self.totals.limits(self.name, self.queue, self.clock) {
+            return None;
+        }
+
+        let task = self.queue.tasks.get(number)?;
+        let is_new = task.fence == 0 && task.details.marks.is_none();
+        if is_new { Some(task.number) } else { None }
     }
 
     /// Makes a prefetched task an ordinary attempt, under the nonce of its worker.
@@ -86,10 +97,16 @@ impl QueueMut<'_> {
     ) -> Outcome {
         let number = self.queue.find(&id).map(|task| task.number);
         let outcome = self.act(id, holder, TaskAction::Renew(fence, ttl));
-        let is_free = outcome == Outcome::Applied && !self.queue.is_holder(holder);
-        if let Some(number) = number.filter(|_| is_free) {
+
+        // A holder can have only one task, so a nonce that is in use is not assigned again.
+        if outcome == Outcome::Applied
+            && !self.queue.is_holder(holder)
+            && let Some(number) = number
+        {
             self.change(number, |task| {
-                task.holder.iter_mut().for_each(|held_by| held_by.nonce = holder.nonce);
+                if let Some(held_by) = &mut task.holder {
+                    held_by.nonce = holder.nonce;
+                }
             });
         }
         outcome
@@ -145,7 +162,11 @@ impl Tasks {
         TaskRequest { name, holder, op }: &TaskRequest,
         prefetches: impl FnOnce(&TakeRequest) -> bool,
     ) -> Option<Pending> {
-        let queue = self.queues.get(name).filter(|queue| !queue.prefetched.is_empty())?;
+        let queue = self.queues.get(name)?;
+        if queue.prefetched.is_empty() {
+            return None;
+        }
+
         let depends = match op {
             TaskOp::Act { id, action: TaskAction::Cancel } => queue.is_prefetched(id),
             TaskOp::Submit(tasks) => {
@@ -154,20 +175,28 @@ impl Tasks {
             }
             TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } => true,
             TaskOp::TakeAs(take) => {
-                let next = || self.totals.select(name, queue, holder, take, self.totals.clock);
-                !prefetches(take) || (take.wait < SHORT_WAIT && next().is_none())
+                if prefetches(take) {
+                    let clock = self.totals.clock;
+                    take.wait < SHORT_WAIT
+                        && self.totals.select(name, queue, holder, take, clock).is_none()
+                } else {
+                    true
+                }
             }
             _ => false,
         };
-        self.pending_in(name).filter(|_| depends)
+
+        if depends { self.pending_in(name) } else { None }
     }
 
     /// The prefetches that the reply to `query` would show. A list waits only at its first page.
     pub fn pending_for_query(&self, name: &Name, query: &TaskQuery) -> Vec<Pending> {
         use TaskQuery::{AllCounts, Counts, Queues, Sample, SampleInFull, TasksInFull, Workers};
-        let shows = match query {
+
+        let shows_prefetched = match query {
             Queues | Workers if name.text.is_empty() => {
-                return self.names_in(&name.region).filter_map(|it| self.pending_in(it)).collect();
+                let queues = self.names_in(&name.region);
+                return queues.filter_map(|queue| self.pending_in(queue)).collect();
             }
             TaskQuery::Task { id } | TaskQuery::TaskInFull { id } => {
                 self.queues.get(name).is_some_and(|queue| queue.is_prefetched(id))
@@ -176,6 +205,10 @@ impl Tasks {
             Counts | AllCounts | Workers | Sample | SampleInFull => true,
             _ => false,
         };
-        Vec::from_iter(self.pending_in(name).filter(|_| shows))
+
+        if shows_prefetched && let Some(pending) = self.pending_in(name) {
+            return vec![pending];
+        }
+        Vec::new()
     }
 }

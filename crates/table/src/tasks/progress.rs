@@ -43,7 +43,8 @@ impl fmt::Debug for RecentQuestions {
 impl Queue {
     /// The numbers of the tasks that have asked after this time.
     pub(super) fn asked_after(&self, time: Duration) -> impl Iterator<Item = u64> {
-        self.recent_questions.0.iter().rev().take_while(move |it| it.0 > time).map(|it| it.1)
+        let newest_first = self.recent_questions.0.iter().rev();
+        newest_first.take_while(move |(asked_at, _)| *asked_at > time).map(|(_, number)| *number)
     }
 }
 
@@ -61,21 +62,28 @@ impl QueueMut<'_> {
     pub(super) fn retry_later(&mut self, task: &Task, request: RetryLater) {
         let RetryLater { delay, holds_queue, reason } = request;
         let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
-        let count = task.details.progress.as_ref().map_or(0, |it| it.postponements);
+        let count = task.details.progress.as_ref().map_or(0, |progress| progress.postponements);
         let delay = delay.unwrap_or_else(|| backoff(count as usize + 1).min(MAX_BACKOFF));
+
         let until = self.clock.saturating_add(delay.min(MAX_HOLD));
-        if let Some(holder) = task.holder.as_ref().filter(|_| holds_queue)
+        if holds_queue
+            && let Some(holder) = &task.holder
             && self.queue.hold.as_ref().is_none_or(|hold| hold.until < until)
         {
             self.queue.hold = Some(Hold { by: Author::of(holder), until });
         }
+
         if count >= MAX_POSTPONEMENTS {
             let error = format!("it was postponed more than {MAX_POSTPONEMENTS} times{reason}");
-            return self.fail(task.number, AttemptEnd::Failed, error);
+            self.fail(task.number, AttemptEnd::Failed, error);
+            return;
         }
+
         let not_before = Some(self.clock.saturating_add(delay));
         self.suspend(task.number, &format!("retry later{reason}"), not_before);
-        self.change(task.number, |task| task.details.change_progress(|it| it.postponements += 1));
+        self.change(task.number, |task| {
+            task.details.change_progress(|progress| progress.postponements += 1);
+        });
         self.fail_if_blocked(task.number);
     }
 
@@ -90,14 +98,19 @@ impl QueueMut<'_> {
     pub(super) fn ask(&mut self, number: u64, question: String) {
         let start: String = question.chars().take(QUESTION_IN_HISTORY).collect();
         self.suspend(number, &format!("needs input: {start}"), None);
-        self.change(number, |task| task.details.change_progress(|it| it.question = Some(question)));
+        self.change(number, |task| {
+            task.details.change_progress(|progress| progress.question = Some(question));
+        });
+
         let recent = &mut self.queue.recent_questions.0;
         recent.push_back((self.clock, number));
         if recent.len() > RECENT_QUESTIONS
             && let Some((time, _)) = recent.pop_front()
         {
+            // Waiters that have not heard of the dropped question have to look again.
             self.queue.removals.note_time(time);
         }
+
         self.fail_if_blocked(number);
     }
 
@@ -106,13 +119,23 @@ impl QueueMut<'_> {
             return Outcome::Task(TaskOutcome::Unknown { id });
         };
         let progress = task.details.progress.as_deref().cloned().unwrap_or_default();
-        if progress.replies.iter().any(|it| (it.fence, &it.text) == (reply.fence, &reply.text)) {
+
+        let is_duplicate = progress
+            .replies
+            .iter()
+            .any(|known| known.fence == reply.fence && known.text == reply.text);
+        if is_duplicate {
             return Outcome::Applied;
         }
-        let open = (task.state(), task.fence, progress.next_reply(), progress.question.as_ref());
-        if open != (Waiting, reply.fence, reply.number, Some(&reply.question)) {
+
+        let answers_open_question = task.state() == Waiting
+            && task.fence == reply.fence
+            && progress.next_reply() == reply.number
+            && progress.question.as_ref() == Some(&reply.question);
+        if !answers_open_question {
             return Outcome::Task(TaskOutcome::NoQuestion);
         }
+
         self.change(task.number, |task| {
             task.details.change_progress(|progress| {
                 let replies = &mut progress.replies;
@@ -129,19 +152,21 @@ impl QueueMut<'_> {
     /// A checkpoint also shows that its worker is alive, as a renewal does. After the end of its
     /// attempt, it counts until the next one begins.
     pub(super) fn save(&mut self, id: String, by: &Holder, checkpoint: Checkpoint) -> Outcome {
-        let is_of_last_attempt = |task: &Task| {
-            let is_own =
-                task.holder.as_ref().is_some_and(|it| self.acts_for(by, it.node, &it.agent));
-            is_own && task.fence == checkpoint.fence && task.state() != Done
+        let fence = checkpoint.fence;
+        let number = match self.queue.find_shown(&id) {
+            Some(task) if self.owns_last_attempt(by, &task, fence) && task.state() != Done => {
+                Some(task.number)
+            }
+            _ => None,
         };
-        let number =
-            self.queue.find_shown(&id).filter(|it| is_of_last_attempt(it)).map(|task| task.number);
-        let outcome = self.act(id, by, TaskAction::Renew(checkpoint.fence, CHECKPOINT_LEASE));
+
+        let renewal = self.act(id, by, TaskAction::Renew(fence, CHECKPOINT_LEASE));
         let Some(number) = number else {
-            return if outcome == Outcome::Applied { Outcome::Lost } else { outcome };
+            return if renewal == Outcome::Applied { Outcome::Lost } else { renewal };
         };
+
         self.change(number, |task| {
-            task.details.change_progress(|it| it.checkpoint = Some(checkpoint));
+            task.details.change_progress(|progress| progress.checkpoint = Some(checkpoint));
         });
         Outcome::Applied
     }
@@ -149,10 +174,12 @@ impl QueueMut<'_> {
     /// Cancels, and perhaps forgets, those of `ids` that `by` has added.
     pub(super) fn withdraw(&mut self, ids: &[String], by: &Holder, forgets: bool) -> Outcome {
         for id in ids {
-            let is_own = |task: &Task| {
-                task.details.author.as_ref().is_some_and(|it| self.acts_for(by, it.node, &it.agent))
-            };
-            let Some(task) = self.queue.find_shown(id).filter(|it| is_own(it)) else { continue };
+            let Some(task) = self.queue.find_shown(id) else { continue };
+            let Some(author) = &task.details.author else { continue };
+            if !self.acts_for(by, author.node, &author.agent) {
+                continue;
+            }
+
             if !task.state().is_finished() {
                 self.cancel(task.number);
             }
@@ -165,7 +192,8 @@ impl QueueMut<'_> {
 
     /// Ends the attempts of a dead worker. After its first loss, a task is ready at once.
     pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64) -> Outcome {
-        for task in Vec::from_iter(self.queue.held_by(worker_key(by, worker))) {
+        let held: Vec<_> = self.queue.held_by(worker_key(by, worker)).collect();
+        for task in held {
             if is_prefetched(&task) {
                 self.expire_prefetch(task.number);
             } else if task.state() == Held {

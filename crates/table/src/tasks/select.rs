@@ -25,39 +25,55 @@ impl Totals {
         take: &TakeRequest,
         clock: Duration,
     ) -> Option<u64> {
-        let losses = if self.events.is_on() { 2 } else { 1 };
-        queue
-            .select(holder, take, losses)
-            .filter(|number| self.may_begin(name, queue, *number, clock))
+        let max_losses = if self.has_version_4() { 2 } else { 1 };
+        let number = queue.select(holder, take, max_losses)?;
+
+        // A throttled task blocks those behind it, so that a heavy one does not starve (ADR 0124).
+        if !self.may_begin(name, queue, number, clock) {
+            return None;
+        }
+        Some(number)
     }
 }
 
 impl Queue {
-    /// A task runs alone after so many `losses`.
-    fn select(&self, holder: &Holder, take: &TakeRequest, losses: usize) -> Option<u64> {
+    /// A task runs alone once `max_losses` workers have died with it.
+    fn select(&self, holder: &Holder, take: &TakeRequest, max_losses: usize) -> Option<u64> {
         if !self.has_retries() {
             return self.candidates(take).next();
         }
+
         let worker = worker_key(holder, take.worker);
-        // Without an id, several processes may look like one worker.
-        let held: Vec<_> = self.held_by(worker).filter(|_| take.worker != 0).collect();
-        if held.iter().any(|task| task.details.losses() >= losses) {
+        let mut held = Vec::new();
+        for task in self.held_by(worker) {
+            // Without an id, several processes may look like one worker.
+            if take.worker != 0 {
+                held.push(task);
+            }
+        }
+        if held.iter().any(|task| task.details.losses() >= max_losses) {
             return None;
         }
-        let ready = self.numbered(self.candidates(take));
-        let mut is_least_busy = None;
-        for task in ready.take(MAX_SKIPPED) {
+
+        let mut has_compared_load = false;
+        for task in self.numbered(self.candidates(take)).take(MAX_SKIPPED) {
             if avoids(&task, worker, take) {
                 continue;
             }
-            if held.is_empty() || task.details.losses() < losses {
+            if held.is_empty() || task.details.losses() < max_losses {
                 return Some(task.number);
             }
-            // One worker takes nothing until it is free for this task. The others go on.
-            let is_busier =
-                |other| (self.numbers_held_by(other).count(), other) > (held.len(), worker);
-            if *is_least_busy.get_or_insert_with(|| untried(&task, take).all(is_busier)) {
-                return None;
+
+            // The least busy worker takes nothing until it is free for the first task that has to
+            // run alone. The others go on, or most of the capacity would be idle (ADR 0084).
+            if !has_compared_load {
+                let own_load = (held.len(), worker);
+                let is_least_busy = untried(&task, take)
+                    .all(|other| (self.numbers_held_by(other).count(), other) > own_load);
+                if is_least_busy {
+                    return None;
+                }
+                has_compared_load = true;
             }
         }
         None
@@ -72,6 +88,7 @@ fn untried(task: &Task, take: &TakeRequest) -> impl Iterator<Item = WorkerKey> {
         .filter(|other| task.details.failed_at().all(|worker| worker != *other))
 }
 
+/// Whether the retry of `task` is left to another worker.
 fn avoids(task: &Task, worker: WorkerKey, take: &TakeRequest) -> bool {
     task.details.failed_at().any(|failed| failed == worker || take.is_failing)
         && untried(task, take).next().is_some()

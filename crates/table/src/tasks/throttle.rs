@@ -32,6 +32,21 @@ pub(crate) struct SavedThrottles {
     holds: Vec<(Name, Hold)>,
 }
 
+impl Bucket {
+    /// When the bucket is full if `throttle` applies from `clock` on. The tokens that are missing
+    /// stay missing, and come back at the new rate. `None` if either throttle has no rate, or the
+    /// time is out of range.
+    fn full_at_with(&self, throttle: Throttle, clock: Duration) -> Option<Duration> {
+        let old_interval = self.throttle.rate?.time_for(1).as_nanos();
+        let new_interval = throttle.rate?.time_for(1).as_nanos();
+
+        let remaining = self.full_at.saturating_sub(clock).as_nanos();
+        let rescaled = remaining.checked_mul(new_interval)?.checked_div(old_interval)?;
+        let nanos = u64::try_from(rescaled).ok()?;
+        Some(clock.saturating_add(Duration::from_nanos(nanos)))
+    }
+}
+
 impl Queue {
     fn hold_at(&self, clock: Duration) -> Option<&Hold> {
         self.hold.as_ref().filter(|hold| clock < hold.until)
@@ -54,9 +69,12 @@ impl Totals {
             return None;
         }
         let Some(rate) = throttle.rate else { return Some(held_until) };
+
         // A task that is heavier than the burst needs a full bucket.
-        let spare = rate.burst.saturating_sub(queue.tasks.get(number)?.spec.tokens());
-        Some(held_until.max(full_at.saturating_sub(rate.time_for(spare))))
+        let tokens = queue.tasks.get(number)?.spec.tokens();
+        let spare = rate.burst.saturating_sub(tokens);
+        let has_tokens_at = full_at.saturating_sub(rate.time_for(spare));
+        Some(held_until.max(has_tokens_at))
     }
 
     pub(super) fn may_begin(
@@ -77,34 +95,37 @@ impl Totals {
         counts: Counts,
         clock: Duration,
     ) -> Counts {
-        let first = queue.ready.first_key().filter(|_| self.limits(name, queue, clock));
-        match first.is_none_or(|key| self.may_begin(name, queue, key.number, clock)) {
-            true => counts,
-            false => Counts { ready: 0, ..counts },
+        if let Some(first) = queue.ready.first_key()
+            && self.limits(name, queue, clock)
+            && !self.may_begin(name, queue, first.number, clock)
+        {
+            return Counts { ready: 0, ..counts };
         }
+        counts
     }
 }
 
 impl QueueMut<'_> {
     /// Takes the tokens for an attempt, which may leave a debt.
     pub(super) fn take_tokens(&mut self, number: u64) {
-        if let Some(Bucket { throttle: Throttle { rate: Some(rate), .. }, full_at }) =
-            self.totals.buckets.get_mut(self.name)
-            && let Some(task) = self.queue.tasks.get(number)
-        {
-            let is_on_time = self.clock <= full_at.saturating_add(JITTER);
-            let from = if is_on_time { *full_at } else { self.clock };
-            *full_at = from.saturating_add(rate.time_for(task.spec.tokens()));
-        }
+        let Some(bucket) = self.totals.buckets.get_mut(self.name) else { return };
+        let Some(rate) = bucket.throttle.rate else { return };
+        let Some(task) = self.queue.tasks.get(number) else { return };
+
+        let is_on_time = self.clock <= bucket.full_at.saturating_add(JITTER);
+        let from = if is_on_time { bucket.full_at } else { self.clock };
+        bucket.full_at = from.saturating_add(rate.time_for(task.spec.tokens()));
     }
 
     /// Also forgives a debt, which a mistaken weight can make days long. The bucket is empty then.
     pub(super) fn lift_hold(&mut self) -> Outcome {
         self.queue.hold = None;
-        if let Some(Bucket { throttle: Throttle { rate: Some(rate), .. }, full_at }) =
-            self.totals.buckets.get_mut(self.name)
+
+        if let Some(bucket) = self.totals.buckets.get_mut(self.name)
+            && let Some(rate) = bucket.throttle.rate
         {
-            *full_at = self.clock.saturating_add(rate.time_for(rate.burst)).min(*full_at);
+            let refilled_at = self.clock.saturating_add(rate.time_for(rate.burst));
+            bucket.full_at = bucket.full_at.min(refilled_at);
         }
         Outcome::Applied
     }
@@ -115,18 +136,10 @@ impl QueueMut<'_> {
         if buckets.len() >= MAX_QUEUES {
             return Outcome::Full;
         }
-        // The tokens that are missing stay missing, and come back at the new rate.
-        let left = old.full_at.saturating_sub(self.clock).as_nanos();
-        let rescaled = old.throttle.rate.zip(throttle.rate).and_then(|(old, new)| {
-            let [old, new] = [old, new].map(|rate| rate.time_for(1).as_nanos());
-            u64::try_from(left.checked_mul(new)?.checked_div(old)?).ok()
-        });
-        let full_at = rescaled.map(|nanos| self.clock.saturating_add(Duration::from_nanos(nanos)));
+
         if throttle != Throttle::default() {
-            buckets.insert(
-                self.name.clone(),
-                Bucket { throttle, full_at: full_at.unwrap_or_default() },
-            );
+            let full_at = old.full_at_with(throttle, self.clock).unwrap_or_default();
+            buckets.insert(self.name.clone(), Bucket { throttle, full_at });
         }
         Outcome::Applied
     }
@@ -151,8 +164,13 @@ impl Tasks {
     pub(super) fn mark_throttled(&self, name: &Name, tasks: &mut [Task], clock: Duration) {
         let Some(queue) = self.queues.get(name) else { return };
         let counts = queue.counts();
-        if self.totals.throttled(name, queue, counts, clock).ready < counts.ready {
-            for task in tasks.iter_mut().filter(|task| queue.ready.contains(&ready_key(task))) {
+        let is_throttled = self.totals.throttled(name, queue, counts, clock).ready < counts.ready;
+        if !is_throttled {
+            return;
+        }
+
+        for task in tasks {
+            if queue.ready.contains(&ready_key(task)) {
                 task.details.change_progress(|progress| progress.is_throttled = true);
             }
         }
@@ -161,9 +179,11 @@ impl Tasks {
     fn obstacles_of(&self, name: &Name, clock: Duration) -> Obstacles {
         let queue = self.queues.get(name);
         let hold = queue.and_then(|queue| queue.hold_at(clock));
+        let bucket = self.totals.buckets.get(name);
+
         Obstacles {
             queue: name.text.clone(),
-            throttle: self.totals.buckets.get(name).map(|it| it.throttle).unwrap_or_default(),
+            throttle: bucket.map(|bucket| bucket.throttle).unwrap_or_default(),
             hold: hold.map(|hold| Hold { until: hold.until - clock, ..hold.clone() }),
             questions: queue.map_or(0, |queue| queue.asking.len() as u64),
         }
@@ -174,41 +194,63 @@ impl Tasks {
         if !name.text.is_empty() {
             return vec![self.obstacles_of(name, clock)];
         }
+
         let first = Name { region: name.region.clone(), text: after.into() };
         let later = (Excluded(&first), Unbounded);
-        let has_any = |queue: &Queue| !queue.asking.is_empty() || queue.hold_at(clock).is_some();
-        let queues = self.queues.range(later).filter(|(_, queue)| has_any(queue));
-        let names = queues.map(|(name, _)| name).take(PAGE);
-        let names = names.chain(self.totals.buckets.range(later).map(|(name, _)| name).take(PAGE));
-        let names = BTreeSet::from_iter(names.filter(|other| other.region == name.region));
+        let mut names: BTreeSet<&Name> = BTreeSet::new();
+        for (other, queue) in self.queues.range(later) {
+            if names.len() == PAGE {
+                break;
+            }
+            if !queue.asking.is_empty() || queue.hold_at(clock).is_some() {
+                names.insert(other);
+            }
+        }
+
+        // A queue without tasks can have a throttle too.
+        for (other, _) in self.totals.buckets.range(later).take(PAGE) {
+            names.insert(other);
+        }
+
+        names.retain(|other| other.region == name.region);
         names.into_iter().take(PAGE).map(|name| self.obstacles_of(name, clock)).collect()
     }
 
     pub(crate) fn saved_throttles(&self) -> SavedThrottles {
-        let holds =
-            self.queues.iter().filter_map(|(name, it)| Some((name.clone(), it.hold.clone()?)));
-        SavedThrottles {
-            buckets: self.totals.buckets.clone().into_iter().collect(),
-            holds: holds.collect(),
+        let mut holds = Vec::new();
+        for (name, queue) in &self.queues {
+            if let Some(hold) = &queue.hold {
+                holds.push((name.clone(), hold.clone()));
+            }
         }
+
+        SavedThrottles { buckets: self.totals.buckets.clone().into_iter().collect(), holds }
     }
 
     pub(crate) fn restore_throttles(&mut self, SavedThrottles { buckets, holds }: SavedThrottles) {
         self.totals.buckets = buckets.into_iter().collect();
         for (name, hold) in holds {
-            self.queues.entry(name).and_modify(|queue| queue.hold = Some(hold));
+            if let Some(queue) = self.queues.get_mut(&name) {
+                queue.hold = Some(hold);
+            }
         }
     }
 
     /// The commands that give a new group the throttles of the regions that are wanted.
     pub(crate) fn throttle_commands(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Command> {
-        let wanted = self.totals.buckets.iter().filter(|(name, _)| is_wanted(&name.region));
-        let all = Vec::from_iter(wanted.map(|(name, bucket)| (name.clone(), bucket.throttle)));
-        all.chunks(PAGE).map(|some| Command::Throttles(some.into())).collect()
+        let mut throttles = Vec::new();
+        for (name, bucket) in &self.totals.buckets {
+            if is_wanted(&name.region) {
+                throttles.push((name.clone(), bucket.throttle));
+            }
+        }
+
+        throttles.chunks(PAGE).map(|page| Command::Throttles(page.into())).collect()
     }
 
-    pub(crate) fn import_throttles(&mut self, all: Vec<(Name, Throttle)>) {
-        let bucket = |(name, throttle)| (name, Bucket { throttle, full_at: Duration::ZERO });
-        self.totals.buckets.extend(all.into_iter().map(bucket));
+    pub(crate) fn import_throttles(&mut self, throttles: Vec<(Name, Throttle)>) {
+        for (name, throttle) in throttles {
+            self.totals.buckets.insert(name, Bucket { throttle, full_at: Duration::ZERO });
+        }
     }
 }
