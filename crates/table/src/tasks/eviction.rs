@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::ids::tag_of;
 use super::queue::Queue;
-use super::shares::{FINISHED_BYTES_3, Unit};
+use super::shares::{DONE, FAILED, FINISHED_BYTES_3, QueueShare, Unit};
 use super::timers::{Due, Timer, nanos};
 use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
 use crate::protocol::Name;
@@ -25,42 +25,68 @@ impl Queue {
     /// The tags of the batches whose results may be unread.
     fn unread_batches(&self, clock: Duration) -> BTreeSet<u32> {
         let since = Due::after(nanos(clock.saturating_add(RETENTION - UNREAD_FOR)));
-        let lists = self.shares.values().flat_map(|share| &share.timers);
-        let recent = lists.flat_map(|list| list.range(since..)).map(|(_, tag)| *tag);
+        let mut tags = Vec::new();
         let mut previous = 0;
-        let tags = recent.filter(|tag| std::mem::replace(&mut previous, *tag) != *tag);
-        tags.chain(self.open_batches.iter().map(|(hash, _)| tag_of(*hash))).collect()
+        for list in self.shares.values().flat_map(|share| &share.timers) {
+            for &(_, tag) in list.range(since..) {
+                // A batch can have a million members, so a run of equal tags is collected once.
+                if tag != previous {
+                    tags.push(tag);
+                    previous = tag;
+                }
+            }
+        }
+
+        tags.extend(self.open_batches.iter().map(|(hash, _)| tag_of(*hash)));
+        tags.into_iter().collect()
     }
 }
 
 impl Tasks {
     /// Forgets finished tasks while they exceed the capacity of version 2 or 3.
     pub(crate) fn evict(&mut self, clock: Duration) {
+        if self.has_version_4() {
+            return;
+        }
+
         let capacity = self.totals.finished_capacity().bytes;
-        while !self.events().is_on()
-            && self.check_store().is_ok()
-            && let [done, failed] = self.totals.finished_size.map(|size| size.bytes)
-            && done + failed > capacity
-            && let Some(oldest) = self.next_to_evict(usize::from(failed > capacity / 2))
-        {
+        while self.check_store().is_ok() && self.totals.all_finished().bytes > capacity {
+            let kind = self.kind_to_evict(Unit::Bytes, capacity);
+            let Some(oldest) = self.next_to_evict(kind) else { break };
             self.forget(&oldest.queue, oldest.number, clock);
         }
     }
 
-    /// The oldest task of a `kind` (0 for done, 1 for failed or cancelled): of the author that has
-    /// more than half, or else of all.
+    /// Done tasks go first, unless the failed ones take more than half of the `capacity`.
+    fn kind_to_evict(&self, unit: Unit, capacity: u64) -> usize {
+        let failed = unit.of(self.totals.finished_size[FAILED]);
+        if failed > capacity / 2 { FAILED } else { DONE }
+    }
+
+    /// The oldest task of a `kind` (`DONE` or `FAILED`): of the author that has more than half, or
+    /// else of all.
     fn next_to_evict(&self, kind: usize) -> Option<Timer> {
         let half = self.totals.finished_size[kind].bytes / 2;
-        let largest = self.totals.shares.values().find(|it| it.finished_size[kind].bytes > half);
-        let own = largest.and_then(|share| share.finished[kind].first());
-        own.or(self.totals.finished[kind].first()).cloned()
+        let largest =
+            self.totals.shares.values().find(|share| share.finished_size[kind].bytes > half);
+        if let Some(share) = largest
+            && let Some(oldest) = share.finished[kind].first()
+        {
+            return Some(oldest.clone());
+        }
+
+        self.totals.finished[kind].first().cloned()
     }
 
     /// The unit in which the finished tasks exceed what the budget leaves them.
     fn exceeded_unit(&self) -> Option<Unit> {
-        let (used, capacity) = (self.totals.all_finished(), self.totals.finished_capacity());
-        let exceeded = Unit::ALL.into_iter().find(|unit| unit.of(used) > unit.of(capacity));
-        exceeded.filter(|_| self.events().is_on())
+        if !self.has_version_4() {
+            return None;
+        }
+
+        let used = self.totals.all_finished();
+        let capacity = self.totals.finished_capacity();
+        Unit::ALL.into_iter().find(|unit| unit.of(used) > unit.of(capacity))
     }
 
     /// Whether it has more finished tasks than a table before version 4 can have.
@@ -77,48 +103,78 @@ impl Tasks {
     pub(crate) fn evict_for_budget(&mut self, clock: Duration) {
         let Some(unit) = self.exceeded_unit() else { return };
         let capacity = unit.of(self.totals.finished_capacity());
-        let kind = usize::from(unit.of(self.totals.finished_size[1]) > capacity / 2);
+        let target = capacity - capacity / HEADROOM_DIVISOR;
+        let kind = self.kind_to_evict(unit, capacity);
+
         for (queue, number) in self.eviction_order(unit, kind, clock) {
-            if unit.of(self.totals.all_finished()) <= capacity - capacity / HEADROOM_DIVISOR {
+            if unit.of(self.totals.all_finished()) <= target {
                 break;
             }
             self.forget(&queue, number, clock);
         }
     }
 
-    /// The first tasks of a `kind` that would be forgotten.
-    fn eviction_order(&self, unit: Unit, kind: usize, clock: Duration) -> Vec<(Name, u64)> {
+    /// The shares that may lose tasks of a `kind`, the largest first. If an author has more than
+    /// half of those tasks, these are only its shares.
+    fn shares_to_evict(&self, unit: Unit, kind: usize) -> Vec<(&Name, &Queue, &QueueShare)> {
         let half = unit.of(self.totals.finished_size[kind]) / 2;
         let mut authors = self.totals.shares.iter();
         let largest = authors.find(|(_, share)| unit.of(share.finished_size[kind]) > half);
-        let mut lists = Vec::new();
+
+        let mut shares = Vec::new();
         for (name, queue) in &self.queues {
-            let wanted = queue.shares.iter().filter(|(by, _)| largest.is_none_or(|it| it.0 == *by));
-            lists.extend(wanted.map(|(_, share)| (name, queue, share)));
+            for (author, share) in &queue.shares {
+                let is_eligible = largest.is_none_or(|(largest, _)| largest == author);
+                if is_eligible && !share.timers[kind].is_empty() {
+                    shares.push((name, queue, share));
+                }
+            }
         }
-        lists.retain(|(.., share)| !share.timers[kind].is_empty());
-        lists.sort_by_key(|(.., share)| Reverse(unit.of(share.finished_size[kind])));
-        // The tag 0 stands for no batch.
-        let read = lists.iter().flat_map(|(name, queue, share)| {
+
+        shares.sort_by_key(|(_, _, share)| Reverse(unit.of(share.finished_size[kind])));
+        shares
+    }
+
+    /// The first tasks of a `kind` that would be forgotten.
+    fn eviction_order(&self, unit: Unit, kind: usize, clock: Duration) -> Vec<(Name, u64)> {
+        let shares = self.shares_to_evict(unit, kind);
+        let mut order = Vec::new();
+
+        for &(name, queue, share) in &shares {
             let unread = queue.unread_batches(clock);
-            let all = share.timers[kind].iter();
-            all.filter(move |(_, tag)| *tag == 0 || !unread.contains(tag)).map(move |it| (name, it))
-        });
-        let key = |(name, (due, _)): (&&Name, &(Due, u32))| (Name::clone(name), due.number);
-        let read = Vec::from_iter(read.take(FORGOTTEN_AT_ONCE).map(key));
-        if !read.is_empty() {
-            return read;
+            for (due, tag) in share.timers[kind].iter() {
+                // The tag 0 stands for no batch.
+                if *tag != 0 && unread.contains(tag) {
+                    continue;
+                }
+                order.push((name.clone(), due.number));
+                if order.len() == FORGOTTEN_AT_ONCE {
+                    return order;
+                }
+            }
         }
-        let all =
-            lists.iter().flat_map(|(name, _, it)| it.timers[kind].iter().map(move |it| (name, it)));
-        all.take(FORGOTTEN_AT_ONCE).map(key).collect()
+        if !order.is_empty() {
+            return order;
+        }
+
+        // Only results that may be unread are left.
+        for (name, _, share) in shares {
+            for (due, _) in share.timers[kind].iter() {
+                order.push((name.clone(), due.number));
+                if order.len() == FORGOTTEN_AT_ONCE {
+                    return order;
+                }
+            }
+        }
+        order
     }
 
     pub(super) fn forget(&mut self, queue: &Name, number: u64, clock: Duration) {
         self.at(queue, clock, |edit| {
-            let is_shown = edit.remove(number).is_some_and(|task| !task.is_hidden());
-            let counts = u64::from(is_shown && edit.totals.origin_ms.is_some());
-            edit.queue.forgotten = edit.queue.forgotten.saturating_add(counts);
+            let Some(task) = edit.remove(number) else { return };
+            if edit.totals.has_version_3() && !task.is_hidden() {
+                edit.queue.forgotten = edit.queue.forgotten.saturating_add(1);
+            }
         });
     }
 }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use super::Tasks;
 use super::task_map::Place;
+use super::{Tasks, adjust};
 use crate::blocks::{BLOCK_BYTES, Block, BlockStore, Fault, NewBlock};
 use crate::protocol::{Name, encode};
 
@@ -44,15 +44,15 @@ impl Paging {
     /// Counts a task that has come to `place`, or has left it.
     pub(super) fn count(&mut self, place: &Place, is_in: bool) {
         match place {
-            Place::Memory(task) if is_in => self.cached_bytes += task.weight(),
-            Place::Memory(task) => self.cached_bytes -= task.weight(),
+            Place::Memory(task) => adjust(&mut self.cached_bytes, task.weight(), is_in),
             Place::Block(location) => {
-                let (block, len) = (&location.block, location.len.get());
+                let block = &location.block;
+                let len = location.len.get();
                 let (_, bytes) =
                     self.blocks.entry(block.index).or_insert_with(|| (Arc::clone(block), 0));
-                self.stored_bytes -= u64::from(*bytes);
-                *bytes = if is_in { *bytes + len } else { *bytes - len };
-                self.stored_bytes += u64::from(*bytes);
+                adjust(bytes, len, is_in);
+                adjust(&mut self.stored_bytes, u64::from(len), is_in);
+
                 if *bytes == 0 {
                     self.blocks.remove(&block.index);
                 }
@@ -66,9 +66,13 @@ impl Paging {
 
     /// The block with the fewest bytes in use, if too many of all bytes are outdated.
     fn next_to_compact(&self) -> Option<Arc<Block>> {
-        let bytes = (self.blocks.len().saturating_sub(SPARE_BLOCKS) * BLOCK_BYTES) as u64;
-        let all = (bytes > 2 * self.stored_bytes).then(|| self.blocks.values())?;
-        all.min_by_key(|(_, bytes)| *bytes).map(|(block, _)| Arc::clone(block))
+        let allocated = (self.blocks.len().saturating_sub(SPARE_BLOCKS) * BLOCK_BYTES) as u64;
+        if allocated <= 2 * self.stored_bytes {
+            return None;
+        }
+
+        let (emptiest, _) = self.blocks.values().min_by_key(|(_, bytes)| *bytes)?;
+        Some(Arc::clone(emptiest))
     }
 }
 
@@ -107,30 +111,36 @@ impl Tasks {
 
     /// Compacts blocks and empties the cache, if that is due.
     pub(crate) fn page_out(&mut self) {
-        let paging = &self.totals.paging;
-        let Some(store) = paging.store.clone().filter(|_| paging.fault.check().is_ok()) else {
+        let Some(store) = self.totals.paging.store.clone() else { return };
+        if self.check_store().is_err() {
             return;
-        };
-        let mut work = || {
-            for _ in 0..COMPACTED_AT_ONCE {
-                let Some(block) = self.totals.paging.next_to_compact() else { break };
-                self.read_into_cache(&block)?;
-            }
-            match self.totals.paging.cached_bytes > self.totals.paging.cache_limit {
-                true => self.write_cache(&store),
-                false => Ok(()),
-            }
-        };
-        let result = work();
+        }
+
+        let result = self.try_page_out(&store);
         self.totals.paging.fault.note(result);
+    }
+
+    fn try_page_out(&mut self, store: &Arc<dyn BlockStore>) -> io::Result<()> {
+        for _ in 0..COMPACTED_AT_ONCE {
+            let Some(block) = self.totals.paging.next_to_compact() else { break };
+            self.read_into_cache(&block)?;
+        }
+
+        if self.totals.paging.cached_bytes > self.totals.paging.cache_limit {
+            self.write_cache(store)?;
+        }
+        Ok(())
     }
 
     fn read_into_cache(&mut self, block: &Block) -> io::Result<()> {
         for (offset, name, task) in block.read_all()? {
-            if let Some(queue) = self.queues.get_mut(&name)
-                && let Some(Place::Block(at)) =
-                    queue.tasks.slots.get(&task.number).map(|it| &it.place)
-                && (at.block.index, at.offset) == (block.index, offset)
+            let Some(queue) = self.queues.get_mut(&name) else { continue };
+            let Some(slot) = queue.tasks.slots.get(&task.number) else { continue };
+
+            // A record is outdated unless the slot of its task still points to it.
+            if let Place::Block(location) = &slot.place
+                && location.block.index == block.index
+                && location.offset == offset
             {
                 queue.tasks.put(task.number, Place::Memory(task.into()), &mut self.totals.paging);
             }
@@ -142,23 +152,31 @@ impl Tasks {
         let mut block = NewBlock::default();
         let mut written: Vec<(Name, Vec<u64>)> = Vec::new();
         let mut locations = Vec::new();
-        for (name, queue) in self.queues.iter().filter(|(_, it)| !it.tasks.cached.is_empty()) {
+
+        for (name, queue) in &self.queues {
+            if queue.tasks.cached.is_empty() {
+                continue;
+            }
+
             let mut numbers = Vec::new();
             for task in queue.numbered(queue.tasks.cached.keys()) {
                 let record = encode(&(name, &*task));
                 if !block.push(&record) {
-                    // No request is that long. Such a task would stay in memory.
                     let mut next = NewBlock::default();
                     if !next.push(&record) {
+                        // No request is longer than a block. Such a task would stay in memory.
                         continue;
                     }
-                    locations.extend(std::mem::replace(&mut block, next).write(store)?);
+                    let full = std::mem::replace(&mut block, next);
+                    locations.extend(full.write(store)?);
                 }
                 numbers.push(task.number);
             }
             written.push((name.clone(), numbers));
         }
         locations.extend(block.write(store)?);
+
+        // All writes have succeeded. The locations are in the order of `written`.
         let mut locations = locations.into_iter();
         for (name, numbers) in written {
             let Some(queue) = self.queues.get_mut(&name) else { continue };

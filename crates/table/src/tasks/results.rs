@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use super::ids::{batch_name, hash_of, tag_of};
+use super::ids::{NameHash, batch_name, hash_of, tag_of};
 use super::queue::{Detail, Queue};
 use super::timers::{Due, nanos};
 use super::{RETENTION, Tasks};
@@ -29,8 +29,11 @@ impl fmt::Debug for Removals {
 
 impl Removals {
     pub(super) fn note(&mut self, task: &Task, clock: Duration) {
-        let due = task.status.timer().filter(|_| task.state().is_finished());
-        self.add(Removals(due.map_or(clock, |due| due.saturating_sub(RETENTION))));
+        let finished_at = match task.status.timer() {
+            Some(due) if task.state().is_finished() => due.saturating_sub(RETENTION),
+            _ => clock,
+        };
+        self.note_time(finished_at);
     }
 
     pub(super) fn note_time(&mut self, time: Duration) {
@@ -50,77 +53,109 @@ impl Queue {
     /// Up to which number a reader has all tasks, if its last one had `number` and `added_ms`.
     /// Tasks that were added later may have got the numbers of cleared ones.
     fn last_number_read(&self, number: u64, added_ms: u64) -> u64 {
-        let is_read = |number| {
-            let last = self.tasks.numbers(..=number).next_back();
-            last.is_none_or(|last| self.added_ms(last) <= added_ms)
-        };
-        if is_read(number) {
+        if self.was_added_by(number, added_ms) {
             return number;
         }
-        let (mut read, mut unread) = (0, number);
+
+        // A binary search for the last task that is not newer than the reader's.
+        let mut read: u64 = 0;
+        let mut unread = number;
         while unread - read > 1 {
             let middle = read.midpoint(unread);
-            if is_read(middle) { read = middle } else { unread = middle }
+            if self.was_added_by(middle, added_ms) {
+                read = middle;
+            } else {
+                unread = middle;
+            }
         }
         read
+    }
+
+    /// Whether the last task up to `number`, if there is one, was added at `added_ms` or before.
+    fn was_added_by(&self, number: u64, added_ms: u64) -> bool {
+        let last = self.tasks.numbers(..=number).next_back();
+        last.is_none_or(|last| self.added_ms(last) <= added_ms)
     }
 
     /// The timers of the finished tasks that follow `after`, in their order, each with the tag of
     /// its batch.
     fn finished_after(&self, after: Due) -> impl Iterator<Item = (Due, u32)> {
-        let lists = self.shares.values().flat_map(|share| &share.timers);
-        let lists = lists.filter(|list| list.last_key() > Some(&after));
-        let mut lists =
-            Vec::from_iter(lists.map(|it| it.range((Excluded(after), Unbounded)).peekable()));
+        let mut lists = Vec::new();
+        for list in self.shares.values().flat_map(|share| &share.timers) {
+            if list.last_key() > Some(&after) {
+                lists.push(list.range((Excluded(after), Unbounded)).peekable());
+            }
+        }
+
+        // A k-way merge of the sorted lists.
         std::iter::from_fn(move || {
             let heads = lists.iter_mut().filter_map(|list| Some((list.peek()?.0, list)));
-            heads.min_by_key(|(head, _)| *head)?.1.next().copied()
+            let (_, first) = heads.min_by_key(|(head, _)| *head)?;
+            first.next().copied()
         })
     }
 
-    pub(super) fn results(&self, query: &ResultQuery, clock: Duration) -> ResultPage {
-        let batch = query.batch.as_deref();
-        let hash = batch.map(hash_of);
-        let counts = self.counts();
-        let of_batch = |hash| self.open_batches.get(&hash).map_or(0, |count| u64::from(*count));
-        let mut page = ResultPage {
-            tasks: Vec::new(),
-            next: query.after,
-            has_more: false,
-            unfinished: hash.map_or(counts.waiting + counts.held, of_batch),
-            counts,
-            forgotten: self.forgotten,
-        };
-        // Each cursor with the number of its task, if that may be wanted.
-        let steps: Box<dyn Iterator<Item = (ResultCursor, Option<u64>)>> = match query.after {
+    /// The cursors that follow `after`. Each has the number of its task, unless its tag shows that
+    /// the task is not in `batch`.
+    fn cursors_after(
+        &self,
+        after: ResultCursor,
+        batch: Option<NameHash>,
+    ) -> Box<dyn Iterator<Item = (ResultCursor, Option<u64>)> + '_> {
+        match after {
             ResultCursor::Added { number, added_ms } => {
-                let after = self.last_number_read(number, added_ms);
-                Box::new(self.tasks.numbers((Excluded(after), Unbounded)).map(move |number| {
-                    (ResultCursor::Added { number, added_ms: self.added_ms(number) }, Some(number))
+                let last_read = self.last_number_read(number, added_ms);
+                let numbers = self.tasks.numbers((Excluded(last_read), Unbounded));
+                Box::new(numbers.map(move |number| {
+                    let cursor = ResultCursor::Added { number, added_ms: self.added_ms(number) };
+                    (cursor, Some(number))
                 }))
             }
             ResultCursor::Finished { time, number } => {
                 let timers = self.finished_after(Due { nanos: time.nanos, number });
                 Box::new(timers.map(move |(Due { nanos, number }, tag)| {
                     let cursor = ResultCursor::Finished { time: LogTime { nanos, ..time }, number };
-                    (cursor, hash.is_none_or(|hash| tag_of(hash) == tag).then_some(number))
+                    let may_be_wanted = batch.is_none_or(|hash| tag_of(hash) == tag);
+                    if may_be_wanted { (cursor, Some(number)) } else { (cursor, None) }
                 }))
             }
+        }
+    }
+
+    pub(super) fn results(&self, query: &ResultQuery, clock: Duration) -> ResultPage {
+        let batch = query.batch.as_deref();
+        let hash = batch.map(hash_of);
+        let counts = self.counts();
+        let unfinished = match hash {
+            Some(hash) => self.open_batches.get(&hash).map_or(0, |count| u64::from(*count)),
+            None => counts.waiting + counts.held,
         };
+        let mut page = ResultPage {
+            tasks: Vec::new(),
+            next: query.after,
+            has_more: false,
+            unfinished,
+            counts,
+            forgotten: self.forgotten,
+        };
+
         let mut bytes = 0;
-        for (read, (cursor, number)) in steps.enumerate() {
+        for (read, (cursor, number)) in self.cursors_after(query.after, hash).enumerate() {
             if read == MAX_READ || bytes >= PART_BYTES {
                 page.has_more = true;
                 break;
             }
-            let task =
-                number.and_then(|number| self.tasks.get(number)).filter(|it| !it.is_hidden());
-            if let Some(task) =
-                task.filter(|it| batch.is_none() || batch_name(&it.spec.id) == batch)
+
+            if let Some(number) = number
+                && let Some(task) = self.tasks.get(number)
+                && !task.is_hidden()
+                && (batch.is_none() || batch_name(&task.spec.id) == batch)
             {
+                // The cursor must not pass a task whose result is still to come.
                 if !task.state().is_finished() {
                     break;
                 }
+
                 let seen = Detail::NoHistory.of(&task, clock);
                 bytes += seen.weight();
                 page.tasks.push((cursor, seen));
@@ -146,20 +181,38 @@ impl Tasks {
         after: Option<LogTime>,
         clock: Duration,
     ) -> FinishedIds {
+        let counts = self.counts(name);
+        FinishedIds {
+            ids: after.and_then(|after| self.ids_finished_after(name, after, clock)),
+            next: LogTime { group: 0, nanos: nanos(clock) },
+            unfinished: counts.waiting + counts.held,
+        }
+    }
+
+    /// The ids of the tasks that have finished or asked a question since `after`. `None` if the
+    /// list could be incomplete, which makes all waiters look again.
+    fn ids_finished_after(
+        &self,
+        name: &Name,
+        after: LogTime,
+        clock: Duration,
+    ) -> Option<Vec<String>> {
+        let after = Duration::from_nanos(after.nanos);
         let queue = self.queues.get(name);
         let Removals(removed) = queue.map_or(self.totals.removals, |queue| queue.removals);
-        let ids = || {
-            let after = Duration::from_nanos(after?.nanos);
-            (removed..=clock).contains(&after).then_some(())?;
-            let Some(queue) = queue else { return Some(Vec::new()) };
-            let timers = queue.finished_after(Due::after(nanos(after + RETENTION)));
-            let numbers = timers.map(|(due, _)| due.number).chain(queue.asked_after(after));
-            let numbers = Vec::from_iter(numbers.take(MAX_READ));
-            let tasks = (numbers.len() < MAX_READ).then(|| queue.numbered(numbers.into_iter()))?;
-            Some(tasks.map(|task| task.spec.id.clone()).collect())
-        };
-        let counts = self.counts(name);
-        let next = LogTime { group: 0, nanos: nanos(clock) };
-        FinishedIds { ids: ids(), next, unfinished: counts.waiting + counts.held }
+        if !(removed..=clock).contains(&after) {
+            return None;
+        }
+        let Some(queue) = queue else { return Some(Vec::new()) };
+
+        let timers = queue.finished_after(Due::after(nanos(after + RETENTION)));
+        let finished = timers.map(|(due, _)| due.number);
+        let numbers: Vec<u64> = finished.chain(queue.asked_after(after)).take(MAX_READ).collect();
+        if numbers.len() == MAX_READ {
+            return None;
+        }
+
+        let tasks = queue.numbered(numbers.into_iter());
+        Some(tasks.map(|task| task.spec.id.clone()).collect())
     }
 }

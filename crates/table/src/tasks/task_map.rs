@@ -87,8 +87,12 @@ impl TaskMap {
     pub(super) fn put(&mut self, number: u64, place: Place, paging: &mut Paging) {
         paging.count(&place, true);
         self.cached.set(number, matches!(place, Place::Memory(_)));
+
         match self.slots.get_mut(&number) {
-            Some(slot) => paging.count(&std::mem::replace(&mut slot.place, place), false),
+            Some(slot) => {
+                let old_place = std::mem::replace(&mut slot.place, place);
+                paging.count(&old_place, false);
+            }
             None => self.slots.insert(number, Slot { place, events: Events::default() }),
         }
     }
