@@ -44,6 +44,7 @@ impl Share {
         if since == Hlc(0) {
             return (Kind::COUNTER, payload);
         }
+
         payload.extend(since.0.to_le_bytes());
         (Kind::COUNTER_SINCE, payload)
     }
@@ -62,16 +63,23 @@ impl Cleared {
     pub(super) fn by<'a>(kind: ValueKind, records: impl Iterator<Item = LiveRecord<'a>>) -> Self {
         let mut cleared = Cleared::default();
         for LiveRecord { record, .. } in records {
-            let clearing = (kind.clear_kind() == Some(record.head.kind))
-                .then(|| clearing_of(record.head.kind, record.payload));
-            let Some((_, offsets)) = clearing.flatten() else { continue };
+            if kind.clear_kind() != Some(record.head.kind) {
+                continue;
+            }
+            let Some((_, offsets)) = clearing_of(record.head.kind, record.payload) else {
+                continue;
+            };
             cleared.at = cleared.at.max(Some(record.head.hlc));
+
             // Ignore shares that start after the deletion, so that a malicious author cannot cancel
             // future increments.
-            let is_earlier = |(_, share): &(AuthorTag, Share)| share.since < record.head.hlc;
-            let offsets = offsets.chunks(OFFSET_LEN).filter_map(read_offset);
-            cleared.offsets.extend(offsets.filter(is_earlier));
+            for (tag, share) in offsets.chunks(OFFSET_LEN).filter_map(read_offset) {
+                if share.since < record.head.hlc {
+                    cleared.offsets.push((tag, share));
+                }
+            }
         }
+
         cleared.offsets.sort_unstable_by_key(|(tag, share)| (*tag, share.since));
         cleared
     }
@@ -83,21 +91,35 @@ impl Cleared {
 
     /// The part of the share in `live` that counts at `now`; `None` if it is deleted or expired.
     pub(super) fn rest_of(&self, live: &LiveRecord<'_>, now: WallMs) -> Option<Share> {
-        let share = Share::of(live).filter(|_| self.is_visible(live, now))?;
+        let share = Share::of(live)?;
+        if !self.is_visible(live, now) {
+            return None;
+        }
+
+        // Several deletions may list this share. Each has a running sum, so the greatest counts.
         let wanted = (AuthorTag::of(&live.author), share.since);
-        let first = self.offsets.partition_point(|(tag, seen)| (*tag, seen.since) < wanted);
-        let named =
-            self.offsets[first..].iter().take_while(|(tag, seen)| (*tag, seen.since) == wanted);
-        let (up, down) =
-            named.fold((0, 0), |(up, down), (_, seen)| (seen.up.max(up), seen.down.max(down)));
-        let (up, down) = (share.up.saturating_sub(up), share.down.saturating_sub(down));
-        Some(Share { up, down, ..share })
+        let first = self.offsets.partition_point(|(tag, offset)| (*tag, offset.since) < wanted);
+        let mut deleted = Share::default();
+        for (tag, offset) in &self.offsets[first..] {
+            if (*tag, offset.since) != wanted {
+                break;
+            }
+            deleted.up = deleted.up.max(offset.up);
+            deleted.down = deleted.down.max(offset.down);
+        }
+
+        Some(Share {
+            since: share.since,
+            up: share.up.saturating_sub(deleted.up),
+            down: share.down.saturating_sub(deleted.down),
+        })
     }
 }
 
 fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
     let mut r = Reader::new(bytes);
-    let (tag, since) = (AuthorTag(r.array().ok()?), Hlc(r.u64().ok()?));
+    let tag = AuthorTag(r.array().ok()?);
+    let since = Hlc(r.u64().ok()?);
     Some((tag, Share { since, up: r.u64().ok()?, down: r.u64().ok()? }))
 }
 
@@ -107,6 +129,7 @@ fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
 pub(super) fn payload<'a>(key: &[u8], others: impl Iterator<Item = LiveRecord<'a>>) -> Vec<u8> {
     let mut shares: Vec<_> = others.filter_map(|live| Some((live, Share::of(&live)?))).collect();
     shares.sort_unstable_by_key(|(live, _)| Reverse(live.record.head.hlc));
+
     let mut w = Writer::default();
     w.u8(key.len() as u8).bytes(key);
     for (live, share) in shares.into_iter().take(MAX_OFFSETS) {

@@ -94,7 +94,12 @@ pub(crate) fn plan<'a>(
     {
         return Err(WriteError::TooLarge { len: value.len(), max: MAX_VALUE });
     }
-    let ttl = if let Op::Set { ttl: own, .. } = op { ttl.or(*own) } else { ttl };
+
+    let ttl = match op {
+        Op::Set { ttl: op_ttl, .. } => ttl.or(*op_ttl),
+        _ => ttl,
+    };
+
     for subject in subjects_of(op) {
         let held = KeyRecords::new(subject, me, live_records, wall);
         if let Some((mut draft, own)) = held.apply(op, ttl.is_some(), clock)? {
@@ -119,17 +124,19 @@ pub(crate) fn plan_clearing<'a>(
     if !held.has_value() {
         return None;
     }
+
     let (mut draft, own) = match subject.kind.clear_kind() {
         None => held.draft(Body::Lww(b""), clock),
         Some(kind) => {
             let records = held.records.iter().copied();
             let payload = clear::payload(held.key, records.filter(|live| live.author != me));
+
             // This record hides all own records of the value, so it can reuse the slot of any.
             // Prefer an earlier deletion, or repeated deletions of a key would use more and more
             // slots.
             let own = held.records.iter().filter(|live| live.author == me);
             let own = own.max_by_key(|live| (live.clears(), live.record.head.hlc)).copied();
-            held.place((kind, payload), held.stamp(clock), own)
+            held.place(kind, payload, held.stamp(clock), own)
         }
     };
     draft.tombstone = true;
@@ -146,23 +153,25 @@ struct KeyRecords<'k, 'a> {
 }
 
 impl<'k, 'a> KeyRecords<'k, 'a> {
-    fn new(subject: Subject<'k>, me: NodeId, all: &[LiveRecord<'a>], wall: WallMs) -> Self {
-        let belongs = |live: &&LiveRecord<'_>| {
-            live.subject().is_some_and(|other| subject.is_affected_by(&other))
-        };
-        let records = all.iter().filter(belongs).copied().collect();
+    fn new(subject: Subject<'k>, me: NodeId, candidates: &[LiveRecord<'a>], wall: WallMs) -> Self {
+        let mut records = Vec::new();
+        for live in candidates {
+            if live.subject().is_some_and(|other| subject.is_affected_by(&other)) {
+                records.push(*live);
+            }
+        }
         KeyRecords { kind: subject.kind, key: subject.key, me, wall, records }
     }
 
     fn has_value(&self) -> bool {
-        let (all, now) = (self.records.iter().copied(), self.wall);
+        let records = self.records.iter().copied();
         match self.kind {
-            ValueKind::Lww => view::lww(all, now).is_some(),
-            ValueKind::Multi => !view::multi(all, now).is_empty(),
-            ValueKind::Counter => view::sum_of_shares(&self.records, now).is_some(),
-            ValueKind::Set => !view::set(all, now).is_empty(),
-            ValueKind::Max => view::max(all, now).is_some(),
-            ValueKind::Min => view::min(all, now).is_some(),
+            ValueKind::Lww => view::lww(records, self.wall).is_some(),
+            ValueKind::Multi => !view::multi(records, self.wall).is_empty(),
+            ValueKind::Counter => view::sum_of_shares(&self.records, self.wall).is_some(),
+            ValueKind::Set => !view::set(records, self.wall).is_empty(),
+            ValueKind::Max => view::max(records, self.wall).is_some(),
+            ValueKind::Min => view::min(records, self.wall).is_some(),
         }
     }
 
@@ -172,34 +181,44 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         expires: bool,
         clock: &mut Clock,
     ) -> Result<Option<Planned<'a>>, WriteError> {
-        let seen = |content: usize| self.seen(content);
-        Ok(Some(match op {
-            Op::Delete { .. } | Op::Remove { .. } if !self.has_value() => return Ok(None),
-            Op::Incr { by: 0, .. } if !expires => return Ok(None),
-            Op::Max { value, .. } | Op::Min { value, .. } if !self.improves(*value, expires) => {
-                return Ok(None);
-            }
+        let has_effect = match op {
+            Op::Set { .. } | Op::Put { .. } | Op::Add { .. } => true,
+            Op::Delete { .. } | Op::Remove { .. } => self.has_value(),
+            Op::Incr { by, .. } => *by != 0 || expires,
+            Op::Max { value, .. } | Op::Min { value, .. } => self.improves(*value, expires),
+        };
+        if !has_effect {
+            return Ok(None);
+        }
+
+        let planned = match op {
             Op::Set { value, .. } => self.draft(Body::Lww(value), clock),
             Op::Delete { .. } => {
-                let (draft, own) = match self.kind {
-                    ValueKind::Lww => self.draft(Body::Lww(b""), clock),
-                    _ => self.draft(Body::Multi { seen: Seen::of(&seen(0)?), value: b"" }, clock),
+                let (draft, own) = if self.kind == ValueKind::Lww {
+                    self.draft(Body::Lww(b""), clock)
+                } else {
+                    let seen = self.seen(0)?;
+                    self.draft(Body::Multi { seen: Seen::of(&seen), value: b"" }, clock)
                 };
                 (Draft { tombstone: true, ..draft }, own)
             }
             Op::Put { value, .. } => {
-                self.draft(Body::Multi { seen: Seen::of(&seen(value.len())?), value }, clock)
+                let seen = self.seen(value.len())?;
+                self.draft(Body::Multi { seen: Seen::of(&seen), value }, clock)
             }
             Op::Incr { by, .. } => self.increment(*by, clock)?,
             Op::Add { member, .. } => {
-                self.draft(Body::Add { member, seen: Seen::of(&seen(2 + member.len())?) }, clock)
+                let seen = self.seen(2 + member.len())?;
+                self.draft(Body::Add { member, seen: Seen::of(&seen) }, clock)
             }
             Op::Remove { member, .. } => {
-                self.draft(Body::Remove { member, seen: Seen::of(&seen(2 + member.len())?) }, clock)
+                let seen = self.seen(2 + member.len())?;
+                self.draft(Body::Remove { member, seen: Seen::of(&seen) }, clock)
             }
             Op::Max { value, .. } => self.draft(Body::Max(*value), clock),
             Op::Min { value, .. } => self.draft(Body::Min(*value), clock),
-        }))
+        };
+        Ok(Some(planned))
     }
 
     /// The author's latest record of the key. There may be an older one without a value
@@ -217,9 +236,11 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
     /// Whether `value` has to replace the author's candidate for a maximum or minimum. An equal
     /// value does so if it changes the expiry.
     fn improves(&self, value: i64, expires: bool) -> bool {
-        let Some(own) = self.own().filter(|own| self.cleared().is_visible(own, self.wall)) else {
+        let Some(own) = self.own() else { return true };
+        if !self.cleared().is_visible(&own, self.wall) {
             return true;
-        };
+        }
+
         match own.body() {
             Some(Body::Max(old) | Body::Min(old)) if old == value => {
                 expires || own.record.head.ttl_ds > 0
@@ -232,44 +253,49 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
 
     /// Adds `by` to the author's share of a counter.
     fn increment(&self, by: i64, clock: &mut Clock) -> Result<Planned<'a>, WriteError> {
-        let (own, cleared) = (self.own(), self.cleared());
+        let own = self.own();
+        let cleared = self.cleared();
         let rest = own.and_then(|own| cleared.rest_of(&own, self.wall));
+
         let mut share = rest.unwrap_or_default();
         let sum = if by > 0 { &mut share.up } else { &mut share.down };
         *sum = sum.checked_add(by.unsigned_abs()).ok_or(WriteError::Overflow)?;
+
+        // A deletion names the shares that it subtracts by their start time. Sums that do not
+        // continue the stored ones need a new start time, or readers would subtract again.
         let hlc = self.stamp(clock);
         let continues = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
         if cleared.at.is_some() && !continues {
             share.since = hlc;
         }
+
         // A share that another node has deleted keeps its slot, in case that node is frozen.
         let own_records = self.records.iter().filter(|live| live.author == self.me);
         let is_retained = rest.is_none()
             && own.is_some_and(|own| own.shows(self.wall))
             && own_records.clone().all(|live| !live.clears())
             && own_records.count() < MAX_OWN_SHARES;
-        Ok(self.place(share.encode(self.key), hlc, own.filter(|_| !is_retained)))
+        let replaced = if is_retained { None } else { own };
+
+        let (kind, payload) = share.encode(self.key);
+        Ok(self.place(kind, payload, hlc, replaced))
     }
 
     /// The list of seen writes for a payload with `content` more bytes after the key. It is as
     /// short as necessary for a small slot, if the record can fit into one.
     fn seen(&self, content: usize) -> Result<Vec<u8>, WriteError> {
-        let fixed = 1 + self.key.len() + content + 1;
-        let writes: Vec<_> = self
-            .records
-            .iter()
-            .filter_map(|live| match live.body()? {
-                Body::Multi { seen, .. } | Body::Add { seen, .. } | Body::Remove { seen, .. } => {
-                    Some(live.write(seen))
-                }
-                _ => None,
-            })
-            .collect();
+        let writes: Vec<_> = self.records.iter().filter_map(LiveRecord::causal_write).collect();
         let me = AuthorTag::of(&self.me);
-        let small = Slot(Slot::SMALL.start).max_payload().checked_sub(fixed);
-        small
-            .and_then(|bytes| join(me, &writes, bytes / ENTRY_LEN).ok())
-            .map_or_else(|| join(me, &writes, MAX_SEEN), Ok)
+
+        // The key and the list each begin with one byte for their length.
+        let fixed = 1 + self.key.len() + content + 1;
+        if let Some(free) = Slot(Slot::SMALL.start).max_payload().checked_sub(fixed)
+            && let Ok(list) = join(me, &writes, free / ENTRY_LEN)
+        {
+            return Ok(list);
+        }
+
+        join(me, &writes, MAX_SEEN)
             .map_err(|writers| WriteError::TooManyWriters { writers, max: MAX_SEEN })
     }
 
@@ -280,22 +306,33 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
 
     fn draft(&self, body: Body<'_>, clock: &mut Clock) -> Planned<'a> {
         let payload = Payload { key: self.key, body }.encode();
-        self.place((body.kind(), payload), self.stamp(clock), self.own())
+        self.place(body.kind(), payload, self.stamp(clock), self.own())
     }
 
+    /// Creates a draft that takes the slot of `own` if the payload fits into it.
     fn place(
         &self,
-        (kind, payload): (Kind, Vec<u8>),
+        kind: Kind,
+        payload: Vec<u8>,
         hlc: Hlc,
         own: Option<LiveRecord<'a>>,
     ) -> Planned<'a> {
-        let fits = |slot: &Slot| payload.len() <= slot.max_payload();
-        let replaces = own.map(|live| live.record.head.slot).filter(fits);
-        let outgrown = own.filter(|_| replaces.is_none()).and_then(|live| live.without_value());
-        let of_others = |live: &LiveRecord<'_>| live.author != self.me || live.record.head.shared;
-        let shared = self.records.iter().any(of_others);
-        let tombstone = false;
-        (Draft { kind, tombstone, shared, payload, hlc, ttl_ds: 0, replaces, outgrown }, own)
+        let mut replaces = None;
+        let mut outgrown = None;
+        if let Some(own) = own {
+            let slot = own.record.head.slot;
+            if payload.len() <= slot.max_payload() {
+                replaces = Some(slot);
+            } else {
+                outgrown = own.without_value();
+            }
+        }
+
+        let shared =
+            self.records.iter().any(|live| live.author != self.me || live.record.head.shared);
+        let draft =
+            Draft { kind, tombstone: false, shared, payload, hlc, ttl_ds: 0, replaces, outgrown };
+        (draft, own)
     }
 }
 

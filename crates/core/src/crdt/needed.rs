@@ -1,8 +1,8 @@
 //! Whether a record still matters to readers, or its slot can hold something else.
 
 use super::clear::Cleared;
-use super::seen::{Overwritten, Write};
-use super::value::{Body, Subject, ValueKind};
+use super::seen::Overwritten;
+use super::value::{Subject, ValueKind};
 use super::view::{LiveRecord, lww};
 use crate::identity::NodeId;
 use crate::time::{Hlc, WallMs};
@@ -19,64 +19,75 @@ type Shown = (Hlc, NodeId, u64, u64);
 #[must_use]
 pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: WallMs) -> bool {
     let Some(subject) = own.subject() else { return true };
+
     // Judge a deletion against values only. Otherwise two deletions of one value would each make
     // the other redundant, and both would be dropped.
-    let counts = |live: &&LiveRecord<'_>| {
-        !live.is(own)
+    let mut records = Vec::new();
+    for live in live_records {
+        if !live.is(own)
             && (own.shows(now) || live.shows(now))
             && live.subject().is_some_and(|other| subject.is_affected_by(&other))
-    };
-    let mut records: Vec<_> = live_records.iter().filter(counts).copied().collect();
+        {
+            records.push(*live);
+        }
+    }
+
     let without = shown(subject, &records, now);
     records.push(*own);
     let with = shown(subject, &records, now);
+    if with != without {
+        return true;
+    }
+
     // Only in these types does one value hide another.
     let overwrites = matches!(subject.kind, ValueKind::Lww | ValueKind::Multi | ValueKind::Set);
-    with != without || (overwrites && with.iter().any(|(hlc, ..)| hlc.wall().0 + SPREAD_MS > now.0))
+    overwrites && with.iter().any(|(hlc, ..)| hlc.wall().0 + SPREAD_MS > now.0)
 }
 
 /// Whether one of `live_records` names `own` in its list of the writes that it has seen.
 pub(crate) fn is_overwritten(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>]) -> bool {
-    let overwritten = || Overwritten::by(live_records.iter().filter_map(causal_write));
-    causal_write(own).is_some_and(|write| overwritten().covers(&write))
+    let Some(write) = own.causal_write() else { return false };
+    Overwritten::by(live_records.iter().filter_map(LiveRecord::causal_write)).covers(&write)
 }
 
-fn causal_write<'a>(live: &LiveRecord<'a>) -> Option<Write<'a>> {
-    match live.body()? {
-        Body::Multi { seen, .. } | Body::Add { seen, .. } | Body::Remove { seen, .. } => {
-            Some(live.write(seen))
-        }
-        _ => None,
-    }
-}
-
+/// The records that readers of `subject` see at `now`.
 fn shown(subject: Subject<'_>, records: &[LiveRecord<'_>], now: WallMs) -> Vec<Shown> {
-    let all = records.iter().copied();
-    let cleared = Cleared::by(subject.kind, all.clone());
-    let plain = |live: LiveRecord<'_>| (live.record.head.hlc, live.author, 0, 0);
-    match subject.kind {
-        ValueKind::Lww => {
-            lww(all, now).map(|entry| (entry.clock, entry.author, 0, 0)).into_iter().collect()
+    let cleared = Cleared::by(subject.kind, records.iter().copied());
+
+    let mut shown = Vec::new();
+    match (subject.kind, subject.member) {
+        (ValueKind::Lww, _) => {
+            if let Some(entry) = lww(records.iter().copied(), now) {
+                shown.push((entry.clock, entry.author, 0, 0));
+            }
         }
-        ValueKind::Counter => all
-            .filter_map(|live| {
-                let share = cleared.rest_of(&live, now)?;
-                Some((live.record.head.hlc, live.author, share.up, share.down))
-            })
-            .collect(),
-        // A whole set takes the last arm: its members do not overwrite each other.
-        ValueKind::Multi | ValueKind::Set
-            if subject.kind == ValueKind::Multi || subject.member.is_some() =>
-        {
-            let writes = all.filter_map(|live| Some((live, causal_write(&live)?)));
-            let overwritten = Overwritten::by(writes.clone().map(|(_, write)| write));
-            let shown = writes.filter(|(live, _)| cleared.is_visible(live, now));
-            shown
-                .filter(|(_, write)| !overwritten.covers(write))
-                .map(|(live, _)| plain(live))
-                .collect()
+        (ValueKind::Counter, _) => {
+            for live in records {
+                if let Some(share) = cleared.rest_of(live, now) {
+                    shown.push((live.record.head.hlc, live.author, share.up, share.down));
+                }
+            }
         }
-        // Every candidate counts, not only the best one, because the best one may expire.
-        _ => all.filter(|live| cleared.is_visible(live, now)).map(plain).collect(),
+        (ValueKind::Multi, _) | (ValueKind::Set, Some(_)) => {
+            let overwritten = Overwritten::by(records.iter().filter_map(LiveRecord::causal_write));
+            for live in records {
+                if let Some(write) = live.causal_write()
+                    && cleared.is_visible(live, now)
+                    && !overwritten.covers(&write)
+                {
+                    shown.push((live.record.head.hlc, live.author, 0, 0));
+                }
+            }
+        }
+        // The members of a whole set do not overwrite each other. Of a maximum or minimum, every
+        // candidate counts, because the best one may expire.
+        (ValueKind::Set, None) | (ValueKind::Max | ValueKind::Min, _) => {
+            for live in records {
+                if cleared.is_visible(live, now) {
+                    shown.push((live.record.head.hlc, live.author, 0, 0));
+                }
+            }
+        }
     }
+    shown
 }

@@ -22,10 +22,10 @@ impl Key {
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, WriteError> {
         let bytes = bytes.into();
         let len = bytes.len();
-        if (1..=MAX_KEY).contains(&len) {
-            return Ok(Key(bytes));
+        if !(1..=MAX_KEY).contains(&len) {
+            return Err(WriteError::KeyLength { len, max: MAX_KEY });
         }
-        Err(WriteError::KeyLength { len, max: MAX_KEY })
+        Ok(Key(bytes))
     }
 
     /// The bytes of the key.

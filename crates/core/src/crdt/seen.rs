@@ -65,6 +65,7 @@ impl<'a> Seen<'a> {
         if count > MAX_SEEN {
             return Err(Refused::Oversize);
         }
+
         let seen = Seen(r.take(count * ENTRY_LEN)?);
         if !seen.iter().is_sorted_by(|a, b| a.0 < b.0) {
             return Err(Refused::Malformed);
@@ -120,6 +121,7 @@ impl Overwritten {
         let mut authors: Vec<_> = writes.clone().map(|w| (w.author, None)).collect();
         authors.sort_unstable();
         authors.dedup();
+
         for write in writes {
             for (tag, seen) in write.overwrites() {
                 if let Ok(at) = authors.binary_search_by_key(&tag, |&(author, _)| author) {
@@ -146,25 +148,34 @@ impl Overwritten {
 pub(super) fn join(me: AuthorTag, writes: &[Write<'_>], capacity: usize) -> Result<Vec<u8>, usize> {
     let others = writes.iter().filter(|w| w.author != me).copied();
     let overwritten = Overwritten::by(others.clone());
+
+    // For each author: whether the list needs its entry, and its latest timestamp.
     let mut latest: BTreeMap<AuthorTag, (bool, Hlc)> = BTreeMap::new();
-    let mut note = |author, needed: bool, hlc: Hlc| {
-        let entry = latest.entry(author).or_insert((needed, hlc));
-        *entry = (entry.0 || needed, entry.1.max(hlc));
-    };
-    others.for_each(|w| note(w.author, !overwritten.covers(&w), w.hlc));
-    for write in writes {
-        let foreign =
-            write.overwrites().filter(|&(author, _)| author != me && author != write.author);
-        foreign.for_each(|(author, hlc)| note(author, false, hlc));
+    for write in others {
+        let (is_needed, hlc) = latest.entry(write.author).or_default();
+        *is_needed |= !overwritten.covers(&write);
+        *hlc = write.hlc.max(*hlc);
     }
+    for write in writes {
+        for (author, seen) in write.overwrites() {
+            if author != me && author != write.author {
+                let (_, hlc) = latest.entry(author).or_default();
+                *hlc = seen.max(*hlc);
+            }
+        }
+    }
+
     let needed = latest.values().filter(|(needed, _)| *needed).count();
     if needed > capacity.min(MAX_SEEN) {
         return Err(needed);
     }
+
+    // The needed entries sort first, then the newest of the others.
     let mut entries: Vec<_> = latest.into_iter().collect();
     entries.sort_by_key(|&(_, rank)| core::cmp::Reverse(rank));
     entries.truncate(needed.max(CARRIED.min(capacity)));
     entries.sort_unstable_by_key(|&(author, _)| author);
+
     let mut w = Writer::with_capacity(entries.len() * ENTRY_LEN);
     for (author, (_, hlc)) in entries {
         w.bytes(&author.0).u64(hlc.0);

@@ -171,6 +171,7 @@ impl<'a> Payload<'a> {
             return Err(Refused::Malformed);
         }
         let key = r.take(key_len)?;
+
         let body = match kind {
             Kind::LWW => Body::Lww(r.rest()),
             Kind::MULTI => Body::Multi { seen: Seen::read(&mut r)?, value: r.rest() },
@@ -183,6 +184,7 @@ impl<'a> Payload<'a> {
             Kind::MIN => Body::Min(r.i64()?),
             _ => return Err(Refused::Malformed),
         };
+
         r.end()?;
         Ok(Payload { key, body })
     }
@@ -194,6 +196,7 @@ impl<'a> Payload<'a> {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         assert!((1..=MAX_KEY).contains(&self.key.len()), "a key has 1 to 255 bytes");
+
         let mut w = Writer::with_capacity(1 + self.key.len() + self.body.len());
         w.u8(self.key.len() as u8).bytes(self.key);
         match self.body {
@@ -238,11 +241,11 @@ pub(super) const MAX_OFFSETS: usize = 32;
 
 /// Decodes a payload that has a [`Body`], which includes the sums of [`Kind::COUNTER_SINCE`].
 pub(super) fn body_of(kind: Kind, payload: &[u8]) -> Option<Payload<'_>> {
-    match kind {
-        Kind::COUNTER_SINCE => Payload::decode(Kind::COUNTER, payload.split_last_chunk::<8>()?.0),
-        _ => Payload::decode(kind, payload),
+    if kind == Kind::COUNTER_SINCE {
+        let (sums, _since) = payload.split_last_chunk::<8>()?;
+        return Payload::decode(Kind::COUNTER, sums).ok();
     }
-    .ok()
+    Payload::decode(kind, payload).ok()
 }
 
 /// The key and the rest of the payload of a record that deletes a whole value.
@@ -250,12 +253,15 @@ pub(super) fn clearing_of(kind: Kind, payload: &[u8]) -> Option<(&[u8], &[u8])> 
     if ValueKind::of(kind)?.clear_kind() != Some(kind) {
         return None;
     }
-    let (len, rest) = payload.split_first()?;
-    let (key, rest) = rest.split_at_checked(usize::from(*len))?;
+
+    let (key_len, rest) = payload.split_first()?;
+    let (key, offsets) = rest.split_at_checked(usize::from(*key_len))?;
+
     let max_len = if kind == Kind::CLEAR_COUNTER { MAX_OFFSETS * OFFSET_LEN } else { 0 };
-    let is_valid =
-        !key.is_empty() && rest.len() <= max_len && rest.len().is_multiple_of(OFFSET_LEN);
-    is_valid.then_some((key, rest))
+    if key.is_empty() || offsets.len() > max_len || !offsets.len().is_multiple_of(OFFSET_LEN) {
+        return None;
+    }
+    Some((key, offsets))
 }
 
 /// What a record applies to: a typed key, and possibly one member of a set.
@@ -282,8 +288,10 @@ impl<'a> Subject<'a> {
 
     /// Whether a record with the subject `other` can affect this subject.
     pub(crate) fn is_affected_by(&self, other: &Subject<'_>) -> bool {
-        (self.kind, self.key) == (other.kind, other.key)
-            && (self.member.is_none() || other.member.is_none() || self.member == other.member)
+        if self.kind != other.kind || self.key != other.key {
+            return false;
+        }
+        self.member.is_none() || other.member.is_none() || self.member == other.member
     }
 }
 

@@ -58,10 +58,10 @@ impl<'a> LiveRecord<'a> {
 
     /// Whether both are the same write.
     pub(crate) fn is(&self, other: &LiveRecord<'_>) -> bool {
-        let name = |live: &LiveRecord<'_>| {
-            (live.author, live.incarnation, live.seq, live.record.head.slot)
-        };
-        name(self) == name(other)
+        self.author == other.author
+            && self.incarnation == other.incarnation
+            && self.seq == other.seq
+            && self.record.head.slot == other.record.head.slot
     }
 
     /// Whether the record deletes a whole value.
@@ -73,6 +73,16 @@ impl<'a> LiveRecord<'a> {
     /// The causal metadata of the record.
     pub(super) fn write(&self, seen: Seen<'a>) -> Write<'a> {
         Write { author: AuthorTag::of(&self.author), hlc: self.record.head.hlc, seen }
+    }
+
+    /// The causal metadata of a write to a multi-value register or a set; `None` for other records.
+    pub(super) fn causal_write(&self) -> Option<Write<'a>> {
+        match self.body()? {
+            Body::Multi { seen, .. } | Body::Add { seen, .. } | Body::Remove { seen, .. } => {
+                Some(self.write(seen))
+            }
+            _ => None,
+        }
     }
 
     fn entry(&self, value: &[u8], concurrent: bool) -> Entry {
@@ -106,6 +116,7 @@ impl<'a> LiveRecord<'a> {
             }
             Body::Counter { .. } | Body::Max(_) | Body::Min(_) => return None,
         };
+
         let kind = body.kind();
         let tombstone = kind != Kind::SET_REMOVE;
         let head = RecordHead { kind, tombstone, ttl_ds: 0, ..self.record.head };
@@ -155,7 +166,7 @@ pub fn lww<'a>(
     live_records: impl Iterator<Item = LiveRecord<'a>> + Clone,
     now: WallMs,
 ) -> Option<Entry> {
-    let registers = live_records.filter_map(|live| match live.body()? {
+    let mut registers = live_records.filter_map(|live| match live.body()? {
         Body::Lww(value) => Some((live, value)),
         _ => None,
     });
@@ -163,9 +174,10 @@ pub fn lww<'a>(
     if !winner.shows(now) {
         return None;
     }
+
     let hlc = winner.record.head.hlc;
     let window = MAX_CLOCK_SKEW.as_millis() as u64;
-    let concurrent = { registers }.any(|(live, other)| {
+    let concurrent = registers.any(|(live, other)| {
         let differs = live.record.head.tombstone || other != value;
         let close = hlc.wall().0 - live.record.head.hlc.wall().0 <= window;
         live.author != winner.author && differs && close && !live.record.expired(now)
@@ -187,12 +199,16 @@ pub fn multi<'a>(
         _ => None,
     });
     let overwritten = Overwritten::by(registers.clone().map(|(_, write, _)| write));
-    let mut shown: Vec<_> = registers
-        .filter(|(live, write, _)| cleared.is_visible(live, now) && !overwritten.covers(write))
-        .map(|(live, _, value)| (live, value))
-        .collect();
+
+    let mut shown = Vec::new();
+    for (live, write, value) in registers {
+        if cleared.is_visible(&live, now) && !overwritten.covers(&write) {
+            shown.push((live, value));
+        }
+    }
     shown.sort_unstable_by_key(|(live, _)| core::cmp::Reverse(live.rank()));
     shown.truncate(MAX_SIBLINGS);
+
     let concurrent = shown.len() > 1;
     shown.into_iter().map(|(live, value)| live.entry(value, concurrent)).collect()
 }
@@ -216,22 +232,24 @@ pub(super) fn sum_of_shares(records: &[LiveRecord<'_>], now: WallMs) -> Option<i
 pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Vec<&'a [u8]> {
     let records: Vec<_> = live_records.collect();
     let cleared = Cleared::by(ValueKind::Set, records.iter().copied());
-    let mut writes: Vec<_> = records
-        .iter()
-        .filter_map(|live| match live.body()? {
-            Body::Add { member, seen } => {
-                Some((member, live.write(seen), cleared.is_visible(live, now)))
-            }
-            Body::Remove { member, seen } => Some((member, live.write(seen), false)),
-            _ => None,
-        })
-        .collect();
+
+    let mut writes = Vec::new();
+    for live in &records {
+        let (member, seen, adds) = match live.body() {
+            Some(Body::Add { member, seen }) => (member, seen, cleared.is_visible(live, now)),
+            Some(Body::Remove { member, seen }) => (member, seen, false),
+            _ => continue,
+        };
+        writes.push((member, live.write(seen), adds));
+    }
     writes.sort_unstable_by_key(|&(member, ..)| member);
+
     let mut members = Vec::new();
-    for of_one in writes.chunk_by(|a, b| a.0 == b.0) {
-        let overwritten = Overwritten::by(of_one.iter().map(|&(_, write, _)| write));
-        if of_one.iter().any(|(_, write, adds)| *adds && !overwritten.covers(write)) {
-            members.push(of_one[0].0);
+    for member_writes in writes.chunk_by(|a, b| a.0 == b.0) {
+        let (member, ..) = member_writes[0];
+        let overwritten = Overwritten::by(member_writes.iter().map(|&(_, write, _)| write));
+        if member_writes.iter().any(|(_, write, adds)| *adds && !overwritten.covers(write)) {
+            members.push(member);
         }
     }
     members
@@ -255,8 +273,8 @@ fn candidates(
     now: WallMs,
 ) -> impl Iterator<Item = i64> {
     let cleared = Cleared::by(kind, records.iter().copied());
-    let spared = records.iter().filter(move |live| cleared.is_visible(live, now));
-    spared.filter_map(move |live| match (kind, live.body()?) {
+    let visible = records.iter().filter(move |live| cleared.is_visible(live, now));
+    visible.filter_map(move |live| match (kind, live.body()?) {
         (ValueKind::Max, Body::Max(value)) | (ValueKind::Min, Body::Min(value)) => Some(value),
         _ => None,
     })
@@ -271,11 +289,18 @@ impl Store {
         match kind {
             ValueKind::Lww => self.get(key, now).map(Value::Lww),
             ValueKind::Multi => {
-                Some(self.siblings(key, now)).filter(|all| !all.is_empty()).map(Value::Multi)
+                let siblings = self.siblings(key, now);
+                if siblings.is_empty() {
+                    return None;
+                }
+                Some(Value::Multi(siblings))
             }
             ValueKind::Counter => self.counter(key, now).map(Value::Counter),
             ValueKind::Set => {
-                let members = self.members_of(key, now).filter(|all| !all.is_empty())?;
+                let members = self.members_of(key, now)?;
+                if members.is_empty() {
+                    return None;
+                }
                 Some(Value::Set(members.into_iter().map(Bytes::copy_from_slice).collect()))
             }
             ValueKind::Max => self.max(key, now).map(Value::Max),
@@ -319,7 +344,10 @@ impl Store {
     #[must_use]
     pub fn members_of(&self, key: &Key, now: WallMs) -> Option<Vec<&[u8]>> {
         let records = self.live_records(ValueKind::Set, key.as_bytes());
-        (!records.is_empty()).then(|| set(records.into_iter(), now))
+        if records.is_empty() {
+            return None;
+        }
+        Some(set(records.into_iter(), now))
     }
 
     /// The maximum `key`.
