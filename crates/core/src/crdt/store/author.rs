@@ -73,6 +73,8 @@ impl Author {
         if self.frames.is_empty() {
             self.newest = Arc::clone(header);
         }
+
+        // A `Vec` would allocate four elements at once.
         if self.frames.len() < 4 {
             self.frames.reserve_exact(1);
         }
@@ -81,9 +83,11 @@ impl Author {
 
     /// The reason why records of `incarnation` are refused, if they are.
     pub(super) fn refuses(&self, incarnation: Incarnation) -> Option<Refused> {
-        let identity = self.identity_convicted();
-        let latest = self.convictions.last().map(|c| c.incarnation);
-        (identity || Some(incarnation) <= latest).then_some(Refused::Convicted)
+        let latest = self.convictions.last().map(|conviction| conviction.incarnation);
+        if self.identity_convicted() || Some(incarnation) <= latest {
+            return Some(Refused::Convicted);
+        }
+        None
     }
 
     pub(super) fn proofs(&self) -> impl Iterator<Item = &[Arc<SignedHeader>; 2]> {
@@ -93,9 +97,11 @@ impl Author {
     /// The proofs that the conviction at `at` stands for: one for an incarnation, all for the
     /// identity.
     pub(super) fn proofs_at(&self, at: Position) -> impl Iterator<Item = &[Arc<SignedHeader>; 2]> {
-        let all = self.identity_convicted();
+        let identity_convicted = self.identity_convicted();
         let salt = self.salt;
-        self.proofs().filter(move |p| all || position(salt, p[0].fields.incarnation) == at)
+        self.proofs().filter(move |proof| {
+            identity_convicted || position(salt, proof[0].fields.incarnation) == at
+        })
     }
 
     pub(super) fn convicted(&self) -> usize {
@@ -129,13 +135,12 @@ fn conviction_id(mesh: &MeshId, author: &NodeId, incarnation: Option<Incarnation
 
 impl Store {
     pub(super) fn find_author(&self, id: &NodeId) -> Option<u32> {
-        match &self.index {
-            Some(index) => index.find_author(id, &self.authors, self.hash_seed),
-            None => {
-                let is = |a: &Author| !a.is_vacant() && a.id() == id;
-                self.authors.iter().position(is).map(|i| i as u32)
-            }
+        if let Some(index) = &self.index {
+            return index.find_author(id, &self.authors, self.hash_seed);
         }
+
+        let at = self.authors.iter().position(|author| !author.is_vacant() && author.id() == id)?;
+        Some(at as u32)
     }
 
     /// The index of the author of `header`, which is added if it is new.
@@ -143,16 +148,20 @@ impl Store {
         if let Some(author) = self.find_author(&header.fields.author) {
             return author;
         }
+
         let new = Author::new(Arc::clone(header));
-        let free = (self.vacant > 0).then(|| self.authors.iter().position(Author::is_vacant));
-        let author = free.flatten().unwrap_or(self.authors.len()) as u32;
-        if let Some(free) = free.flatten() {
+        let author = if self.vacant > 0
+            && let Some(free) = self.authors.iter().position(Author::is_vacant)
+        {
             self.vacant -= 1;
             self.authors[free] = new;
+            free as u32
         } else {
             self.authors.reserve_exact(growth(self.authors.len(), self.authors.capacity()));
             self.authors.push(new);
-        }
+            (self.authors.len() - 1) as u32
+        };
+
         if let Some(index) = &mut self.index {
             index.add_author(author, &self.authors, self.hash_seed);
         }
@@ -174,19 +183,28 @@ impl Store {
         if known || convictions.len() >= MAX_CONVICTIONS {
             return false;
         }
+
         let proof = proof.map(Arc::clone);
         convictions.push(Conviction { incarnation, proof });
         convictions.sort_by_key(|c| c.incarnation);
-        let identity = convictions.len() >= MAX_CONVICTIONS;
-        let dead: Vec<Incarnation> = convictions.iter().map(|c| c.incarnation).collect();
+        let identity_convicted = convictions.len() >= MAX_CONVICTIONS;
+        let convicted: Vec<Incarnation> = convictions.iter().map(|c| c.incarnation).collect();
         let id = *who.id();
         let salt = who.salt;
+
         self.root = None;
-        self.drop_incarnations(author, if identity { None } else { dead.last().copied() }, on);
+        let up_to = if identity_convicted { None } else { convicted.last().copied() };
+        self.drop_incarnations(author, up_to, on);
+
         let mesh = self.settings.mesh;
-        if identity {
-            let gone = dead.iter().filter(|i| **i != incarnation);
-            gone.for_each(|i| self.remove_conviction(position(salt, *i), author));
+        if identity_convicted {
+            // One entry replaces those of the incarnations, so that the digests do not depend on
+            // which three forks a replica has seen.
+            for other in convicted {
+                if other != incarnation {
+                    self.remove_conviction(position(salt, other), author);
+                }
+            }
             let at = Position::of(salt, Slot::CONVICTION.0);
             changed.push(self.put_conviction(author, at, conviction_id(&mesh, &id, None)));
         } else {
@@ -199,20 +217,21 @@ impl Store {
     /// Drops the records and headers of all incarnations up to `incarnation`, or of all if it is
     /// `None`.
     fn drop_incarnations(&mut self, author: u32, up_to: Option<Incarnation>, on: OnChange<'_>) {
-        let dead: Vec<u32> = {
-            let frames = &self.authors[author as usize].frames;
-            let dead = |f: &&u32| {
-                let incarnation = self.frames[**f as usize].header.fields.incarnation;
-                up_to.is_none_or(|limit| incarnation <= limit)
-            };
-            frames.iter().filter(dead).copied().collect()
-        };
+        let mut dead = Vec::new();
+        for &frame in &self.authors[author as usize].frames {
+            let incarnation = self.frames[frame as usize].header.fields.incarnation;
+            if up_to.is_none_or(|limit| incarnation <= limit) {
+                dead.push(frame);
+            }
+        }
+
         for frame in &dead {
             for entry in self.frames[*frame as usize].live() {
                 self.remove_entry(entry, on);
             }
         }
         self.remove_head_of(author, &dead);
+
         // The list is sorted by incarnation, so these frames come first.
         self.authors[author as usize].frames.drain(..dead.len());
         for frame in dead {
@@ -226,13 +245,20 @@ impl Store {
     pub fn drop_up_to(&mut self, id: &NodeId, up_to: Incarnation, on: OnChange<'_>) {
         let Some(author) = self.find_author(id) else { return };
         self.drop_incarnations(author, Some(up_to), on);
-        let is = |e: &Entry| e.author == author && e.is_marker();
-        let markers = self.entries.iter().filter(|(_, e)| is(e)).map(|(ix, _)| ix as EntryIx);
-        for marker in markers.collect::<Vec<_>>() {
+
+        // The entries of the convictions are removed, and then built from the remaining proofs.
+        let mut markers = Vec::new();
+        for (ix, entry) in &self.entries {
+            if entry.author == author && entry.is_marker() {
+                markers.push(ix as EntryIx);
+            }
+        }
+        for marker in markers {
             self.remove_entry(marker, on);
         }
         let who = &mut self.authors[author as usize];
         who.convictions.retain(|conviction| conviction.incarnation > up_to);
+
         // With fewer than three convictions left, the identity is not convicted any more.
         let salt = who.salt;
         let left: Vec<Incarnation> = who.proofs().map(|p| p[0].fields.incarnation).collect();
@@ -246,6 +272,7 @@ impl Store {
                 self.put_conviction(author, position(salt, incarnation), marker);
             }
         }
+
         self.update_departed(author);
         self.vacate(author);
     }
@@ -255,6 +282,7 @@ impl Store {
         if who.is_vacant() || !who.frames.is_empty() || who.convicted() > 0 {
             return;
         }
+
         if let Some(index) = &mut self.index {
             index.remove_author(author, &self.authors, self.hash_seed);
         }
@@ -273,11 +301,13 @@ impl Store {
         if floor == before {
             return;
         }
+
         for frame in self.authors[author as usize].frames.clone() {
             if floor < before {
                 self.frames[frame as usize].complete = false;
                 continue;
             }
+
             for entry in self.frames[frame as usize].live() {
                 if self.age(&self.entries[entry as usize]) < floor {
                     self.release(entry);
@@ -384,9 +414,10 @@ impl FrameState {
     }
 
     pub(super) fn reserve(&mut self, records: usize) {
-        match &mut self.live {
-            Live::Many(live) if live.len() + records > 1 => live.reserve_exact(records),
-            _ => {}
+        if let Live::Many(live) = &mut self.live
+            && live.len() + records > 1
+        {
+            live.reserve_exact(records);
         }
     }
 
@@ -461,8 +492,9 @@ impl Store {
         let key = (header.fields.incarnation, header.fields.seq_lo);
         let list = &self.authors[author as usize].frames;
         let at = list.partition_point(|&f| self.frames[f as usize].key() < key);
-        let neighbours = [at.checked_sub(1), Some(at)].into_iter().flatten();
-        for &frame in neighbours.filter_map(|i| list.get(i)) {
+
+        let neighbours = at.saturating_sub(1)..list.len().min(at + 1);
+        for &frame in &list[neighbours] {
             let known = &self.frames[frame as usize].header;
             if known.fields == header.fields {
                 return HeaderPosition::Kept(frame);
@@ -488,6 +520,7 @@ impl Store {
             }
             HeaderPosition::Free(at) => at,
         };
+
         self.frames.reserve_exact(growth(self.frames.len(), self.frames.capacity()));
         let frame = self.frames.insert(FrameState::new(Arc::clone(header))) as u32;
         self.authors[author as usize].add_frame(at, frame, header);
@@ -499,7 +532,9 @@ impl Store {
     pub(super) fn drop_dead_frames(&mut self, author: u32, merged: u32) {
         let list = &self.authors[author as usize].frames;
         let fallen = list.len().checked_sub(NEWEST + 1).map(|i| list[i]);
-        for frame in [Some(merged), fallen].into_iter().flatten() {
+
+        self.drop_if_dead(author, merged);
+        if let Some(frame) = fallen {
             self.drop_if_dead(author, frame);
         }
     }
@@ -510,6 +545,7 @@ impl Store {
         if state.live_count() > 0 {
             return;
         }
+
         let key = state.key();
         let list = &mut self.authors[author as usize].frames;
         let at = list.partition_point(|&f| self.frames[f as usize].key() < key);
@@ -521,15 +557,14 @@ impl Store {
 
     /// Removes the record of `entry` from its frame.
     pub(super) fn release(&mut self, entry: EntryIx) {
-        let (author, frame, index) = {
-            let e = &self.entries[entry as usize];
-            (e.author, e.frame, e.index)
-        };
+        let Entry { author, frame, index, .. } = self.entries[entry as usize];
+
         let state = &mut self.frames[frame as usize];
         state.drop_live(index);
         if state.prefers_paths() {
             self.write_paths(frame);
         }
+
         self.drop_if_dead(author, frame);
     }
 
@@ -545,6 +580,7 @@ impl Store {
     fn write_paths(&mut self, frame: u32) {
         let state = &mut self.frames[frame as usize];
         let Some(tree) = state.tree.take() else { return };
+
         let count = usize::from(state.header.fields.count);
         state.live.shrink();
         for &(index, entry) in state.live.list() {

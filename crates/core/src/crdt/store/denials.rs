@@ -15,20 +15,27 @@ impl Store {
     /// Whether [`Store::deny`] would change anything.
     #[must_use]
     pub fn is_news(&self, denial: &Denial) -> bool {
-        let is_late = || {
-            let first = self.left.first().filter(|_| self.left.len() >= self.max_departed as usize);
-            first.is_none_or(|first| *first < (denial.at, denial.node))
-        };
-        if denial.admins().filter_map(|admin| self.denial_of(&admin)).any(|it| it.revokes(denial)) {
-            return false;
+        for admin in denial.admins() {
+            if self.denial_of(&admin).is_some_and(|held| held.revokes(denial)) {
+                return false;
+            }
         }
+
         if denial.freezes().is_some() {
             return self.is_newer_freeze(denial);
         }
-        match self.denial_of(&denial.node) {
-            Some(held) => denial.supersedes(&held),
-            None => !denial.is_of_itself() || is_late(),
+        if let Some(held) = self.denial_of(&denial.node) {
+            return denial.supersedes(&held);
         }
+
+        // At the limit, a departure that is older than all kept ones would be dropped at once.
+        if denial.is_of_itself()
+            && self.left.len() >= self.max_departed as usize
+            && let Some(oldest) = self.left.first()
+        {
+            return *oldest < (denial.at, denial.node);
+        }
+        true
     }
 
     /// The nodes whose denials `denial` revokes.
@@ -36,10 +43,20 @@ impl Store {
         if !denial.is_final() {
             return Vec::new();
         }
-        // Departures are many, and need not be decoded.
-        let others = self.denials.iter().filter(|(_, (void, _))| *void.start() == Incarnation(0));
-        let held = others.filter_map(|(node, _)| self.denial_of(node));
-        held.filter(|held| denial.revokes(held)).map(|held| held.node).collect()
+
+        let mut revoked = Vec::new();
+        for (node, (void, _)) in &self.denials {
+            // Departures are many, and need not be decoded.
+            if *void.start() != Incarnation(0) {
+                continue;
+            }
+            if let Some(held) = self.denial_of(node)
+                && denial.revokes(&held)
+            {
+                revoked.push(held.node);
+            }
+        }
+        revoked
     }
 
     /// Stores a denial whose signature is valid, and drops the records that it makes void and the
@@ -51,16 +68,21 @@ impl Store {
         if denial.freezes().is_some() {
             return Some(self.put_freeze(denial));
         }
-        self.freezes_revoked_by(denial).iter().for_each(|freeze| self.remove_freeze(freeze));
+
+        for freeze in self.freezes_revoked_by(denial) {
+            self.remove_freeze(&freeze);
+        }
         self.remove_denial(&denial.node, on);
         for node in self.revoked_by(denial) {
             self.remove_denial(&node, on);
         }
+
         let bytes = denial.encode();
         let id: Hash = Sha256::digest(&bytes).into();
         let entry = self.put_denial(id, bytes.into());
         self.denials.insert(denial.node, (denial.void(), entry));
         self.drop_denied(denial, on);
+
         if denial.is_of_itself() {
             self.left.insert((denial.at, denial.node));
             if let Some((_, first)) = self.left.first().copied()

@@ -22,9 +22,13 @@ impl Store {
     /// may have been forgotten. O(n).
     #[must_use]
     pub fn forgets_before(&self) -> Option<WallMs> {
+        if self.departed < self.max_departed {
+            return None;
+        }
+
         let goodbyes = (0..self.authors.len() as u32).filter_map(|author| self.goodbye_of(author));
-        let oldest = goodbyes.map(|(at, ..)| at).min();
-        oldest.filter(|_| self.departed >= self.max_departed).map(Hlc::wall)
+        let oldest = goodbyes.map(|(at, ..)| at).min()?;
+        Some(oldest.wall())
     }
 
     /// Whether so many authors have left that some goodbyes may have been dropped. The number can
@@ -36,36 +40,43 @@ impl Store {
     /// After a merge, updates whether the author has left, and drops the oldest goodbyes beyond the
     /// limit.
     pub(super) fn update_departures(&mut self, author: u32, v: &Verified, on: OnChange<'_>) {
-        let is_member_record = |bytes: &[u8]| bytes[..2] == Slot::MEMBER.0.to_le_bytes();
-        let mut leaves = v.leaves().iter().map(|leaf| v.record_bytes(leaf));
-        if self.authors[author as usize].is_departed() || leaves.any(is_member_record) {
+        if self.authors[author as usize].is_departed() || has_member_record(v) {
             self.update_departed(author);
             self.drop_excess_goodbyes(on);
         }
     }
 
     pub(super) fn update_departed(&mut self, author: u32) {
-        let gone = self.goodbye_of(author).is_some();
+        let has_left = self.goodbye_of(author).is_some();
         let who = &mut self.authors[author as usize];
-        match (who.is_departed(), gone) {
-            (false, true) => self.departed += 1,
-            (true, false) => self.departed -= 1,
-            _ => return,
+        if who.is_departed() == has_left {
+            return;
         }
-        who.departed = gone;
+
+        who.departed = has_left;
+        if has_left {
+            self.departed += 1;
+        } else {
+            self.departed -= 1;
+        }
     }
 
     /// The time of the author's goodbye; `None` if it has not left.
     fn goodbye_of(&self, author: u32) -> Option<(Hlc, NodeId, Incarnation)> {
-        let flagged = |entry| {
-            let live = self.live_record(entry)?;
-            live.record.head.ephemeral.then_some((live.record.head.hlc, live.incarnation))
-        };
-        let (at, incarnation) = flagged(self.find_slot(author, Slot::MEMBER)?)?;
+        let goodbye = self.live_record(self.find_slot(author, Slot::MEMBER)?)?;
         let who = &self.authors[author as usize];
-        let mut live = who.frames.iter().flat_map(|&frame| self.frames[frame as usize].live());
-        let gone = who.convicted() == 0 && live.all(|entry| flagged(entry).is_some());
-        gone.then_some((at, *who.id(), incarnation))
+        if !goodbye.record.head.ephemeral || who.convicted() > 0 {
+            return None;
+        }
+
+        for &frame in &who.frames {
+            for entry in self.frames[frame as usize].live() {
+                if !self.live_record(entry)?.record.head.ephemeral {
+                    return None;
+                }
+            }
+        }
+        Some((goodbye.record.head.hlc, *who.id(), goodbye.incarnation))
     }
 
     /// Drops the authors that left first, while there are too many.
@@ -78,4 +89,10 @@ impl Store {
             self.drop_up_to(&id, incarnation, on);
         }
     }
+}
+
+fn has_member_record(message: &Verified) -> bool {
+    // An encoded record begins with its slot.
+    let slot = Slot::MEMBER.0.to_le_bytes();
+    message.leaves().iter().any(|leaf| message.record_bytes(leaf)[..2] == slot)
 }

@@ -8,6 +8,13 @@ use crate::digest::Position;
 use crate::frame::record::RECORD_HEAD_LEN;
 use crate::frame::{Hash, Kind, Record, Slot, SlotId};
 
+// Offsets and flags in the head of an encoded record, as `Record::read` decodes it.
+pub(super) const KIND_OFFSET: usize = 2;
+const FLAGS_OFFSET: usize = 3;
+const AGENT_LEN_OFFSET: usize = 4;
+const TOMBSTONE_FLAG: u8 = 1;
+const TRACE_FLAG: u8 = 4;
+
 /// A replicated record, header, conviction or denial. The incarnation and sequence number of a
 /// record follow from its frame ([`Store::age`](super::Store::age)).
 pub(super) struct Entry {
@@ -82,14 +89,15 @@ impl Entry {
 /// directly follows the fixed fields, so the record need not be decoded.
 pub(super) fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
     let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
-    if head[3] & 4 != 0 || head[4] != 0 {
+    if head[FLAGS_OFFSET] & TRACE_FLAG != 0 || head[AGENT_LEN_OFFSET] != 0 {
         let record = Record::stored(bytes)?;
         return Subject::of(record.head.kind, record.payload);
     }
-    Subject::of(Kind(head[2]), payload)
+
+    Subject::of(Kind(head[KIND_OFFSET]), payload)
 }
 
 /// Whether the record `bytes` deletes a register or a member of a set.
 pub(super) fn is_deletion(bytes: &[u8]) -> bool {
-    bytes[3] & 1 != 0 || Kind(bytes[2]) == Kind::SET_REMOVE
+    bytes[FLAGS_OFFSET] & TOMBSTONE_FLAG != 0 || Kind(bytes[KIND_OFFSET]) == Kind::SET_REMOVE
 }

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use super::entry::KIND_OFFSET;
 use super::{Age, Entry, EntryIx, Kind, NONE, NodeId, OnChange, Record, Slot, SlotId, Store};
 use crate::codec::{Reader, Writer};
 use crate::identity::{Incarnation, Seq};
@@ -53,11 +54,18 @@ impl Erasure {
         if record.head.kind != Kind::ERASURE {
             return None;
         }
+
         let mut r = Reader::new(record.payload);
-        let (author, group) = (NodeId(r.array().ok()?), r.u32().ok()?);
+        let author = NodeId(r.array().ok()?);
+        let group = r.u32().ok()?;
+
         let mut ages = BTreeMap::new();
         while r.remaining() > 0 {
-            let rest = Some(u32::from(r.u8().ok()?)).filter(|rest| *rest < GROUP)?;
+            let rest = u32::from(r.u8().ok()?);
+            if rest >= GROUP {
+                return None;
+            }
+
             let slot = SlotId(group.checked_mul(GROUP)? + rest);
             let rises = ages.last_key_value().is_none_or(|(last, _)| *last < slot);
             let exists = SlotId::new(slot.number(), slot.part()) == slot;
@@ -65,6 +73,7 @@ impl Erasure {
             if !(rises && exists && is_of_application) {
                 return None;
             }
+
             ages.insert(slot, (Incarnation(r.u64().ok()?), Seq(r.u64().ok()?)));
         }
         Some(Erasure { author, group, ages })
@@ -72,9 +81,10 @@ impl Erasure {
 }
 
 fn erasure_in(entry: &Entry) -> Option<(Erasure, Hlc)> {
-    if entry.is_marker() || entry.bytes().get(2) != Some(&Kind::ERASURE.0) {
+    if entry.is_marker() || entry.bytes().get(KIND_OFFSET) != Some(&Kind::ERASURE.0) {
         return None;
     }
+
     let record = Record::stored(entry.bytes())?;
     Some((Erasure::read(&record)?, record.head.hlc))
 }
@@ -100,8 +110,8 @@ impl Store {
 
     /// The erasures that name records of `author`.
     pub(crate) fn erasures_of(&self, author: &NodeId) -> impl Iterator<Item = EntryIx> + use<'_> {
-        let all = (*author, 0, 0, 0)..=(*author, u32::MAX, u32::MAX, EntryIx::MAX);
-        self.erasures.range(all).map(|&(.., ix)| ix)
+        let range = (*author, 0, 0, 0)..=(*author, u32::MAX, u32::MAX, EntryIx::MAX);
+        self.erasures.range(range).map(|&(.., ix)| ix)
     }
 
     /// The erasures of `author` that cover the group of `slot`.
@@ -127,18 +137,28 @@ impl Store {
     pub(super) fn named_by(&self, entry: EntryIx) -> Option<(NodeId, Vec<EntryIx>)> {
         let (erasure, written) = erasure_in(self.entries.get(entry as usize)?)?;
         let author = self.find_author(&erasure.author)?;
-        let stored = erasure.ages.keys().filter_map(|slot| self.find_slot(author, *slot));
-        // An erasure may name its own slot, and has no frame while it is being removed.
-        let named = stored.filter(|&ix| ix != entry && self.names(&erasure, written, ix));
-        Some((erasure.author, named.collect()))
+
+        let mut named = Vec::new();
+        for &slot in erasure.ages.keys() {
+            let Some(ix) = self.find_slot(author, slot) else { continue };
+            // An erasure may name its own slot, and has no frame while it is being removed.
+            if ix != entry && self.names(&erasure, written, ix) {
+                named.push(ix);
+            }
+        }
+        Some((erasure.author, named))
     }
 
     fn names(&self, erasure: &Erasure, written: Hlc, ix: EntryIx) -> bool {
         let Some((slot, live)) = self.slot_and_record(ix) else { return false };
+
         // If erasures could erase each other, the result would depend on their order.
-        erasure.ages.get(&slot).is_some_and(|age| (live.incarnation, live.seq) <= *age)
-            && live.record.head.hlc < written
-            && live.record.head.kind != Kind::ERASURE
+        if live.record.head.kind == Kind::ERASURE {
+            return false;
+        }
+
+        let Some(&erased_up_to) = erasure.ages.get(&slot) else { return false };
+        (live.incarnation, live.seq) <= erased_up_to && live.record.head.hlc < written
     }
 
     fn may_erase(&self, erasure: EntryIx, ix: EntryIx) -> bool {
@@ -153,8 +173,12 @@ impl Store {
 
     /// Whether an erasure of `eraser` makes the record of this entry void.
     pub(crate) fn is_erased_by(&self, ix: EntryIx, eraser: &NodeId) -> bool {
-        self.has_erasures()
-            && self.find_author(eraser).is_some_and(|it| self.is_erased_by_any(ix, it, it))
+        if !self.has_erasures() {
+            return false;
+        }
+
+        let Some(eraser) = self.find_author(eraser) else { return false };
+        self.is_erased_by_any(ix, eraser, eraser)
     }
 
     /// Checks the erasures of the authors from `first` to `last`. Those of one that may not write
@@ -162,17 +186,22 @@ impl Store {
     fn is_erased_by_any(&self, ix: EntryIx, mut first: u32, last: u32) -> bool {
         let entry = &self.entries[ix as usize];
         let Some(author) = self.authors.get(entry.author as usize) else { return false };
-        let (id, group) = (*author.id(), Erasure::group_of(entry.slot_id()));
-        let by = |from, to| self.erasures.range((id, group, from, 0)..=(id, group, to, NONE));
-        let names = |&(.., erasure): &(NodeId, u32, u32, EntryIx)| {
-            let decoded = erasure_in(&self.entries[erasure as usize]);
-            decoded.is_some_and(|(erasure, written)| self.names(&erasure, written, ix))
-        };
-        while first <= last
-            && let Some(&(.., eraser, erasure)) = by(first, last).next()
-        {
-            if self.may_erase(erasure, ix) && by(eraser, eraser).any(names) {
-                return true;
+        let id = *author.id();
+        let group = Erasure::group_of(entry.slot_id());
+
+        while first <= last {
+            let remaining = (id, group, first, 0)..=(id, group, last, NONE);
+            let Some(&(.., eraser, erasure)) = self.erasures.range(remaining).next() else { break };
+
+            if self.may_erase(erasure, ix) {
+                let by_eraser = (id, group, eraser, 0)..=(id, group, eraser, NONE);
+                for &(.., erasure) in self.erasures.range(by_eraser) {
+                    if let Some((decoded, written)) = erasure_in(&self.entries[erasure as usize])
+                        && self.names(&decoded, written, ix)
+                    {
+                        return true;
+                    }
+                }
             }
             first = eraser + 1;
         }

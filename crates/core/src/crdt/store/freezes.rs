@@ -15,28 +15,29 @@ fn key_of(freeze: &Denial) -> (NodeId, Option<NodeId>) {
 
 impl Store {
     pub(super) fn is_newer_freeze(&self, freeze: &Denial) -> bool {
-        let held = self.restrictions.as_ref().and_then(|it| it.freezes.get(&key_of(freeze)));
-        held.is_none_or(|(held, _)| held.freeze_rank() < freeze.freeze_rank())
+        let Some(restrictions) = &self.restrictions else { return true };
+        let Some((held, _)) = restrictions.freezes.get(&key_of(freeze)) else { return true };
+        held.freeze_rank() < freeze.freeze_rank()
     }
 
     pub(super) fn put_freeze(&mut self, freeze: &Denial) -> EntryIx {
         self.remove_freeze(freeze);
+
         let signer = freeze.signer().map_or(1, |admin| author_salt(&admin.0));
         let at = Position::of(author_salt(&freeze.node.0) ^ mix(signer), Slot::DENIAL.0);
         let bytes = freeze.encode();
         let id = Sha256::digest(&bytes).into();
         let content = Content::Freeze(Box::new((at, bytes)));
         let entry = self.add_marker(NONE, NONE, Slot::DENIAL, id, content);
-        self.restrictions
-            .get_or_insert_default()
-            .freezes
-            .insert(key_of(freeze), (freeze.clone(), entry));
+
+        let restrictions = self.restrictions.get_or_insert_default();
+        restrictions.freezes.insert(key_of(freeze), (freeze.clone(), entry));
         entry
     }
 
     pub(super) fn remove_freeze(&mut self, freeze: &Denial) {
-        let held = self.restrictions.as_mut().and_then(|it| it.freezes.remove(&key_of(freeze)));
-        if let Some((_, entry)) = held {
+        let Some(restrictions) = &mut self.restrictions else { return };
+        if let Some((_, entry)) = restrictions.freezes.remove(&key_of(freeze)) {
             self.remove_entry(entry, &mut |_, _| ());
         }
     }
@@ -48,7 +49,8 @@ impl Store {
 
     /// All freezes and unfreezes, sorted by node. Some may be overruled.
     pub fn freezes(&self) -> impl Iterator<Item = &Denial> {
-        self.restrictions.iter().flat_map(|it| it.freezes.values()).map(|(freeze, _)| freeze)
+        let held = self.restrictions.iter().flat_map(|restrictions| restrictions.freezes.values());
+        held.map(|(freeze, _)| freeze)
     }
 
     /// The freeze or unfreeze of `node` that is in force.

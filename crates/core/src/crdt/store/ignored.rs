@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Entry, EntryIx, NodeId, OnChange, Store, ValueKind};
+use super::{EntryIx, NodeId, OnChange, Store, ValueKind};
 use crate::admission::{Denial, Rights};
 use crate::crdt::LiveRecord;
 
@@ -49,16 +49,18 @@ impl Store {
         access: &Access,
         on: OnChange<'_>,
     ) -> bool {
-        let before = match *access == Access::ALL {
-            true => self.restrictions.as_mut().and_then(|it| it.access.remove(author)),
-            false => {
-                self.restrictions.get_or_insert_default().access.insert(*author, access.clone())
-            }
+        let before = if *access == Access::ALL {
+            self.restrictions.as_mut().and_then(|restrictions| restrictions.access.remove(author))
+        } else {
+            self.restrictions.get_or_insert_default().access.insert(*author, access.clone())
         };
         let before = before.unwrap_or(Access::ALL);
         if before == *access {
             return false;
         }
+
+        // The access also decides whether the author's erasures count, so the keys that they name
+        // may change as well.
         for ix in self.entries_by(author) {
             let named = self.named_by(ix).map(|(_, named)| named).unwrap_or_default();
             for ix in named.into_iter().chain([ix]) {
@@ -81,7 +83,8 @@ impl Store {
 
     /// The authors whose access is restricted; `None` if there are none.
     fn restricted(&self) -> Option<&BTreeMap<NodeId, Access>> {
-        self.restrictions.as_ref().map(|it| &it.access).filter(|all| !all.is_empty())
+        let access = &self.restrictions.as_ref()?.access;
+        if access.is_empty() { None } else { Some(access) }
     }
 
     fn access(&self, author: u32) -> Option<(&NodeId, &Access)> {
@@ -96,9 +99,13 @@ impl Store {
 
     /// Whether the author of this entry may write its key, and is not frozen.
     pub(crate) fn is_allowed(&self, ix: EntryIx) -> bool {
-        self.entries.get(ix as usize).is_some_and(|entry: &Entry| {
-            self.restricted().is_none() || self.allows(entry.author, entry.key().map(|key| key.1))
-        })
+        let Some(entry) = self.entries.get(ix as usize) else { return false };
+
+        // Without restrictions, the key need not be decoded.
+        if self.restricted().is_none() {
+            return true;
+        }
+        self.allows(entry.author, entry.key().map(|(_, key)| key))
     }
 
     /// Whether the view reads the record of this entry.
@@ -109,22 +116,29 @@ impl Store {
 
     /// Whether the view reads the record of this entry, or may do so after a freeze or an unfreeze.
     pub(crate) fn may_count(&self, ix: EntryIx) -> bool {
-        matches!(self.access(self.entries[ix as usize].author), Some((_, Access::Frozen)))
-            || self.is_allowed(ix)
+        let author = self.entries[ix as usize].author;
+        let is_frozen = matches!(self.access(author), Some((_, Access::Frozen)));
+        is_frozen || self.is_allowed(ix)
     }
 
     /// Whether a record of this key counts.
     pub(super) fn has_counting_record(&self, kind: ValueKind, key: &[u8]) -> bool {
+        if self.restricted().is_none() && !self.has_erasures() {
+            return true;
+        }
+
         let subject = super::Subject { kind, key, member: None };
-        (self.restricted().is_none() && !self.has_erasures())
-            || self.entries_about(subject).next().is_some()
+        self.entries_about(subject).next().is_some()
     }
 
     /// Reports the keys whose views depend on this entry, if it is an erasure.
     pub(super) fn report_erased(&self, ix: EntryIx, on: OnChange<'_>) {
-        let void = self.voided_by(ix).map(|(_, void)| void).unwrap_or_default();
-        let keys = void.into_iter().filter_map(|ix| self.entries[ix as usize].key());
-        keys.for_each(|(kind, key)| on(kind, key));
+        let Some((_, voided)) = self.voided_by(ix) else { return };
+        for entry in voided {
+            if let Some((kind, key)) = self.entries[entry as usize].key() {
+                on(kind, key);
+            }
+        }
     }
 
     /// The records of one key that the view reads, or may read after a freeze or an unfreeze.

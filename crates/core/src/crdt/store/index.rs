@@ -57,8 +57,8 @@ impl Index {
     }
 
     pub(super) fn add_author(&mut self, author: u32, authors: &[Author], seed: u64) {
-        let hash = |a: &u32| author_hash(authors[*a as usize].id(), seed);
-        self.authors.insert_unique(hash(&author), author, hash);
+        let hash = author_hash(authors[author as usize].id(), seed);
+        self.authors.insert_unique(hash, author, |&a| author_hash(authors[a as usize].id(), seed));
     }
 
     pub(super) fn remove_author(&mut self, author: u32, authors: &[Author], seed: u64) {
@@ -77,10 +77,11 @@ impl Index {
 
     fn flush(&mut self, entries: &mut Slab<Entry>, authors: &[Author]) {
         for (ix, old) in &self.dirty {
-            let e = &mut entries[*ix as usize];
-            e.dirty = false;
-            let new = &e.id;
-            let at = e.position(authors);
+            let entry = &mut entries[*ix as usize];
+            entry.dirty = false;
+
+            let new = &entry.id;
+            let at = entry.position(authors);
             match old {
                 None => self.tree.insert(at, new, *ix),
                 Some(old) => {
@@ -89,6 +90,7 @@ impl Index {
                 }
             }
         }
+
         self.pages.changed(&self.dirty, entries);
         self.dirty.clear();
     }
@@ -107,26 +109,28 @@ impl Store {
     }
 
     pub(super) fn index_insert(&mut self, ix: EntryIx) {
-        if self.index.is_none() {
+        let Some(index) = &self.index else {
             if self.entries.len() > MAX_UNINDEXED {
                 self.build_index();
             }
             return;
-        }
+        };
+
         // Before a second record joins a page, the lattice hash must contain the newest id of the
         // first.
-        let e = &self.entries[ix as usize];
-        let marker = e.is_marker();
-        let lone_entry = self.index.as_ref().filter(|_| !marker);
-        let lone_entry =
-            lone_entry.and_then(|i| i.pages.lone_entry(e.author, e.slot_id(), &self.entries));
-        if lone_entry.is_some_and(|e| self.entries[e as usize].dirty) {
+        let entry = &self.entries[ix as usize];
+        let is_marker = entry.is_marker();
+        if !is_marker
+            && let Some(lone) = index.pages.lone_entry(entry.author, entry.slot_id(), &self.entries)
+            && self.entries[lone as usize].dirty
+        {
             self.flush();
         }
+
         let Some(index) = &mut self.index else { return };
         self.entries[ix as usize].dirty = true;
         index.dirty.push((ix, None));
-        if !marker {
+        if !is_marker {
             index.pages.insert(ix, &self.entries);
         }
         self.link_key(ix);
@@ -140,31 +144,37 @@ impl Store {
     }
 
     fn build_index(&mut self) {
-        let (authors, keys, tree, dirty) = Default::default();
-        let pages = Pages::new(self.hash_seed);
-        self.index = Some(Box::new(Index { authors, pages, keys, tree, dirty }));
-        let there = |author: &u32| !self.authors[*author as usize].is_vacant();
-        let all: Vec<u32> = (0..self.authors.len() as u32).filter(there).collect();
-        for author in all {
-            if let Some(index) = &mut self.index {
-                index.add_author(author, &self.authors, self.hash_seed);
+        let mut index = Box::new(Index {
+            authors: HashTable::new(),
+            pages: Pages::new(self.hash_seed),
+            keys: Keys::default(),
+            tree: Tree::default(),
+            dirty: Vec::new(),
+        });
+        for (number, author) in self.authors.iter().enumerate() {
+            if !author.is_vacant() {
+                index.add_author(number as u32, &self.authors, self.hash_seed);
             }
         }
-        let all: Vec<EntryIx> = self.entries.iter().map(|(ix, _)| ix as EntryIx).collect();
-        for entry in all {
+        self.index = Some(index);
+
+        let entries: Vec<EntryIx> = self.all_entries().collect();
+        for entry in entries {
             self.index_insert(entry);
         }
     }
 
     pub(super) fn index_remove(&mut self, ix: EntryIx) {
         self.unlink_key(ix);
+
+        // The entry is removed from the digests by its id, so they must contain the newest one.
         if self.entries[ix as usize].dirty {
             self.flush();
         }
+
         let Some(index) = &mut self.index else { return };
-        let e = &self.entries[ix as usize];
-        let at = e.position(&self.authors);
-        index.tree.remove(at, &e.id);
+        let entry = &self.entries[ix as usize];
+        index.tree.remove(entry.position(&self.authors), &entry.id);
         index.pages.remove(ix, &self.entries);
     }
 }
@@ -174,7 +184,7 @@ const SLOTS: usize = SLOTS_OF_PAGE as usize;
 const GROUP: usize = 16;
 
 /// The records of one page.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum PageRef {
     One(EntryIx),
     Many(u32),
@@ -199,17 +209,31 @@ pub(super) struct Pages {
     seed: u64,
 }
 
+/// The author and the number of the page that holds `entry`.
+fn page_of(entry: &Entry) -> (u32, u16) {
+    let (number, _) = entry.slot_id().on_page();
+    (entry.author, number)
+}
+
 /// The root over the entries of a small scope, which has no index.
 pub(super) fn root_of(entries: &Slab<Entry>) -> Root {
     let mut set = LtHash::default();
-    let (markers, mut records): (Vec<&Entry>, Vec<&Entry>) =
-        entries.iter().map(|(_, e)| e).partition(|e| e.is_marker());
-    markers.iter().for_each(|e| set.add(&e.id));
-    let page = |e: &Entry| (e.author, e.slot_id().on_page().0);
-    records.sort_unstable_by_key(|e| page(e));
-    for records in records.chunk_by(|a, b| page(a) == page(b)) {
+    let mut records: Vec<&Entry> = Vec::new();
+    for (_, entry) in entries {
+        if entry.is_marker() {
+            set.add(&entry.id);
+        } else {
+            records.push(entry);
+        }
+    }
+
+    records.sort_unstable_by_key(|entry| page_of(entry));
+    for page in records.chunk_by(|a, b| page_of(a) == page_of(b)) {
         let mut ids = PageIds::default();
-        records.iter().for_each(|e| ids[e.slot_id().on_page().1] = e.id);
+        for entry in page {
+            let (_, at) = entry.slot_id().on_page();
+            ids[at] = entry.id;
+        }
         page_elements(&[ids], |_, element| set.add(element));
     }
     set.root()
@@ -218,8 +242,13 @@ pub(super) fn root_of(entries: &Slab<Entry>) -> Root {
 impl Pages {
     /// An empty table. `seed` is secret, so that nobody else can choose keys that collide.
     pub(super) fn new(seed: u64) -> Self {
-        let (table, pages, touched, set) = Default::default();
-        Pages { table, pages, touched, set, seed }
+        Pages {
+            table: HashTable::new(),
+            pages: Slab::new(),
+            touched: Vec::new(),
+            set: LtHash::default(),
+            seed,
+        }
     }
 
     fn hash(&self, author: u32, number: u16) -> u64 {
@@ -228,9 +257,7 @@ impl Pages {
 
     fn place(&self, page_ref: PageRef, entries: &Slab<Entry>) -> (u32, u16) {
         match page_ref {
-            PageRef::One(ix) => {
-                (entries[ix as usize].author, entries[ix as usize].slot_id().on_page().0)
-            }
+            PageRef::One(ix) => page_of(&entries[ix as usize]),
             PageRef::Many(page) => {
                 let page = &self.pages[page as usize];
                 (page.author, page.number)
@@ -239,16 +266,18 @@ impl Pages {
     }
 
     fn page_ref(&self, author: u32, number: u16, entries: &Slab<Entry>) -> Option<PageRef> {
-        let is = |page_ref: &PageRef| self.place(*page_ref, entries) == (author, number);
-        self.table.find(self.hash(author, number), is).copied()
+        let hash = self.hash(author, number);
+        self.table.find(hash, |page| self.place(*page, entries) == (author, number)).copied()
     }
 
     pub(super) fn find(&self, author: u32, slot: SlotId, entries: &Slab<Entry>) -> Option<EntryIx> {
         let (number, at) = slot.on_page();
         match self.page_ref(author, number, entries)? {
-            PageRef::One(ix) => Some(ix).filter(|&ix| entries[ix as usize].slot_id() == slot),
+            PageRef::One(ix) if entries[ix as usize].slot_id() == slot => Some(ix),
+            PageRef::One(_) => None,
             PageRef::Many(page) => {
-                Some(self.pages[page as usize].entries[at]).filter(|&ix| ix != NONE)
+                let ix = self.pages[page as usize].entries[at];
+                if ix == NONE { None } else { Some(ix) }
             }
         }
     }
@@ -271,25 +300,32 @@ impl Pages {
     /// must already contain the newest id of an entry that was alone on the page
     /// ([`Pages::lone_entry`]).
     pub(super) fn insert(&mut self, ix: EntryIx, entries: &Slab<Entry>) {
-        let e = &entries[ix as usize];
-        let (author, (number, at)) = (e.author, e.slot_id().on_page());
+        let entry = &entries[ix as usize];
+        let author = entry.author;
+        let (number, at) = entry.slot_id().on_page();
+
         match self.page_ref(author, number, entries) {
             Some(PageRef::Many(page)) => self.pages[page as usize].entries[at] = ix,
             Some(PageRef::One(lone_entry)) => {
                 let other = &entries[lone_entry as usize];
+                let (_, other_at) = other.slot_id().on_page();
                 let mut both = [NONE; SLOTS];
-                (both[other.slot_id().on_page().1], both[at]) = (lone_entry, ix);
+                both[other_at] = lone_entry;
+                both[at] = ix;
+
                 let element = other.id;
                 let page = Page { author, number, touched: false, element, entries: both };
                 let page = PageRef::Many(self.pages.insert(page) as u32);
-                let is = |r: &PageRef| matches!(*r, PageRef::One(one) if one == lone_entry);
-                match self.table.find_mut(self.hash(author, number), is) {
+                let hash = self.hash(author, number);
+                match self.table.find_mut(hash, |listed| *listed == PageRef::One(lone_entry)) {
                     Some(page_ref) => *page_ref = page,
                     None => unreachable!("the entry was found at this place"),
                 }
             }
             None => {
                 let hash = self.hash(author, number);
+
+                // The table is moved out, because the function that rehashes it borrows `self`.
                 let mut table = core::mem::take(&mut self.table);
                 table.insert_unique(hash, PageRef::One(ix), |page_ref| {
                     let (author, number) = self.place(*page_ref, entries);
@@ -302,33 +338,33 @@ impl Pages {
 
     /// Removes the entry `ix`. The lattice hash must contain its newest id.
     pub(super) fn remove(&mut self, ix: EntryIx, entries: &Slab<Entry>) {
-        let e = &entries[ix as usize];
-        if e.is_marker() {
-            return self.set.remove(&e.id);
+        let entry = &entries[ix as usize];
+        if entry.is_marker() {
+            self.set.remove(&entry.id);
+            return;
         }
-        let (number, at) = e.slot_id().on_page();
-        match self.page_ref(e.author, number, entries) {
-            Some(PageRef::Many(page)) => {
-                self.pages[page as usize].entries[at] = NONE;
-                self.touch(page);
-            }
-            _ => {
-                self.set.remove(&e.id);
-                let is = |r: &PageRef| matches!(*r, PageRef::One(one) if one == ix);
-                self.leave_table(e.author, number, is);
-            }
+
+        let (number, at) = entry.slot_id().on_page();
+        if let Some(PageRef::Many(page)) = self.page_ref(entry.author, number, entries) {
+            self.pages[page as usize].entries[at] = NONE;
+            self.touch(page);
+        } else {
+            self.set.remove(&entry.id);
+            self.leave_table(entry.author, number, PageRef::One(ix));
         }
     }
 
-    fn leave_table(&mut self, author: u32, number: u16, is: impl FnMut(&PageRef) -> bool) {
-        match self.table.find_entry(self.hash(author, number), is) {
-            Ok(place) => drop(place.remove()),
-            Err(_) => unreachable!("the table lists every page"),
-        }
+    fn leave_table(&mut self, author: u32, number: u16, page_ref: PageRef) {
+        let hash = self.hash(author, number);
+        let Ok(place) = self.table.find_entry(hash, |listed| *listed == page_ref) else {
+            unreachable!("the table lists every page");
+        };
+        place.remove();
     }
 
     fn touch(&mut self, page: u32) {
-        if !core::mem::replace(&mut self.pages[page as usize].touched, true) {
+        if !self.pages[page as usize].touched {
+            self.pages[page as usize].touched = true;
             self.touched.push(page);
         }
     }
@@ -336,30 +372,36 @@ impl Pages {
     /// Updates the lattice hash with changed entries, each listed with the id that it contains.
     pub(super) fn changed(&mut self, changes: &[(EntryIx, Option<Hash>)], entries: &Slab<Entry>) {
         for (ix, old) in changes {
-            let e = &entries[*ix as usize];
-            let page = match self.page_ref(e.author, e.slot_id().on_page().0, entries) {
-                Some(PageRef::Many(page)) if !e.is_marker() => Some(page),
-                _ => None,
-            };
-            match (page, old) {
-                (Some(page), _) => self.touch(page),
-                (None, Some(old)) => self.set.replace(old, &e.id),
-                (None, None) => self.set.add(&e.id),
+            let entry = &entries[*ix as usize];
+            let (author, number) = page_of(entry);
+            if let Some(PageRef::Many(page)) = self.page_ref(author, number, entries)
+                && !entry.is_marker()
+            {
+                self.touch(page);
+            } else if let Some(old) = old {
+                self.set.replace(old, &entry.id);
+            } else {
+                self.set.add(&entry.id);
             }
         }
+
         let touched = core::mem::take(&mut self.touched);
-        touched.chunks(GROUP).for_each(|group| self.refresh(group, entries));
+        for group in touched.chunks(GROUP) {
+            self.refresh(group, entries);
+        }
     }
 
     /// Computes the elements of at most [`GROUP`] pages and removes the empty ones.
     fn refresh(&mut self, group: &[u32], entries: &Slab<Entry>) {
         let mut ids = [PageIds::default(); GROUP];
         for (ids, &page) in ids.iter_mut().zip(group) {
-            let slots = self.pages[page as usize].entries.iter().zip(ids);
-            slots
-                .filter(|(ix, _)| **ix != NONE)
-                .for_each(|(ix, id)| *id = entries[*ix as usize].id);
+            for (&ix, id) in self.pages[page as usize].entries.iter().zip(ids) {
+                if ix != NONE {
+                    *id = entries[ix as usize].id;
+                }
+            }
         }
+
         page_elements(&ids[..group.len()], |n, element| {
             let page = &mut self.pages[group[n] as usize];
             page.touched = false;
@@ -368,13 +410,13 @@ impl Pages {
                 self.set.replace(&before, element);
             }
         });
+
         // `page_elements` skips empty pages, so only these are still marked.
         for &page in group {
             if self.pages[page as usize].touched {
                 let gone = self.pages.remove(page as usize);
                 self.set.remove(&gone.element);
-                let is = |r: &PageRef| matches!(*r, PageRef::Many(other) if other == page);
-                self.leave_table(gone.author, gone.number, is);
+                self.leave_table(gone.author, gone.number, PageRef::Many(page));
             }
         }
     }

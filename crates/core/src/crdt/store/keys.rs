@@ -7,7 +7,7 @@ use core::ops::Bound::{Excluded, Included, Unbounded};
 use core::ops::RangeInclusive;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Entry, EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
+use super::{EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
 use crate::crdt::Key;
 
 /// The member hash of a record that applies to a whole value.
@@ -22,14 +22,21 @@ pub(super) struct Keys {
     in_order: BTreeMap<Box<[u8]>, [u32; ValueKind::ALL.len()]>,
 }
 
+/// The hashes of the key and the member. No member has the hash [`WHOLE`].
 fn hashes(subject: Subject<'_>, seed: u64) -> (u32, u32) {
-    let hash = |bytes: &[u8]| {
-        let mut hasher = foldhash::fast::FixedState::with_seed(seed).build_hasher();
-        hasher.write_u8(subject.kind as u8);
-        hasher.write(bytes);
-        hasher.finish() as u32
+    let key = hash(subject.kind, subject.key, seed);
+    let member = match subject.member {
+        Some(member) => hash(subject.kind, member, seed).max(WHOLE + 1),
+        None => WHOLE,
     };
-    (hash(subject.key), subject.member.map_or(WHOLE, |member| hash(member).max(WHOLE + 1)))
+    (key, member)
+}
+
+fn hash(kind: ValueKind, bytes: &[u8], seed: u64) -> u32 {
+    let mut hasher = foldhash::fast::FixedState::with_seed(seed).build_hasher();
+    hasher.write_u8(kind as u8);
+    hasher.write(bytes);
+    hasher.finish() as u32
 }
 
 impl Keys {
@@ -43,6 +50,7 @@ impl Store {
     pub(super) fn link_key(&mut self, ix: EntryIx) {
         let Some(index) = &mut self.index else { return };
         let Some(subject) = self.entries[ix as usize].subject() else { return };
+
         let (key, member) = hashes(subject, self.hash_seed);
         index.keys.by_hash.insert((key, member, ix));
         index.keys.in_order.entry(subject.key.into()).or_default()[subject.kind as usize] += 1;
@@ -51,6 +59,7 @@ impl Store {
     pub(super) fn unlink_key(&mut self, ix: EntryIx) {
         let Some(index) = &mut self.index else { return };
         let Some(subject) = self.entries[ix as usize].subject() else { return };
+
         let (key, member) = hashes(subject, self.hash_seed);
         if index.keys.by_hash.remove(&(key, member, ix))
             && let Some(counts) = index.keys.in_order.get_mut(subject.key)
@@ -75,14 +84,20 @@ impl Store {
     /// Like [`Store::entries_about`], but includes the records that the view ignores.
     pub(crate) fn stored_about(&self, subject: Subject<'_>) -> impl Iterator<Item = EntryIx> {
         let (key, member) = hashes(subject, self.hash_seed);
-        let members = if member == WHOLE { WHOLE + 1..=u32::MAX } else { member..=member };
-        let of_members = (subject.kind == ValueKind::Set).then_some(members);
-        let listed = self.index.iter().flat_map(move |index| {
-            let ranges = [WHOLE..=WHOLE].into_iter().chain(of_members.clone());
+        let member_range = match (subject.kind, member) {
+            (ValueKind::Set, WHOLE) => Some(WHOLE + 1..=u32::MAX),
+            (ValueKind::Set, _) => Some(member..=member),
+            _ => None,
+        };
+
+        // One of the two sources is empty. Chaining them gives both cases one iterator type.
+        let indexed = self.index.iter().flat_map(move |index| {
+            let ranges = [WHOLE..=WHOLE].into_iter().chain(member_range.clone());
             ranges.flat_map(move |members| index.keys.range(key, members))
         });
-        let unlisted = self.index.is_none().then(|| self.all_entries()).into_iter().flatten();
-        listed.chain(unlisted).filter(move |&ix| {
+        let unindexed = if self.index.is_none() { Some(self.all_entries()) } else { None };
+
+        indexed.chain(unindexed.into_iter().flatten()).filter(move |&ix| {
             self.entries[ix as usize].subject().is_some_and(|other| subject.is_affected_by(&other))
         })
     }
@@ -92,8 +107,11 @@ impl Store {
     pub(super) fn affects_view(&self, ix: EntryIx) -> bool {
         let entry = &self.entries[ix as usize];
         let Some(subject) = entry.subject() else { return false };
-        self.allows(entry.author, Some(subject.key))
-            && (!is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix))
+        if !self.allows(entry.author, Some(subject.key)) {
+            return false;
+        }
+
+        !is_deletion(entry.bytes()) || self.entries_about(subject).any(|other| other != ix)
     }
 
     /// The entries of `author` that share their subject with another record, and so may hide it or
@@ -101,14 +119,23 @@ impl Store {
     pub(crate) fn contested(&self, author: &NodeId) -> Vec<EntryIx> {
         let Some(number) = self.find_author(author) else { return Vec::new() };
         let Some(index) = &self.index else { return self.entries_by(author) };
-        let all: Vec<_> = index.keys.by_hash.iter().copied().collect();
+
+        let by_hash: Vec<_> = index.keys.by_hash.iter().copied().collect();
         let mut contested = Vec::new();
-        for of_key in all.chunk_by(|a, b| a.0 == b.0).filter(|of_key| of_key.len() > 1) {
-            let has_whole = of_key[0].1 == WHOLE;
-            let rivals =
-                of_key.chunk_by(|a, b| a.1 == b.1).filter(|group| has_whole || group.len() > 1);
-            contested.extend(rivals.flatten().map(|&(.., ix)| ix));
+        for same_key in by_hash.chunk_by(|a, b| a.0 == b.0) {
+            if same_key.len() == 1 {
+                continue;
+            }
+
+            // A record of the whole value sorts first, and affects the records of every member.
+            let has_whole = same_key[0].1 == WHOLE;
+            for same_member in same_key.chunk_by(|a, b| a.1 == b.1) {
+                if has_whole || same_member.len() > 1 {
+                    contested.extend(same_member.iter().map(|&(.., ix)| ix));
+                }
+            }
         }
+
         contested.retain(|&ix| self.entries[ix as usize].author == number);
         contested
     }
@@ -131,18 +158,26 @@ impl Store {
         after: &'a [u8],
     ) -> impl Iterator<Item = (Key, ValueKind)> {
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
-        let listed = self.index.iter().flat_map(move |index| {
+        let indexed = self.index.iter().flat_map(move |index| {
             index.keys.in_order.range::<[u8], _>((start, Unbounded)).flat_map(|(key, counts)| {
                 let kinds = ValueKind::ALL.into_iter().filter(|kind| counts[*kind as usize] > 0);
                 kinds.map(|kind| (&**key, kind))
             })
         });
-        let unindexed = self.index.is_none().then(|| self.entries.iter()).into_iter().flatten();
-        let unindexed =
-            unindexed.filter_map(|(_, entry)| Entry::key(entry)).map(|(kind, key)| (key, kind));
-        let unindexed: BTreeSet<_> =
-            unindexed.filter(|(key, _)| *key >= prefix && *key > after).collect();
-        let wanted = listed.chain(unindexed).take_while(move |(key, _)| key.starts_with(prefix));
+
+        let mut unindexed = BTreeSet::new();
+        if self.index.is_none() {
+            for (_, entry) in &self.entries {
+                if let Some((kind, key)) = entry.key()
+                    && key >= prefix
+                    && key > after
+                {
+                    unindexed.insert((key, kind));
+                }
+            }
+        }
+
+        let wanted = indexed.chain(unindexed).take_while(move |(key, _)| key.starts_with(prefix));
         wanted.filter_map(|(key, kind)| Some((Key::try_from(key).ok()?, kind)))
     }
 }

@@ -121,6 +121,13 @@ struct Put<'a> {
     bytes: &'a [u8],
 }
 
+impl Put<'_> {
+    /// The Merkle path that came with the record, if any.
+    fn path(&self) -> Option<Box<[Hash]>> {
+        if self.leaf.path.is_empty() { None } else { Some(self.leaf.path.clone()) }
+    }
+}
+
 /// The slot of a record and its current entry. These are looked up for all records of a message
 /// before the first one is written, so that the processor can wait for several cache misses at
 /// once.
@@ -165,11 +172,13 @@ impl Store {
         let fields = &header.fields;
         let Some(author) = self.find_author(&fields.author) else { return Ok(Known::Nothing) };
         let who = &self.authors[author as usize];
+
         if message.tag() == Tag::Conviction {
             let proven = who.proofs().any(|p| p[0].fields.incarnation == fields.incarnation);
             let known = proven || who.identity_convicted();
             return Ok(if known { Known::Duplicate } else { Known::Nothing });
         }
+
         if let Some(why) = who.refuses(fields.incarnation) {
             return Err(why);
         }
@@ -177,19 +186,21 @@ impl Store {
         if (fields.incarnation, fields.seq_end()) <= floor {
             return Err(Refused::Floored);
         }
+
         let nothing_new = message.slots().all(|(seq, slot)| {
-            let entry = self.find_slot(author, slot);
             let age = (fields.incarnation, seq);
-            let there = |ix: EntryIx| self.age(&self.entries[ix as usize]);
-            age < floor || entry.is_some_and(|ix| there(ix) >= age)
+            let stored = self.find_slot(author, slot);
+            age < floor || stored.is_some_and(|ix| self.age(&self.entries[ix as usize]) >= age)
         });
+
         match self.locate_header(author, header) {
             HeaderPosition::Kept(frame) if *self.frames[frame as usize].header == **header => {
                 let state = &self.frames[frame as usize];
                 let complete = message.tag() == Tag::Frame && state.complete;
-                let duplicate = nothing_new || complete;
-                let known = Arc::clone(&state.header);
-                Ok(if duplicate { Known::Duplicate } else { Known::Header(known) })
+                if nothing_new || complete {
+                    return Ok(Known::Duplicate);
+                }
+                Ok(Known::Header(Arc::clone(&state.header)))
             }
             // The same fields with another signature, or a fork.
             HeaderPosition::Kept(_) | HeaderPosition::Forks(_) => Ok(Known::Nothing),
@@ -216,12 +227,14 @@ impl Store {
     ) -> Result<Merged, Refused> {
         let fields = &v.header().fields;
         assert_eq!(fields.scope, self.scope, "the message belongs to this scope");
+
         // Ignore the header of a purge that arrives without its member record: nothing would ever
         // remove it.
         let purges = fields.floor >= (fields.incarnation, fields.seq_lo);
         if v.tag() == Tag::Head && purges {
             return Ok(Merged::default());
         }
+
         let author = self.author_for(v.header());
         let merged = self.merge_of(author, v, changed, on);
         self.update_departures(author, v, on);
@@ -235,18 +248,21 @@ impl Store {
         changed: &mut Vec<EntryIx>,
         on: OnChange<'_>,
     ) -> Result<Merged, Refused> {
-        let fields = &v.header().fields;
+        let incarnation = v.header().fields.incarnation;
         let mut merged = Merged::default();
+
+        // A message with a second header is the proof of a fork.
         if let Some(other) = v.other() {
-            let incarnation = fields.incarnation;
             if self.convict(author, incarnation, [v.header(), other], changed, on) {
                 merged.convicted = Some(incarnation);
             }
             return Ok(merged);
         }
-        if let Some(why) = self.authors[author as usize].refuses(fields.incarnation) {
+
+        if let Some(why) = self.authors[author as usize].refuses(incarnation) {
             return Err(why);
         }
+
         match self.note_header(author, v.header()) {
             Ok(frame) => {
                 self.merge_records(v, author, frame, &mut merged, changed, on);
@@ -254,9 +270,8 @@ impl Store {
                 self.drop_dead_frames(author, frame);
                 self.flush_if_many();
             }
-            Err(known) => {
-                let incarnation = fields.incarnation;
-                self.convict(author, incarnation, [&known, v.header()], changed, on);
+            Err(conflicting) => {
+                self.convict(author, incarnation, [&conflicting, v.header()], changed, on);
                 merged.convicted = Some(incarnation);
             }
         }
@@ -278,21 +293,24 @@ impl Store {
         let first = changed.len();
         let destinations: Vec<Destination> =
             v.leaves().iter().map(|leaf| self.destination(author, v.record_bytes(leaf))).collect();
+
         // Merge the newest record first, so that a record overwritten within the same frame is
         // never stored. Otherwise the frame could lose its last live record and be dropped during
         // its own merge.
         for (leaf, destination) in v.leaves().iter().zip(destinations).rev() {
             let age = (incarnation, v.seq(leaf));
             let put = Put { author, frame, leaf, age, bytes: v.record_bytes(leaf) };
-            match (age >= floor).then(|| self.put(&put, destination, on)).flatten() {
-                Some(entry) => {
-                    merged.won += 1;
-                    changed.push(entry);
-                }
-                None => merged.stale += 1,
+            if age >= floor
+                && let Some(entry) = self.put(&put, destination, on)
+            {
+                merged.won += 1;
+                changed.push(entry);
+            } else {
+                merged.stale += 1;
             }
         }
         changed[first..].reverse();
+
         if let Some(tree) = v.tree() {
             self.frames[frame as usize].set_complete(tree, merged.won > 0);
         }
@@ -313,35 +331,41 @@ impl Store {
     fn destination(&self, author: u32, bytes: &[u8]) -> Destination {
         let slot = SlotId::of(bytes);
         let entry = self.find_slot(author, slot);
+
         // Records without a subject may be erasures, which have an index of their own.
-        let same = |ix: EntryIx| {
-            let subject = self.entries[ix as usize].subject();
-            subject.is_some() && subject == subject_in(bytes)
+        let same_key = match entry.and_then(|ix| self.entries[ix as usize].subject()) {
+            Some(subject) => subject_in(bytes) == Some(subject),
+            None => false,
         };
-        Destination { slot, entry, same_key: entry.is_some_and(same) }
+        Destination { slot, entry, same_key }
     }
 
     fn find_slot(&self, author: u32, slot: impl Into<SlotId>) -> Option<EntryIx> {
         let slot = slot.into();
-        let is = |e: &Entry| e.author == author && e.slot_id() == slot && !e.is_marker();
-        match &self.index {
-            Some(index) => index.pages.find(author, slot, &self.entries),
-            None => self.entries.iter().find(|(_, e)| is(e)).map(|(ix, _)| ix as EntryIx),
+        if let Some(index) = &self.index {
+            return index.pages.find(author, slot, &self.entries);
         }
+
+        for (ix, entry) in &self.entries {
+            if entry.author == author && entry.slot_id() == slot && !entry.is_marker() {
+                return Some(ix as EntryIx);
+            }
+        }
+        None
     }
 
     fn age(&self, record: &Entry) -> Age {
         self.frames[record.frame as usize].age(record.index)
     }
 
-    fn is_newer(&self, put: &Put<'_>, there: &Entry) -> bool {
-        (put.age, &put.leaf.id) > (self.age(there), &there.id)
+    fn is_newer(&self, put: &Put<'_>, stored: &Entry) -> bool {
+        (put.age, &put.leaf.id) > (self.age(stored), &stored.id)
     }
 
     fn put(&mut self, put: &Put<'_>, place: Destination, on: OnChange<'_>) -> Option<EntryIx> {
         // A newer record of the same message may have filled the slot meanwhile.
-        let there = place.entry.or_else(|| self.find_slot(put.author, place.slot));
-        let entry = match there {
+        let stored = place.entry.or_else(|| self.find_slot(put.author, place.slot));
+        let entry = match stored {
             Some(entry) if !self.is_newer(put, &self.entries[entry as usize]) => return None,
             Some(entry) => {
                 // The record is added before the old one is released, because a frame without live
@@ -357,6 +381,7 @@ impl Store {
             }
         };
         self.root = None;
+
         match subject_in(put.bytes) {
             Some(Subject { kind, key, .. }) if self.allows(put.author, Some(key)) => on(kind, key),
             Some(_) => {}
@@ -375,7 +400,7 @@ impl Store {
             dirty: false,
             id: put.leaf.id,
             content: Content::Record(put.bytes.into()),
-            path: (!put.leaf.path.is_empty()).then(|| put.leaf.path.clone()),
+            path: put.path(),
         }
     }
 
@@ -391,8 +416,10 @@ impl Store {
             self.unlink_key(entry);
             self.unlink_erasure(entry);
         }
+
         self.release(entry);
         self.overwrite(entry, put);
+
         if !same_key {
             self.link_key(entry);
             self.link_erasure(entry);
@@ -400,19 +427,22 @@ impl Store {
     }
 
     fn overwrite(&mut self, entry: EntryIx, put: &Put<'_>) {
-        let e = &mut self.entries[entry as usize];
+        let stored = &mut self.entries[entry as usize];
+        // The index notes the old id, so this comes first.
         if let Some(index) = &mut self.index {
-            index.changes(entry, e);
+            index.changes(entry, stored);
         }
-        e.id = put.leaf.id;
-        (e.frame, e.index) = (put.frame, put.leaf.index);
-        match &mut e.content {
+
+        stored.id = put.leaf.id;
+        stored.frame = put.frame;
+        stored.index = put.leaf.index;
+        match &mut stored.content {
             Content::Record(bytes) if bytes.len() == put.bytes.len() => {
                 bytes.copy_from_slice(put.bytes);
             }
             content => *content = Content::Record(put.bytes.into()),
         }
-        e.path = (!put.leaf.path.is_empty()).then(|| put.leaf.path.clone());
+        stored.path = put.path();
     }
 
     fn add_entry(&mut self, entry: Entry) -> EntryIx {
@@ -420,6 +450,7 @@ impl Store {
             self.entries.reserve_exact(1);
         }
         let ix = self.entries.insert(entry) as EntryIx;
+
         self.root = None;
         self.index_insert(ix);
         self.link_erasure(ix);
@@ -428,19 +459,21 @@ impl Store {
 
     /// Stores the newest header of the author as its entry HEAD; `None` if it is stored already.
     fn put_head(&mut self, author: u32, frame: u32, id: Hash) -> Option<EntryIx> {
-        if let Some(entry) = self.find_slot(author, Slot::HEAD) {
-            let e = &mut self.entries[entry as usize];
-            if e.id == id {
-                return None;
-            }
-            self.root = None;
-            if let Some(index) = &mut self.index {
-                index.changes(entry, e);
-            }
-            (e.id, e.frame) = (id, frame);
-            return Some(entry);
+        let Some(entry) = self.find_slot(author, Slot::HEAD) else {
+            return Some(self.add_marker(author, frame, Slot::HEAD, id, Content::Head));
+        };
+        let head = &mut self.entries[entry as usize];
+        if head.id == id {
+            return None;
         }
-        Some(self.add_marker(author, frame, Slot::HEAD, id, Content::Head))
+
+        self.root = None;
+        if let Some(index) = &mut self.index {
+            index.changes(entry, head);
+        }
+        head.id = id;
+        head.frame = frame;
+        Some(entry)
     }
 
     fn put_conviction(&mut self, author: u32, at: Position, id: Hash) -> EntryIx {
@@ -459,17 +492,25 @@ impl Store {
         id: Hash,
         content: Content,
     ) -> EntryIx {
-        let index = 0;
-        let dirty = false;
-        let path = None;
-        self.add_entry(Entry { author, frame, slot, part: 0, index, dirty, id, content, path })
+        self.add_entry(Entry {
+            author,
+            frame,
+            slot,
+            part: 0,
+            index: 0,
+            dirty: false,
+            id,
+            content,
+            path: None,
+        })
     }
 
     fn remove_conviction(&mut self, at: Position, author: u32) {
-        let is = |e: &Entry| e.author == author && e.is_marker() && e.position(&self.authors) == at;
-        let found = self.entries.iter().find(|(_, e)| is(e)).map(|(ix, _)| ix as EntryIx);
-        if let Some(entry) = found {
-            self.remove_entry(entry, &mut |_, _| ());
+        let found = self.entries.iter().find(|(_, entry)| {
+            entry.author == author && entry.is_marker() && entry.position(&self.authors) == at
+        });
+        if let Some((ix, _)) = found {
+            self.remove_entry(ix as EntryIx, &mut |_, _| ());
         }
     }
 
@@ -485,12 +526,14 @@ impl Store {
     /// Removes an entry. The caller removes it from the list of its frame.
     fn remove_entry(&mut self, entry: EntryIx, on: OnChange<'_>) {
         self.root = None;
+
         let removed = &self.entries[entry as usize];
         match removed.key() {
             Some((kind, key)) if self.allows(removed.author, Some(key)) => on(kind, key),
             Some(_) => {}
             None => self.report_erased(entry, on),
         }
+
         self.index_remove(entry);
         self.unlink_erasure(entry);
         self.entries.remove(entry as usize);
@@ -501,6 +544,7 @@ impl Store {
         if let Some(root) = self.root {
             return root;
         }
+
         self.flush();
         let root = match &self.index {
             Some(index) => index.root(),

@@ -56,11 +56,14 @@ impl Store {
     pub(super) fn find_frame(&self, wanted: &FrameRef) -> Option<u32> {
         let author = self.find_author(&wanted.author)?;
         let frames = &self.authors[author as usize].frames;
-        let key_of = |f: &u32| self.frames[*f as usize].key();
-        let at = frames.binary_search_by_key(&(wanted.incarnation, wanted.seq_lo), key_of).ok()?;
+        let key = (wanted.incarnation, wanted.seq_lo);
+        let at = frames.binary_search_by_key(&key, |&f| self.frames[f as usize].key()).ok()?;
+
         let frame = frames[at];
-        let named = FrameRef::of(&self.frames[frame as usize].header.fields) == *wanted;
-        named.then_some(frame)
+        if FrameRef::of(&self.frames[frame as usize].header.fields) != *wanted {
+            return None;
+        }
+        Some(frame)
     }
 
     /// Whether the whole frame was merged, or is not worth asking for.
@@ -75,13 +78,13 @@ impl Store {
     fn is_outdated(&self, wanted: &FrameRef) -> bool {
         let Some(author) = self.find_author(&wanted.author) else { return false };
         let who = &self.authors[author as usize];
-        let oldest = who.frames.first().map(|&f| &self.frames[f as usize].header.fields);
-        let past = |o: &crate::frame::Header| {
-            who.frames.len() >= NEWEST
-                && (wanted.incarnation, wanted.seq_lo) < (o.incarnation, o.seq_lo)
-        };
-        let floored = (wanted.incarnation, wanted.seq_lo) < who.floor();
-        floored || who.refuses(wanted.incarnation).is_some() || oldest.is_some_and(past)
+        let start = (wanted.incarnation, wanted.seq_lo);
+        if start < who.floor() || who.refuses(wanted.incarnation).is_some() {
+            return true;
+        }
+
+        let Some(&oldest) = who.frames.first() else { return false };
+        who.frames.len() >= NEWEST && start < self.frames[oldest as usize].key()
     }
 
     /// The newest header of the author.
@@ -105,11 +108,14 @@ impl Store {
     /// The entries under `prefix` in ascending order. The iterator is lazy.
     pub fn items(&mut self, prefix: Prefix) -> impl Iterator<Item = Item> {
         self.flush();
+
+        // One of the two sources is empty. Chaining them gives both cases one iterator type.
         let unindexed: Vec<_> = match &self.index {
             Some(_) => Vec::new(),
             None => self.small_tree().items(prefix).collect(),
         };
         let indexed = self.index.iter().flat_map(move |index| index.tree.items(prefix));
+
         unindexed.into_iter().chain(indexed).map(|(at, tag, entry)| {
             let len = self.entries[entry as usize].bytes().len();
             Item { listed: (at, tag), entry, len }
@@ -118,8 +124,8 @@ impl Store {
 
     fn small_tree(&self) -> Tree {
         let mut tree = Tree::default();
-        for (ix, e) in &self.entries {
-            tree.insert(self.position(e), &e.id, ix as EntryIx);
+        for (ix, entry) in &self.entries {
+            tree.insert(self.position(entry), &entry.id, ix as EntryIx);
         }
         tree
     }
@@ -138,11 +144,15 @@ impl Store {
     /// The record of an entry; `None` for headers, convictions and denials.
     #[must_use]
     pub fn live_record(&self, ix: EntryIx) -> Option<LiveRecord<'_>> {
-        let e = self.entries.get(ix as usize).filter(|e| !e.is_marker())?;
-        let record = Record::stored(e.bytes())?;
-        let (incarnation, seq) = self.age(e);
-        let author = *self.authors[e.author as usize].id();
-        Some(LiveRecord { author, incarnation, seq, id: e.id, record })
+        let entry = self.entries.get(ix as usize)?;
+        if entry.is_marker() {
+            return None;
+        }
+
+        let record = Record::stored(entry.bytes())?;
+        let (incarnation, seq) = self.age(entry);
+        let author = *self.authors[entry.author as usize].id();
+        Some(LiveRecord { author, incarnation, seq, id: entry.id, record })
     }
 
     /// The record in a slot.
@@ -187,8 +197,13 @@ impl Store {
     #[must_use]
     pub fn entries_of_others(&self, own: &NodeId) -> Vec<EntryIx> {
         let own = self.find_author(own);
-        let is_other = |e: &Entry| e.slot != Slot::DENIAL && Some(e.author) != own;
-        let mut others: Vec<_> = self.entries.iter().filter(|(_, e)| is_other(e)).collect();
+        let mut others = Vec::new();
+        for (ix, entry) in &self.entries {
+            if entry.slot != Slot::DENIAL && Some(entry.author) != own {
+                others.push((ix, entry));
+            }
+        }
+
         others.sort_unstable_by_key(|(_, e)| (e.slot == Slot::HEAD, e.frame, e.index));
         others.into_iter().map(|(ix, _)| ix as EntryIx).collect()
     }
@@ -197,8 +212,16 @@ impl Store {
     #[must_use]
     pub fn size_of_others(&self, own: &NodeId) -> (usize, usize) {
         let own = self.find_author(own);
-        let others = self.entries.iter().filter(|(_, e)| Some(e.author) != own);
-        others.fold((0, 0), |(count, bytes), (_, e)| (count + 1, bytes + e.bytes().len()))
+
+        let mut count = 0;
+        let mut bytes = 0;
+        for (_, entry) in &self.entries {
+            if Some(entry.author) != own {
+                count += 1;
+                bytes += entry.bytes().len();
+            }
+        }
+        (count, bytes)
     }
 
     /// The authors of these entries, each once.
@@ -221,21 +244,24 @@ impl Store {
         from: Slot,
         budget: usize,
     ) -> (Vec<EntryIx>, Option<Slot>) {
-        let slot = |ix: EntryIx| self.entries[ix as usize].slot;
-        let mut own = self.entries_by(author);
-        own.retain(|ix| slot(*ix) >= from);
-        own.sort_unstable_by_key(|ix| slot(*ix));
-        let (mut len, mut last) = (0, None);
-        let exceeds = |ix: &EntryIx| {
+        let mut page = self.entries_by(author);
+        page.retain(|&ix| self.entries[ix as usize].slot >= from);
+        page.sort_unstable_by_key(|&ix| self.entries[ix as usize].slot);
+
+        let mut len = 0;
+        let mut last_slot = None;
+        for (count, &ix) in page.iter().enumerate() {
+            let entry = &self.entries[ix as usize];
             // A request can resume only at a slot number, so keep the parts of a slot together.
-            let is_full = last.replace(slot(*ix)) != Some(slot(*ix)) && len >= budget;
-            len += HEADER_LEN + self.entries[*ix as usize].bytes().len();
-            is_full
-        };
-        let rest = own.iter().position(exceeds).unwrap_or(own.len());
-        let next = own.get(rest).map(|ix| slot(*ix));
-        own.truncate(rest);
-        (own, next)
+            if len >= budget && last_slot != Some(entry.slot) {
+                page.truncate(count);
+                return (page, Some(entry.slot));
+            }
+
+            len += HEADER_LEN + entry.bytes().len();
+            last_slot = Some(entry.slot);
+        }
+        (page, None)
     }
 
     /// All entries.
@@ -267,6 +293,16 @@ impl Exported {
     }
 }
 
+/// Whether two entries that are neighbours in the order of an export are records of one frame.
+fn are_exported_together(entry: &Entry, next: &Entry) -> bool {
+    entry.frame == next.frame && !entry.is_marker() && next.slot != Slot::HEAD
+}
+
+/// The bytes that a record takes in a proof: its index, its Merkle path and the record itself.
+fn proof_len(entry: &Entry, records_in_frame: usize) -> usize {
+    2 + 32 * merkle::siblings(usize::from(entry.index), records_in_frame) + entry.bytes().len()
+}
+
 fn denial_message(statement: &[u8]) -> Bytes {
     let tag = Denial::decode(statement).map_or(Denial::TAG, |denial| denial.tag());
     [&[tag], statement].concat().into()
@@ -282,25 +318,24 @@ impl Store {
             entries.iter().filter_map(|&ix| Some((ix, self.entries.get(ix as usize)?))).collect();
         wanted.sort_unstable_by_key(|(ix, e)| (e.slot == Slot::HEAD, e.frame, e.index, *ix));
         wanted.dedup_by_key(|(ix, _)| *ix);
-        let together =
-            |a: &Entry, b: &Entry| a.frame == b.frame && !a.is_marker() && b.slot != Slot::HEAD;
+
         let mut out = Exported::default();
         // Sorted, because the groups are.
         let mut frames_sent: Vec<u32> = Vec::new();
-        for group in wanted.chunk_by(|a, b| together(a.1, b.1)) {
+        for group in wanted.chunk_by(|a, b| are_exported_together(a.1, b.1)) {
             if out.len >= budget {
                 out.left_out += group.len();
                 continue;
             }
-            let frame = group[0].1.frame;
-            match group[0].1.slot {
+
+            let (_, first) = group[0];
+            let frame = first.frame;
+            match first.slot {
                 // The records of the frame were sent with their header.
                 Slot::HEAD if frames_sent.binary_search(&frame).is_ok() => {}
-                Slot::HEAD => {
-                    out.push(write_head(&self.frames[group[0].1.frame as usize].header, None));
-                }
-                Slot::CONVICTION => self.export_conviction(group[0].1, &mut out),
-                Slot::DENIAL => out.push(denial_message(group[0].1.bytes())),
+                Slot::HEAD => out.push(write_head(&self.frames[frame as usize].header, None)),
+                Slot::CONVICTION => self.export_conviction(first, &mut out),
+                Slot::DENIAL => out.push(denial_message(first.bytes())),
                 _ => {
                     self.export_records(group, budget, &mut out);
                     frames_sent.push(frame);
@@ -325,25 +360,30 @@ impl Store {
 
     fn export_records(&self, records: &[(EntryIx, &Entry)], budget: usize, out: &mut Exported) {
         let frame = records[0].1.frame;
-        let state = &self.frames[frame as usize];
-        let proof_len = |e: &Entry| {
-            let count = usize::from(state.header.fields.count);
-            2 + 32 * merkle::siblings(usize::from(e.index), count) + e.bytes().len()
-        };
-        let proofs_len = 2 + records.iter().map(|(_, e)| proof_len(e)).sum::<usize>();
-        if state.header.fields.body_len as usize <= proofs_len
+        let fields = &self.frames[frame as usize].header.fields;
+        let count = usize::from(fields.count);
+
+        let proofs_len = 2 + records.iter().map(|(_, e)| proof_len(e, count)).sum::<usize>();
+        if fields.body_len as usize <= proofs_len
             && let Some(whole) = self.whole_frame(frame)
         {
-            return out.push(whole);
+            out.push(whole);
+            return;
         }
+
         let mut rest = records;
         while !rest.is_empty() && out.len < budget {
             let mut len = 0;
-            let fits = |(_, e): &&(EntryIx, &Entry)| {
-                len += proof_len(e);
-                len <= MAX_BODY
-            };
-            let (now, later) = rest.split_at(rest.iter().take_while(fits).count().max(1));
+            let mut fitting: usize = 0;
+            for (_, entry) in rest {
+                len += proof_len(entry, count);
+                if len > MAX_BODY {
+                    break;
+                }
+                fitting += 1;
+            }
+
+            let (now, later) = rest.split_at(fitting.max(1));
             out.push(self.proof(frame, now));
             rest = later;
         }
@@ -352,20 +392,24 @@ impl Store {
 
     fn proof(&self, frame: u32, records: &[(EntryIx, &Entry)]) -> Bytes {
         let state = &self.frames[frame as usize];
-        let indexes: Vec<u16> = records.iter().map(|(_, e)| e.index).collect();
         let count = usize::from(state.header.fields.count);
-        let read =
-            |tree: &[Hash]| indexes.iter().map(|&i| merkle::path_in(tree, count, i)).collect();
-        let read: Option<Vec<Vec<Hash>>> = state.tree().map(read);
-        let path = |i: usize| -> &[Hash] {
-            match (&records[i].1.path, &read) {
-                (Some(path), _) => path,
-                (None, Some(paths)) => &paths[i],
-                (None, None) => &[],
+        let tree_paths: Vec<Vec<Hash>> = match state.tree() {
+            Some(tree) => {
+                records.iter().map(|(_, e)| merkle::path_in(tree, count, e.index)).collect()
             }
+            None => Vec::new(),
         };
-        let parts: Vec<(u16, &[Hash], &[u8])> =
-            (0..records.len()).map(|i| (indexes[i], path(i), records[i].1.bytes())).collect();
+
+        let mut parts: Vec<(u16, &[Hash], &[u8])> = Vec::with_capacity(records.len());
+        for (i, (_, entry)) in records.iter().enumerate() {
+            let path: &[Hash] = match (&entry.path, tree_paths.get(i)) {
+                (Some(own_path), _) => own_path,
+                (None, Some(tree_path)) => tree_path,
+                // The only record of a frame has an empty path.
+                (None, None) => &[],
+            };
+            parts.push((entry.index, path, entry.bytes()));
+        }
         write_proof(&state.header, &parts)
     }
 
@@ -377,18 +421,23 @@ impl Store {
         if state.live_count() != usize::from(fields.count) {
             return None;
         }
+
         let len_on_wire = 1 + HEADER_LEN + fields.body_len as usize;
         let mut w = Writer::with_capacity(len_on_wire);
         w.u8(Tag::Frame as u8);
         state.header.write(&mut w);
+
         let mut latest = None;
         for entry in state.live() {
             let bytes = self.entries[entry as usize].bytes();
             latest = latest.max(Record::stored(bytes).map(|record| record.head.hlc));
             w.bytes(bytes);
         }
-        let is_consistent = w.len() == len_on_wire && latest == Some(fields.hlc_max);
-        is_consistent.then(|| Bytes::from(w.into_vec()))
+
+        if w.len() != len_on_wire || latest != Some(fields.hlc_max) {
+            return None;
+        }
+        Some(Bytes::from(w.into_vec()))
     }
 
     /// The live records of a frame that a peer asks for, or the newest header of its author if
@@ -416,7 +465,10 @@ impl Store {
     }
 
     fn header_of(&self, entry: EntryIx) -> Option<&crate::frame::Header> {
-        let entry = self.entries.get(entry as usize).filter(|e| !e.is_marker())?;
+        let entry = self.entries.get(entry as usize)?;
+        if entry.is_marker() {
+            return None;
+        }
         Some(&self.frames[entry.frame as usize].header.fields)
     }
 }

@@ -40,8 +40,12 @@ proptest! {
     ) {
         let from = played(&acts);
         let mut rng = crate::rng::Rng::new(picks);
-        let wanted: Vec<EntryIx> =
-            from.all_entries().filter(|_| rng.below(4) >= seeded).collect();
+        let mut wanted: Vec<EntryIx> = Vec::new();
+        for entry in from.all_entries() {
+            if rng.below(4) >= seeded {
+                wanted.push(entry);
+            }
+        }
         let out = from.export(&wanted, ALL);
         prop_assert_eq!(out.len, out.messages.iter().map(Bytes::len).sum::<usize>());
         prop_assert_eq!(out.left_out, 0);

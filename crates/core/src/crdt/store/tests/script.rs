@@ -191,7 +191,10 @@ impl History {
             let f = &v.header().fields;
             let convicted = forked.get(&f.author);
             let gone = convicted.is_some_and(|c| c.len() >= 3 || c.last() >= Some(&f.incarnation));
-            for leaf in v.leaves().iter().filter(|_| !gone) {
+            if gone {
+                continue;
+            }
+            for leaf in v.leaves() {
                 let seq = v.seq(leaf);
                 if (f.incarnation, seq) < floors[&f.author] {
                     continue;
