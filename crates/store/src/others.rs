@@ -85,19 +85,26 @@ impl Log {
 
     /// Opens or creates the file in `folder` and cuts off what is not valid.
     pub(super) fn open(folder: &Path, key: hmac::Key) -> Result<(Log, Contents), StoreError> {
+        let found = read(folder, &key)?;
+        Log::repair_and_open(folder, key, found)
+            .map_err(|reason| unusable(&folder.join(FILE_NAME), reason))
+    }
+
+    /// Reduces the file to the valid entries that were `found` in it, and opens it.
+    fn repair_and_open(folder: &Path, key: hmac::Key, found: Read) -> io::Result<(Log, Contents)> {
         let path = folder.join(FILE_NAME);
-        let failed = |reason| unusable(&path, reason);
-        let Read { mut valid, uncompressed, damaged, salvaged } = read(folder, &key)?;
+        let Read { mut valid, uncompressed, damaged, salvaged } = found;
         if !salvaged.is_empty() {
-            let mut intact = File::open(&path).map_err(failed)?.take(valid).chain(&salvaged[..]);
-            new_file::replace_with(&path, |file| io::copy(&mut intact, file).map(drop))
-                .map_err(failed)?;
+            let mut intact = File::open(&path)?.take(valid).chain(&salvaged[..]);
+            new_file::replace_with(&path, |file| io::copy(&mut intact, file).map(drop))?;
             valid += salvaged.len() as u64;
         }
-        let file = private().write(true).open(&path).map_err(failed)?;
-        file.set_len(valid).map_err(failed)?;
+
+        let file = private().write(true).open(&path)?;
+        file.set_len(valid)?;
         remove_next(folder);
-        let messages = Messages::of(File::open(&path).map_err(failed)?, valid, key.clone());
+
+        let messages = Messages::of(File::open(&path)?, valid, key.clone());
         let log = Log::new(file, key, valid, uncompressed);
         log.note_size(folder);
         Ok((log, Contents { messages, damaged }))
@@ -108,13 +115,19 @@ impl Log {
         if noted_size(folder).is_ok_and(|noted| noted == self.bytes) {
             return;
         }
-        let note = sealed::seal(SIZE_FORMAT, &self.bytes.to_le_bytes());
-        let write = |()| new_file::replace(&folder.join(SIZE_FILE_NAME), &note);
-        let noted = self.file.sync_data().and_then(write);
-        if noted.or_warn("the size of others.log cannot be noted").is_none() {
+
+        if self.write_size(folder).or_warn("the size of others.log cannot be noted").is_none() {
             // The log works without the size file, but a stale size could be too large.
             forget_size(folder).or_warn("the old size of others.log cannot be deleted");
         }
+    }
+
+    fn write_size(&self, folder: &Path) -> io::Result<()> {
+        // A log that is shorter than its noted size counts as damaged, so it is synced first.
+        self.file.sync_data()?;
+
+        let note = sealed::seal(SIZE_FORMAT, &self.bytes.to_le_bytes());
+        new_file::replace(&folder.join(SIZE_FILE_NAME), &note)
     }
 
     /// Makes all entries durable. The next message begins a new one, because a rewrite that a
@@ -128,6 +141,7 @@ impl Log {
     /// Deletes all entries.
     pub(super) fn clear(&mut self, folder: &Path) -> io::Result<()> {
         forget_size(folder)?;
+
         self.last.clear();
         self.begin = 0;
         self.bytes = 0;
@@ -146,10 +160,13 @@ impl Log {
     /// cannot replace a durable log with an incomplete one.
     pub(super) fn replace_log(&mut self, folder: &Path) -> io::Result<()> {
         self.file.sync_all()?;
+
+        // After a crash, the old size would make the shorter new log look truncated.
         forget_size(folder)?;
         let name = folder.join(FILE_NAME);
         fs::rename(folder.join(NEXT_FILE_NAME), &name)?;
         sync_folder_of(&name)?;
+
         self.last.clear();
         self.begin = self.bytes;
         self.note_size(folder);
@@ -158,6 +175,10 @@ impl Log {
 
     /// Appends messages.
     pub(super) fn append(&mut self, messages: &[Bytes]) -> io::Result<()> {
+        if messages.is_empty() {
+            return Ok(());
+        }
+
         for message in messages {
             let size = batch::body_bytes(std::slice::from_ref(message));
             if !fits_into(&self.last, size) {
@@ -168,16 +189,19 @@ impl Log {
             self.last.push(message.clone());
             self.uncompressed += size as u64;
         }
-        if messages.is_empty() { Ok(()) } else { self.write_last() }
+
+        self.write_last()
     }
 
     fn write_last(&mut self) -> io::Result<()> {
         if self.last.is_empty() {
             return Ok(());
         }
+
         let entry = entry_of(&self.key, &self.last);
         self.file.seek(SeekFrom::Start(self.begin))?;
         self.file.write_all(&entry)?;
+
         let end = self.begin + entry.len() as u64;
         // A longer entry can be shorter when it is compressed.
         if end < self.bytes {
@@ -201,8 +225,15 @@ fn entry_of(key: &hmac::Key, messages: &[Bytes]) -> Vec<u8> {
 pub(super) fn encode(key: &hmac::Key, mut messages: &[Bytes]) -> Vec<u8> {
     let mut file = Vec::new();
     while !messages.is_empty() {
-        let fits = |n: &usize| fits_into(&messages[..*n], batch::body_bytes(&messages[*n..=*n]));
-        let count = (1..messages.len()).take_while(fits).count() + 1;
+        let mut count: usize = 1;
+        while let Some(next) = messages.get(count) {
+            let size = batch::body_bytes(std::slice::from_ref(next));
+            if !fits_into(&messages[..count], size) {
+                break;
+            }
+            count += 1;
+        }
+
         file.extend(entry_of(key, &messages[..count]));
         messages = &messages[count..];
     }
@@ -217,8 +248,9 @@ pub fn extract(
     is_wanted: impl FnMut(&Bytes) -> bool,
 ) -> io::Result<Vec<u8>> {
     let key = key_of(node, mesh);
-    let all = Messages::of(File::open(folder.join(FILE_NAME))?, u64::MAX, key.clone());
-    Ok(encode(&key, &Vec::from_iter(all.filter(is_wanted))))
+    let messages = Messages::of(File::open(folder.join(FILE_NAME))?, u64::MAX, key.clone());
+    let wanted: Vec<Bytes> = messages.filter(is_wanted).collect();
+    Ok(encode(&key, &wanted))
 }
 
 /// Puts `entries` before those of the file in `folder`, which must not be open.
@@ -247,6 +279,7 @@ fn private() -> OpenOptions {
 fn noted_size(folder: &Path) -> Result<u64, StoreError> {
     let path = folder.join(SIZE_FILE_NAME);
     let note = new_file::read(&path, 4_096).ok().flatten().unwrap_or_default();
+
     match sealed::open(&note, SIZE_FORMAT) {
         // Require an envelope: one that is cut to 8 bytes would otherwise pass for a size.
         Ok((_, size)) if size.len() < note.len() => {
@@ -262,8 +295,9 @@ fn noted_size(folder: &Path) -> Result<u64, StoreError> {
 fn forget_size(folder: &Path) -> io::Result<()> {
     let path = folder.join(SIZE_FILE_NAME);
     match fs::remove_file(&path) {
+        Ok(()) => sync_folder_of(&path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_folder_of(&path)),
+        Err(error) => Err(error),
     }
 }
 
@@ -315,7 +349,9 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
         file => file.map_err(|reason| unusable(&path, reason))?,
     };
     let size = file.metadata().map_err(|reason| unusable(&path, reason))?.len();
-    let (mut file, mut found) = (BufReader::new(file), Read::default());
+
+    let mut file = BufReader::new(file);
+    let mut found = Read::default();
     let is_whole = loop {
         let Some(bytes) = next_entry(&mut file).or_warn("others.log cannot be read") else {
             break false;
@@ -336,9 +372,12 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
             }
         }
     };
+
     if found.valid < size {
         found.salvage(&path, key).or_warn("the rest of others.log cannot be read");
     }
+
+    // An entry that a crash cut off is no damage, unless it lies within the noted size.
     let expected = if is_whole && found.salvaged.is_empty() { noted } else { noted.max(size) };
     let kept = found.valid + found.salvaged.len() as u64;
     Ok(Read { damaged: expected.saturating_sub(kept), ..found })
@@ -348,8 +387,11 @@ fn read(folder: &Path, key: &hmac::Key) -> Result<Read, StoreError> {
 fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     file.take((TAG_BYTES + HEADER_BYTES) as u64).read_to_end(&mut bytes)?;
-    let header = bytes.get(TAG_BYTES..).and_then(<[u8]>::first_chunk).map(header_in);
-    if let Some(Ok((_, header))) = header {
+
+    let header = bytes.get(TAG_BYTES..).and_then(<[u8]>::first_chunk);
+    if let Some(header) = header
+        && let Ok((_, header)) = header_in(header)
+    {
         bytes.reserve_exact(header.body_bytes);
         file.take(header.body_bytes as u64).read_to_end(&mut bytes)?;
     }
@@ -358,9 +400,12 @@ fn next_entry(file: &mut impl io::Read) -> io::Result<Bytes> {
 
 /// The format version of a batch, and its header parsed as the current version.
 fn header_in(bytes: &[u8; HEADER_BYTES]) -> Result<(u8, Header), Unreadable> {
-    let mut header = *bytes;
-    header[0] = header[0] & !FORMAT_BITS | FORMAT;
-    Ok((bytes[0] & FORMAT_BITS, Header::parse(&header).map_err(|_| Unreadable::Damaged)?))
+    let format = bytes[0] & FORMAT_BITS;
+
+    let mut current = *bytes;
+    current[0] = (current[0] & !FORMAT_BITS) | FORMAT;
+    let header = Header::parse(&current).map_err(|_| Unreadable::Damaged)?;
+    Ok((format, header))
 }
 
 /// The batch of an entry; `None` if it is not complete.
@@ -370,11 +415,13 @@ fn entry(bytes: &Bytes, key: &hmac::Key) -> Result<Option<Bytes>, Unreadable> {
     let (format, header) = header_in(header)?;
     let batch = batch.get(..HEADER_BYTES + header.body_bytes);
     let is_tagged = batch.is_some_and(|batch| hmac::verify(key, batch, tag).is_ok());
+
     // A newer format may compute tags differently. Without a valid tag, accept only a version that
     // is not a single bit flip away from ours.
     if format > FORMAT && (is_tagged || !(format ^ FORMAT).is_power_of_two()) {
         return Err(Unreadable::Newer(format.into()));
     }
+
     match batch {
         Some(batch) if is_tagged => Ok(Some(bytes.slice_ref(batch))),
         Some(_) => Err(Unreadable::Damaged),
@@ -407,10 +454,13 @@ impl Iterator for Messages {
 
     fn next(&mut self) -> Option<Bytes> {
         while self.of_entry.len() == 0 {
+            // The file is put back only after a valid entry, so any failure ends the iteration.
             let (mut file, key) = self.file.take()?;
             let bytes =
                 next_entry(&mut file).or_warn("a file of the data folder cannot be read")?;
-            self.of_entry = messages_of(&entry(&bytes, &key).ok()??).into_iter();
+            let Ok(Some(batch)) = entry(&bytes, &key) else { return None };
+
+            self.of_entry = messages_of(&batch).into_iter();
             self.file = Some((file, key));
         }
         self.of_entry.next()

@@ -35,6 +35,7 @@ pub(super) async fn read_batches(
     let mut streams: Vec<PartialBatch> = Vec::new();
     let mut accepts = true;
     let mut datagrams = true;
+
     while accepts || datagrams || !streams.is_empty() {
         let read = tokio::select! {
             // Digests are rare and must not starve. Open streams come before new ones.
@@ -56,18 +57,19 @@ pub(super) async fn read_batches(
                 continue;
             }
         };
+
         let bytes = match read {
             Ok(Some(bytes)) => bytes,
             Ok(None) => continue,
             Err(error) => return local.protocol_error(link, error),
         };
-        match batch::decode(&bytes) {
-            Ok((lane, messages)) => {
-                if !local.deliver(link, bytes.len(), lane, messages).await {
-                    return;
-                }
-            }
+        let (lane, messages) = match batch::decode(&bytes) {
+            Ok(decoded) => decoded,
             Err(error) => return local.protocol_error(link, error),
+        };
+
+        if !local.deliver(link, bytes.len(), lane, messages).await {
+            return;
         }
     }
 }
@@ -76,11 +78,13 @@ async fn next_datagram(
     connection: &Connection,
     forwarded: &mut Option<Receiver<Bytes>>,
 ) -> Option<Bytes> {
-    match forwarded {
-        Some(forwarded) => forwarded.recv().await,
-        // Without a copy, the much larger buffer of the packet would be kept.
-        None => connection.read_datagram().await.ok().map(|bytes| Bytes::copy_from_slice(&bytes)),
+    if let Some(forwarded) = forwarded {
+        return forwarded.recv().await;
     }
+
+    let datagram = connection.read_datagram().await.ok()?;
+    // Without a copy, the much larger buffer of the packet would be kept.
+    Some(Bytes::copy_from_slice(&datagram))
 }
 
 /// A datagram may be 0-RTT data, which an attacker can replay. So only the digest lane is allowed.
@@ -133,23 +137,24 @@ impl PartialBatch {
                 self.bytes.reserve_exact(step);
                 self.bytes.resize(self.filled + step, 0);
             }
-            match self.stream.poll_read(cx, &mut self.bytes[self.filled..]) {
+
+            let count = match self.stream.poll_read(cx, &mut self.bytes[self.filled..]) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(0)) => return Poll::Ready(self.finish()),
-                Poll::Ready(Ok(count)) => {
-                    self.filled += count;
-                    if let Err(error) = self.check_length() {
-                        return Poll::Ready(Err(error));
-                    }
-                    if self.length >= Some(LARGE_BATCH_BYTES) {
-                        link.traffic_counters().advance(count);
-                    }
-                }
+                Poll::Ready(Ok(count)) => count,
                 // The end of the connection is reported elsewhere.
                 Poll::Ready(Err(ReadError::Reset(_) | ReadError::ConnectionLost(_))) => {
                     return Poll::Ready(Ok(None));
                 }
                 Poll::Ready(Err(_)) => return Poll::Ready(Err(BatchError::Truncated)),
+            };
+
+            self.filled += count;
+            if let Err(error) = self.check_length() {
+                return Poll::Ready(Err(error));
+            }
+            if self.length.is_some_and(|length| length >= LARGE_BATCH_BYTES) {
+                link.traffic_counters().advance(count);
             }
         }
     }
@@ -170,6 +175,7 @@ impl PartialBatch {
         {
             self.length = Some(HEADER_BYTES + Header::parse(head)?.body_bytes);
         }
+
         match self.length {
             Some(length) if self.filled > length => Err(BatchError::Trailing),
             _ => Ok(()),
@@ -180,6 +186,7 @@ impl PartialBatch {
         if self.length != Some(self.filled) {
             return Err(BatchError::Truncated);
         }
+
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.truncate(self.filled);
         // Messages are slices of this buffer and may be kept for long.
