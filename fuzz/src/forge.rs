@@ -125,7 +125,10 @@ impl Forge {
                 (f.incarnation, f.seq_end()) == (incarnation, next)
             };
             let last = self.made.iter().rev().find(before).map(|v| v.header().fields.root);
-            chain.last_root = last.filter(|_| plan.byte() < 240).unwrap_or([1; 32]);
+            chain.last_root = match last {
+                Some(root) if plan.byte() < 240 => root,
+                _ => [1; 32],
+            };
         }
         sign_frame(&mut chain, &records, &Genesis::default().mesh_id(), who)
     }

@@ -103,9 +103,11 @@ impl Latency {
             delay => delay,
         };
         let delays = (0..count * count).map(|i| delay(i / count, i % count)).collect();
-        let numbered = || (1..=count).map(|i| format!("region-{i}")).collect();
-        let named = self.regions.get(..count).filter(|_| own > 1).map(<[String]>::to_vec);
-        Latency { name: self.name.clone(), regions: named.unwrap_or_else(numbered), delays }
+        let regions = match self.regions.get(..count) {
+            Some(names) if own > 1 => names.to_vec(),
+            _ => (1..=count).map(|i| format!("region-{i}")).collect(),
+        };
+        Latency { name: self.name.clone(), regions, delays }
     }
 
     /// The latency between regions with these names, such as `us-east-1`. Each name has to begin

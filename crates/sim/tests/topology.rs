@@ -155,9 +155,12 @@ fn a_node_that_is_far_from_all_others_still_learns_that_they_agree() {
     world.slow_down(0, ms(40));
     world.write(1, &set("key", "value"));
     world.run_for(seconds(25));
-    let converged = (0..100).filter(|_| {
+    let mut converged = 0;
+    for _ in 0..100 {
         world.run_for(seconds(1));
-        status(&mut world, 0).converged
-    });
-    assert!(converged.count() >= 95);
+        if status(&mut world, 0).converged {
+            converged += 1;
+        }
+    }
+    assert!(converged >= 95);
 }

@@ -329,7 +329,7 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         loop {
-            let retry = self.retry.filter(|_| !self.has_pending_request);
+            let retry = if self.has_pending_request { None } else { self.retry };
             let work = self.queue.next(retry.into_iter().chain(self.sync_at).min());
             if work.incomplete {
                 self.compact_later();

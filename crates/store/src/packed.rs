@@ -117,7 +117,9 @@ impl PackedFiles {
         }
         for name in [KEY_FILE, PEERS].into_iter().chain(KEYS) {
             let path = folder.join(name);
-            if let Some(bytes) = self.0.get(name).filter(|_| path.symlink_metadata().is_err()) {
+            if let Some(bytes) = self.0.get(name)
+                && path.symlink_metadata().is_err()
+            {
                 let (new, mut file) = NewFile::create(&path)?;
                 file.write_all(bytes)?;
                 new.finish()?;

@@ -217,7 +217,7 @@ fn parse(text: &[u8]) -> Option<Keypair> {
     let keypair = secret.first_chunk::<SECRET_BYTES>().map(Keypair::from_secret);
     let whole = secret.len() == SECRET_BYTES;
     wipe(&mut secret);
-    keypair.filter(|_| whole)
+    if whole { keypair } else { None }
 }
 
 /// The text of the key file for `keypair`.

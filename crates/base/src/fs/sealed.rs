@@ -61,8 +61,11 @@ pub fn check_stream(mut from: impl Read, known: u32) -> io::Result<Result<Vec<u8
             start = piece.as_slice().to_vec();
         }
     }
+    if hasher.finalize()[..] != rest[..] {
+        return Ok(Err(Unreadable::Damaged));
+    }
+
     let framed = start.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
-    let framed = framed.filter(|_| hasher.finalize()[..] == rest[..]);
     Ok(match framed.map(|(format, content)| (u32::from_le_bytes(*format), content)) {
         Some((format, content)) if format == known => Ok(content.to_vec()),
         Some((format, _)) if format > known => Err(Unreadable::Newer(format)),

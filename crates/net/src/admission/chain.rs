@@ -129,7 +129,11 @@ pub(crate) fn names(certificate: &CertificateDer<'_>, mesh: &MeshId, node: &Node
 pub(super) fn member_uri(certificate: &CertificateDer<'_>) -> Option<(String, Rights)> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut ours = certificate.valid_uri_names().filter(|name| name.starts_with(URI_SCHEME));
-    let whole = ours.next().filter(|_| ours.next().is_none())?;
+    let whole = ours.next()?;
+    if ours.next().is_some() {
+        return None;
+    }
+
     let (name, query) = whole.split_at(whole.find('?').unwrap_or(whole.len()));
     Some((name.to_owned(), super::rights::of_query(query)?))
 }

@@ -189,7 +189,9 @@ impl Invitations {
         let has_many = self.0.values().filter(|open| is_unlimited(open)).count() > MAX_OPEN / 2;
         let rank = |open: &Open| (!(has_many && is_unlimited(open)), open.standing, open.until);
         let first = self.0.iter().min_by_key(|(_, open)| rank(open)).map(|(id, _)| *id);
-        if let Some(first) = first.filter(|_| self.0.len() >= MAX_OPEN) {
+        if self.0.len() >= MAX_OPEN
+            && let Some(first) = first
+        {
             self.0.remove(&first);
         }
         let Grant { uses, region, inviter, may_lead, .. } = grant;

@@ -168,8 +168,11 @@ impl Handshakes {
             return Err(otherwise);
         }
         let guests = relayed.filter(|it| it.is_guest).map(|it| Key::GuestsOf(it.relay));
-        let keys = [guests.or_else(|| source(ip).map(Key::Address)), relayed.map(Key::Sender)];
-        let keys = keys.map(|key| key.filter(|_| proved));
+        let keys = if proved {
+            [guests.or_else(|| source(ip).map(Key::Address)), relayed.map(Key::Sender)]
+        } else {
+            [None, None]
+        };
         if let Some(known) = keys[0].and_then(|key| state.sources.get(&key)) {
             let HandshakeLimits { under_way, .. } = self.limits;
             let takes_reserved_permit =
@@ -408,7 +411,7 @@ mod tests {
             handshakes.begin_from((IpAddr::from([10, 0, 0, relay]), Some(from)), true, now).ok()
         };
         let of_one = Vec::from_iter((0..64).filter_map(|_| begin(1, 1, false)));
-        assert_eq!((0..64).filter(|_| begin(1, 2, false).is_some()).count(), 4, "its burst");
+        assert_eq!((0..64).filter_map(|_| begin(1, 2, false)).count(), 4, "its burst");
         let invented = Vec::from_iter((0..64).filter_map(|guest| begin(1, guest, true)));
         assert_eq!((of_one.len(), invented.len()), (1, 16));
         assert!(begin(1, 3, false).is_some() && begin(2, 3, true).is_some());

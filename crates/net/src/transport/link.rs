@@ -285,7 +285,7 @@ impl Link {
     /// How long the handshake took, if this node dialled over QUIC.
     #[doc(hidden)]
     pub fn handshake(&self) -> Option<Duration> {
-        self.0.handshake.get().copied().filter(|_| self.0.dialled)
+        if self.0.dialled { self.0.handshake.get().copied() } else { None }
     }
 
     pub(crate) fn set_handshake(&self, took: Duration) {

@@ -74,7 +74,7 @@ impl Recorder {
     /// A write of node `i` has ended. Those of others are ignored.
     pub(super) fn on_outcome(&mut self, i: NodeIx, id: WriteId, is_ok: bool, now: Time) {
         let Some(began) = self.open.remove(&id) else { return };
-        let cut_at = self.cut_at.filter(|_| self.minority.contains(&i));
+        let cut_at = if self.minority.contains(&i) { self.cut_at } else { None };
         match cut_at {
             Some(cut_at) if is_ok && now > cut_at + STOP_WITHIN => drop(self.late.insert(i)),
             None if !is_ok => drop(self.refusing.insert(i)),

@@ -199,7 +199,11 @@ impl Hierarchy {
             let ms = world.now().since(start).as_millis() as u64;
             times[0] = times[0].or(waiting.is_empty().then_some(ms));
             let stands = is_right || world.network().loss > 0.0;
-            times[1] = times[1].filter(|_| stands).or(is_right.then_some(ms));
+            if !stands {
+                times[1] = None;
+            } else if is_right && times[1].is_none() {
+                times[1] = Some(ms);
+            }
         }
         times
     }

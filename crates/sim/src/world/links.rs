@@ -136,8 +136,11 @@ impl World {
         self.next_measuring = now + EVERY;
         let mut rng = Rng::new(mix(self.seed) ^ now);
         for (me, other) in self.links.iter().flat_map(|&(a, b)| [(a, b), (b, a)]) {
-            let peer = self.node(me).peer(&self.id(other)).filter(|_| self.is_up(me));
-            let Some(peer) = peer else { continue };
+            let Some(peer) = self.node(me).peer(&self.id(other)) else { continue };
+            if !self.is_up(me) {
+                continue;
+            }
+
             let (shard, local, shared) = self.engine.place(me);
             let there = shared.network.latency.one_way_ms(me, other, &mut rng);
             let back = shared.network.latency.one_way_ms(other, me, &mut rng);

@@ -145,8 +145,11 @@ impl Signing<'_> {
     }
 
     fn floor(&self, (incarnation, seq): Age) -> (Incarnation, Seq) {
-        let lowered = incarnation.checked_sub(BACKUP_LOWERED_BY).filter(|_| self.is_backup);
-        (Incarnation(lowered.unwrap_or(incarnation)), Seq(seq << 17))
+        let incarnation = match incarnation.checked_sub(BACKUP_LOWERED_BY) {
+            Some(lowered) if self.is_backup => lowered,
+            _ => incarnation,
+        };
+        (Incarnation(incarnation), Seq(seq << 17))
     }
 
     fn extra_key(&self, number: u16) -> Keypair {

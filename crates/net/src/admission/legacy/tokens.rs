@@ -49,9 +49,12 @@ impl Tokens {
             (BY_NODE, None) => {
                 let (node, at) = (NodeId(r.array()?), WallMs(r.u64()?));
                 let by = self.read_token(&mut r)?;
-                let admitting = by.node.filter(|_| at < token.redeem_by && at < by.until);
+                let admitting = by.node.ok_or(Refused::Signature)?;
+                if at >= token.redeem_by || at >= by.until {
+                    return Err(Refused::Signature);
+                }
+
                 let fields = &pass[1..pass.len() - r.remaining()];
-                let admitting = admitting.ok_or(Refused::Signature)?;
                 self.check(&admitting, b"knhk-mesh pass v1\0", fields, &r.array()?)?;
                 node
             }

@@ -164,7 +164,10 @@ impl Quic {
     }
 
     pub(super) fn relays(&self) -> Option<&Arc<Relays>> {
-        Some(&self.shared.relays).filter(|_| self.local().settings.profile == Profile::Normal)
+        if self.local().settings.profile != Profile::Normal {
+            return None;
+        }
+        Some(&self.shared.relays)
     }
 
     /// Dials `node` through a relay, unless it answers soon at one of `addresses`.

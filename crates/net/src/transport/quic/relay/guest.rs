@@ -83,7 +83,7 @@ impl Visit<'_> {
             packets += 1;
             let Some(Datagram::Forward(to, packet)) = Datagram::decode(&whole) else { continue };
             let mut state = self.relays.state.lock();
-            let next = state.hops.get(&to).filter(|_| to == self.inviter).cloned();
+            let next = if to == self.inviter { state.hops.get(&to).cloned() } else { None };
             let is_paid = state.guest_budget.try_charge(MAX_PACKET, BUDGET, Instant::now());
             drop(state);
             if is_paid {

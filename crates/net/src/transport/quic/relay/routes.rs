@@ -49,7 +49,9 @@ struct RelayCarrier {
 impl Carrier for RelayCarrier {
     fn send(&self, packet: &[u8]) {
         let hop = self.relays.upgrade().and_then(|relays| relays.hop(&self.relay));
-        if let Some(hop) = hop.filter(|_| packet.len() <= MAX_PACKET) {
+        if let Some(hop) = hop
+            && packet.len() <= MAX_PACKET
+        {
             hop.queue_own(self.to, packet);
         }
     }

@@ -286,8 +286,10 @@ impl Seeker {
         self.tried.push(hop.node);
         let Some(mapped) = shared.relays.route(hop, self.node, false) else { return };
         let target = Target { node: Some(self.node), addr: mapped.addr() };
-        let silent = self.old.as_ref().filter(|_| !matches!(self.cause, Cause::Loss(_)));
-        let silent = silent.map(|(acknowledged, link)| (link.id(), *acknowledged));
+        let silent = match self.cause {
+            Cause::Loss(_) => None,
+            _ => self.old.as_ref().map(|(acknowledged, link)| (link.id(), *acknowledged)),
+        };
         tokio::spawn(shared.watch_link(handshake::dial_unless_heard(
             shared.clone(),
             target,

@@ -98,7 +98,7 @@ impl Relays {
         let Some(budget) = state.settings.budget() else { return };
         let guest = state.guests.get(&to).filter(|guest| guest.inviter == from.node);
         let next = guest.map(|guest| &guest.hop).or_else(|| state.hops.get(&to));
-        let next = next.filter(|_| to != from.node).cloned();
+        let next = if to == from.node { None } else { next.cloned() };
         let price = packet.len().max(MIN_PACKET_COST);
         let limits = (budget, state.hops.len());
         let is_paid = account.try_charge(price, &mut state.total, limits, Instant::now());
@@ -152,7 +152,7 @@ mod tests {
         let mut pays =
             |micros| budget.try_charge(100, 10_000, start + Duration::from_micros(micros));
         assert_eq!((0..=1_000_000).step_by(10).filter(|at| pays(*at)).count(), 100);
-        assert_eq!((0..100).filter(|_| pays(60_000_000)).count(), 25);
+        assert_eq!([60_000_000; 100].into_iter().filter(|at| pays(*at)).count(), 25);
     }
 
     #[tokio::test(start_paused = true)]

@@ -129,8 +129,10 @@ pub(super) async fn find_direct_path(shared: &Arc<Shared>, link: &Link, relay: N
             addresses.clone_from(&route.announced);
             addresses.extend(route.seen.filter(|seen| !route.announced.contains(seen)));
         }
-        for addr in addresses.into_iter().filter(|_| is_current(shared, link)) {
-            dial(shared, Target { node: Some(node), addr });
+        for addr in addresses {
+            if is_current(shared, link) {
+                dial(shared, Target { node: Some(node), addr });
+            }
         }
         sleep(shared.local.settings.handshake_timeout).await;
         drop(permit);

@@ -169,7 +169,10 @@ impl Quic {
 /// Dials like [`handshake::dial`], and also over TCP if UDP stays silent.
 pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
     let tcp = shared.tcp.get().filter(|tcp| tcp.connector.may_dial(target.addr));
-    let old = target.node.and_then(|node| shared.local.links.get(&node)).filter(|_| renews);
+    let old = match target.node {
+        Some(node) if renews => shared.local.links.get(&node),
+        _ => None,
+    };
     let silent = old.map(|link| (link.id(), link.acknowledged()));
     let fallback = tcp.map(|tcp| {
         (
@@ -233,9 +236,11 @@ impl Fallback {
     /// Runs as long as the link, if it opens one. Continues only if another host may help.
     async fn dial(&self, connector: &Connector, host: &Host) -> ControlFlow<()> {
         let Some(pending) = connector.begin(self.target) else { return Break(()) };
-        let Some(permit) = pending.permit().await.filter(|_| self.is_needed()) else {
+        let Some(permit) = pending.permit().await else { return Break(()) };
+        if !self.is_needed() {
             return Break(());
-        };
+        }
+
         let opened = connector.open(self.target.addr, host).await;
         let is_silent = matches!(opened, Err(DialError::TimedOut));
         let opened = opened.map_err(|error| format!("{}: {error}", self.target.addr));
@@ -244,14 +249,17 @@ impl Fallback {
         };
         drop(permit);
         drop(pending);
-        let Some(shared) = self.shared.upgrade().filter(|_| self.is_needed()) else {
+
+        let Some(shared) = self.shared.upgrade() else { return Break(()) };
+        if !self.is_needed() {
             return Break(());
-        };
+        }
+
         let fails_by = Instant::now() + shared.local.settings.handshake_timeout;
         let target = Target { addr: mapped.addr(), ..self.target };
         match target.node.and_then(|node| shared.local.links.get(&node)) {
             Some(link) => {
-                let silent = self.silent.filter(|_| link.path().relay().is_none());
+                let silent = if link.path().relay().is_none() { self.silent } else { None };
                 handshake::dial_unless_heard(shared, target, silent).await;
             }
             None => handshake::dial(shared, target, self.renews, false).await,
