@@ -1,4 +1,4 @@
-//! What needs no understanding of code: lengths, words, names.
+//! What needs no understanding of code: lengths, words, names, and patterns of tokens.
 
 use super::source::Source;
 use super::tree::Tree;
@@ -13,10 +13,24 @@ const MARKS: [&str; 4] =
     [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX"), concat!("HA", "CK")];
 
 fn files_are_short(tree: &Tree) -> Vec<Violation> {
-    let too_long = |file: &&Source| file.text.lines().count() > MOST_LINES;
-    let say = format!("more than {MOST_LINES} lines; make it a folder of rooms");
-    let inside = tree.files.iter().filter(|file| file.path.starts_with("crates/"));
-    inside.filter(too_long).map(|f| Violation::new(&f.path, MOST_LINES + 1, &*say)).collect()
+    let mut out = Vec::new();
+    for file in tree.files.iter().filter(|file| file.path.starts_with("crates/")) {
+        let mut code = file.lines().filter(|(_, text)| !is_blank_or_comment(file, text));
+        if let Some((line, _)) = code.nth(MOST_LINES) {
+            let say = format!("more than {MOST_LINES} lines of code; split it into modules");
+            out.push(Violation::new(&file.path, line, say));
+        }
+    }
+    out
+}
+
+fn is_blank_or_comment(file: &Source, line: &str) -> bool {
+    let line = line.trim_start();
+    let comment = match file.path.rsplit('.').next() {
+        Some("py" | "sh" | "toml" | "yaml") => "#",
+        _ => "//",
+    };
+    line.is_empty() || line.starts_with(comment)
 }
 
 fn lines_are_narrow(tree: &Tree) -> Vec<Violation> {
@@ -62,6 +76,61 @@ fn names_say_what_is_inside(tree: &Tree) -> Vec<Violation> {
         }
     }
     out
+}
+
+fn conditions_are_plain(tree: &Tree) -> Vec<Violation> {
+    let mut out = Vec::new();
+    for file in tree.rust().filter(|file| !file.path.contains("/tests/released/")) {
+        let tokens: Vec<&str> = file.tokens.iter().map(|token| token.text.as_str()).collect();
+        for (at, token) in file.tokens.iter().enumerate() {
+            let pattern = match &tokens[at..] {
+                [".", "filter", "(", "|", "_", "|", ..]
+                | [".", "filter", "(", "move", "|", "_", "|", ..] => ".filter(|_| ..)",
+                ["drop", "(", rest @ ..] if argument_calls_then(rest) => "drop(c.then(..))",
+                _ => continue,
+            };
+            let say = format!("`{pattern}` hides a condition; write an `if`");
+            out.push(Violation::new(&file.path, token.line, say));
+        }
+    }
+    out
+}
+
+/// Whether the argument that `tokens` begin with calls `.then(..)` outside of nested brackets.
+fn argument_calls_then(tokens: &[&str]) -> bool {
+    let mut depth = 0;
+    for window in tokens.windows(3) {
+        match window {
+            [".", "then", "("] if depth == 0 => return true,
+            [")", ..] if depth == 0 => return false,
+            ["(" | "[" | "{", ..] => depth += 1,
+            [")" | "]" | "}", ..] => depth -= 1,
+            _ => {}
+        }
+    }
+    false
+}
+
+#[test]
+fn blank_lines_and_comments_add_no_length() {
+    let rust = "#[x] // a\n\n    /// b\n".repeat(601);
+    let toml = "x\n# a\n".repeat(600);
+    let files = [("crates/a.rs", &*rust), ("crates/b.toml", &*toml)];
+    assert_eq!(found(files_are_short, &files), ["crates/a.rs:1801"]);
+}
+
+#[test]
+fn no_condition_is_hidden() {
+    holds(conditions_are_plain);
+
+    let bad = "a.filter(|_| c);\na.filter(\nmove |_| c);\ndrop(\n(a > b).then(|| f()));\n";
+    let good = "a.filter(|x| x.c); drop(a); c.then(f); drop(g(c.then(f))); // a.filter(|_| c)\n";
+    let files =
+        [("crates/a.rs", bad), ("crates/b.rs", good), ("crates/c/tests/released/a.rs", bad)];
+    assert_eq!(
+        found(conditions_are_plain, &files),
+        ["crates/a.rs:1", "crates/a.rs:2", "crates/a.rs:4"]
+    );
 }
 
 #[test]
